@@ -16,7 +16,7 @@ use tokio::{
 use crate::{
     connection::{Connector, Session},
     error::{is_stuck_commit, sqlstate},
-    heartbeat::{Background, Heartbeat},
+    heartbeat::{Background, HEARTBEAT, Heartbeat},
     metrics,
     reconnect::{Failure, Reconnecting, Tries},
     request::{Answer, Reply, Request, Verb},
@@ -123,6 +123,7 @@ impl Batcher {
             yield_now().await;
             for (statement, reply) in due.statements {
                 let _ = reply.send(self.send_alone(statement.as_ref()).await);
+                self.beat_if_overdue().await;
             }
             self.sweep().await;
         }
@@ -344,6 +345,17 @@ impl Batcher {
                 let repeated = tries.may_be_applied;
                 return Ok(Rows { rows, repeated });
             }
+        }
+    }
+
+    /// Sends a heartbeat between statements that are sent alone: many of them take so long that the waiters of
+    /// this process would count as dead. Waiters that poll do not get one more often.
+    async fn beat_if_overdue(&mut self) {
+        let now = Instant::now();
+        let is_silent = self.last_sent.lock().is_none_or(|at| at + HEARTBEAT <= now);
+        let heartbeat = self.heartbeat.as_mut();
+        if is_silent && heartbeat.is_some_and(|heartbeat| heartbeat.take_due(now)) {
+            self.serve_batch(Vec::new(), Some(Request::beat())).await;
         }
     }
 

@@ -515,3 +515,26 @@ async fn a_connection_that_was_forgotten_while_quiet_is_replaced() {
     drop(client.try_acquire("l").await.unwrap());
     assert_eq!(proxy.faults().swallowed(), 1);
 }
+
+/// Each `inspect` takes a round trip on the connection of the heartbeat. Together they take longer than the 2 s
+/// after which a silent process counts as dead, and than the 4 s after a server's start in which none does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_stays_in_the_queue_while_its_process_reads_many_locks() {
+    let place = Place::shared();
+    let holder = place.client().await;
+    let guard = holder.acquire("k").await.unwrap();
+    let proxy = Proxy::start(place.server.address()).await.unwrap();
+    let url = format!("postgres://postgres@{}/postgres", proxy.address());
+    let store = Arc::new(place.builder_at(&url).connect().await.unwrap());
+    let lock = LockClient::new(store.clone()).lock("k").wait(Wait::Forever);
+    let waiter = tokio::spawn(lock.acquire());
+    integration_tests::claims::queued(&*store, "k", 1).await;
+
+    proxy.faults().delay_replies(millis(60));
+    let key = key("k");
+    let seen = try_join_all((0..100).map(|_| store.inspect(&key))).await;
+    let seen = seen.unwrap().into_iter().flatten();
+    assert_eq!(seen.filter(|info| info.waiters.len() == 1).count(), 100);
+    guard.release().await.unwrap();
+    waiter.await.unwrap().unwrap().release().await.unwrap();
+}
