@@ -5,18 +5,19 @@ pub mod cluster;
 pub mod etcd;
 pub mod pair;
 pub mod pgbouncer;
+mod ports;
 pub mod postgres;
 pub mod redis;
 pub mod sentinel;
 pub mod zookeeper;
 
 use std::{
-    net::TcpListener,
-    ops::Range,
     sync::{Arc, Mutex, PoisonError, Weak},
     thread::sleep,
     time::{Duration, Instant},
 };
+
+pub use self::ports::{free_port, free_ports};
 
 /// One server for many tests: those of one process share it while any of them has it.
 #[derive(Debug)]
@@ -38,37 +39,6 @@ impl<T> Shared<T> {
             server
         })
     }
-}
-
-/// A port on loopback that was free a moment ago.
-///
-/// # Panics
-///
-/// When the machine has none.
-pub fn free_port() -> u16 {
-    free_ports(1)[0]
-}
-
-/// Below the ports that Linux gives to connections: one of those could take the port before its server does.
-const PORTS: Range<u16> = 15_000..32_000;
-
-/// Ports on loopback that were free a moment ago, no two the same.
-///
-/// # Panics
-///
-/// When the machine has too few.
-pub fn free_ports(count: usize) -> Vec<u16> {
-    let mut listeners = Vec::new();
-    for _ in 0..PORTS.len() {
-        let port = rand::random_range(PORTS);
-        if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)) {
-            listeners.push((port, listener));
-        }
-        if listeners.len() == count {
-            return listeners.into_iter().map(|(port, _)| port).collect();
-        }
-    }
-    panic!("no free ports on loopback")
 }
 
 /// Waits until servers are as they have to be.

@@ -42,6 +42,13 @@ impl RedisServer {
         Self::with(&["--appendonly", "yes", "--appendfsync", "always"])
     }
 
+    /// A cluster node that has no slots and knows no other node.
+    pub fn cluster_node() -> Self {
+        // Its default is the port plus 10,000 (redis.conf), which may be in use.
+        let bus = free_port().to_string();
+        Self::with(&["--cluster-enabled", "yes", "--cluster-port", &bus])
+    }
+
     /// A server with more options, such as `["--maxmemory", "100mb"]`.
     ///
     /// # Panics

@@ -7,7 +7,7 @@ use crate::support::*;
 
 /// A cluster of one node, which has all slots.
 async fn node() -> RedisServer {
-    let server = RedisServer::with(&["--cluster-enabled", "yes"]);
+    let server = RedisServer::cluster_node();
     server.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     eventually("the cluster is up", async || {
         let info = server.command(&["CLUSTER", "INFO"]);

@@ -260,7 +260,7 @@ async fn a_demoted_master_is_left() {
 /// forgotten scripts are no matter.
 #[tokio::test]
 async fn a_cluster_node_takes_every_name() {
-    let server = RedisServer::with(&["--cluster-enabled", "yes"]);
+    let server = RedisServer::cluster_node();
     server.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     eventually("the cluster is up", async || {
         server.info("cluster_enabled") == "1"
