@@ -6,7 +6,6 @@
 
 use std::{
     fs,
-    io::Write,
     os::unix::fs::{FileExt, PermissionsExt},
     path::{Path, PathBuf},
     process::Command,
@@ -15,6 +14,8 @@ use std::{
 
 use parking_lot::Mutex;
 use tempfile::{NamedTempFile, TempDir};
+
+use crate::preload::Library;
 
 /// The wall clock of all programs that were started on it.
 #[derive(Debug)]
@@ -84,18 +85,8 @@ fn library() -> &'static Path {
     let (_, library) = LIBRARY.get_or_init(|| {
         let folder = tempfile::tempdir().expect("a temporary folder");
         open_to_all(folder.path(), 0o755);
-        let source = folder.path().join("clock.c");
         let library = folder.path().join("clock.so");
-        let mut file = fs::File::create(&source).expect("a source file");
-        file.write_all(include_bytes!("clock.c"))
-            .expect("a source file");
-        let compiler = Command::new("cc")
-            .args(["-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o"])
-            .args([&library, &source])
-            .arg("-ldl")
-            .status()
-            .expect("cc, the C compiler, runs");
-        assert!(compiler.success(), "clock.c cannot be compiled");
+        Library::compile(include_str!("clock.c")).write(&library);
         (folder, library)
     });
     library

@@ -31,6 +31,7 @@ pub mod host;
 pub mod model;
 pub mod oracle;
 pub mod outages;
+mod preload;
 pub mod process;
 pub mod program;
 pub mod protected;

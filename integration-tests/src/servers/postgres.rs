@@ -1,11 +1,12 @@
 //! A private Postgres server.
 
 use std::{
+    ffi::OsString,
     fs,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::{Arc, OnceLock},
+    sync::{Arc, LazyLock, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -17,7 +18,7 @@ use sqlx::{
 use tempfile::TempDir;
 
 use super::{Shared, free_port};
-use crate::{clock::ShiftedClock, process::Process};
+use crate::{clock::ShiftedClock, preload::Library, process::Process};
 
 /// A server on a free port on loopback, with its data in a temporary folder.
 ///
@@ -283,7 +284,24 @@ impl PostgresServer {
         for option in &self.options {
             command.args(["-c", option]);
         }
+        // Benchmarks are optimized builds, and measure the server as it is.
+        if cfg!(debug_assertions) {
+            command.env("LD_PRELOAD", self.libraries());
+        }
         self.process = Some(Process::start(&mut command));
+    }
+
+    /// The library that keeps it from starving other tests, and that of its clock.
+    fn libraries(&self) -> OsString {
+        static ONE_SESSION: LazyLock<Library> =
+            LazyLock::new(|| Library::compile(include_str!("one_session.c")));
+        let file = self.folder.path().join("one_session.so");
+        if !file.exists() {
+            ONE_SESSION.write(&file);
+        }
+        let others = self.environment.iter();
+        let others = others.filter_map(|(name, path)| (*name == "LD_PRELOAD").then_some(path));
+        std::env::join_paths(others.chain([&file])).expect("paths without a colon")
     }
 
     /// Waits until it takes connections.
@@ -438,4 +456,22 @@ fn copy_cluster(from: &Path, to: &Path) {
     let done = Command::new("cp").arg("-a").args([from, to]).status();
     let done = done.expect("cp runs");
     assert!(done.success(), "the cluster cannot be copied: {done}");
+}
+
+#[cfg(all(test, debug_assertions))]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_leads_a_process_group_but_no_session() {
+        let server = PostgresServer::start();
+        let mut connection = server.admin().await;
+        let pid = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut connection);
+        let pid: i32 = pid.await.expect("a process id");
+        let status = fs::read_to_string(format!("/proc/{pid}/stat")).expect("its status");
+        // The fifth field is the process group, the sixth the session (proc_pid_stat(5)).
+        let fields: Vec<_> = status.split(' ').collect();
+        assert_eq!(fields[4], pid.to_string());
+        assert_ne!(fields[5], pid.to_string());
+    }
 }
