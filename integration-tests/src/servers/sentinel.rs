@@ -1,6 +1,8 @@
 //! A Redis master with a replica, watched by three Sentinels.
 
-use super::{redis::RedisServer, until};
+use std::sync::Arc;
+
+use super::{Shared, redis::RedisServer, until};
 
 /// Two servers, one of which is master, and their Sentinels; the name of the master is `main`.
 #[derive(Debug)]
@@ -27,6 +29,16 @@ impl Watched {
     ///
     /// When they do not come up.
     pub fn with(options: &[&str]) -> Self {
+        Self::form(500, options)
+    }
+
+    /// Servers that tests of one program share while any of them has them. A master that is slow to answer stays.
+    pub fn shared() -> Arc<Self> {
+        static SHARED: Shared<Watched> = Shared::new();
+        SHARED.get_or_start(|| Self::form(30_000, &[]))
+    }
+
+    fn form(down_after_ms: u32, options: &[&str]) -> Self {
         let servers = [(); 2].map(|()| RedisServer::with(options));
         let port = servers[0].port();
         assert_eq!(
@@ -35,7 +47,7 @@ impl Watched {
         );
         let config = format!(
             "sentinel monitor main 127.0.0.1 {port} 2\n\
-             sentinel down-after-milliseconds main 500\n\
+             sentinel down-after-milliseconds main {down_after_ms}\n\
              sentinel failover-timeout main 2000\n"
         );
         let sentinels = [(); 3].map(|()| RedisServer::sentinel(&config));
@@ -108,16 +120,21 @@ impl Watched {
             let replica = &self.servers[1 - master];
             if is_quiet && self.is_master(master) && self.is_master(1 - master) {
                 let port = self.servers[master].port().to_string();
-                replica.command(&["REPLICAOF", "127.0.0.1", &port]);
+                let _ = replica.try_command(&["REPLICAOF", "127.0.0.1", &port]);
             }
-            is_quiet && replica.info("master_link_status") == "up"
+            is_quiet && self.reports(1 - master, "master_link_status:up")
         });
     }
 
     fn is_master(&self, server: usize) -> bool {
-        self.servers[server]
-            .command(&["ROLE"])
-            .starts_with("master")
+        self.reports(server, "role:master")
+    }
+
+    /// Whether a server reports this about its replication. A Sentinel that changes the role of a server closes the
+    /// connections of its clients (`sentinelSendSlaveOf` in Redis' `sentinel.c`), so there may be no answer.
+    fn reports(&self, server: usize, line: &str) -> bool {
+        let info = self.servers[server].try_command(&["INFO", "replication"]);
+        info.is_ok_and(|info| info.contains(line))
     }
 
     /// Returns when the second server is master.

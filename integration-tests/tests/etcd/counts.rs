@@ -1,6 +1,6 @@
 //! Many locks and many waiters: requests, revisions, watches.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use etcd_client::{PutOptions, Txn, TxnOp};
 use futures_util::future::join_all;
@@ -20,8 +20,9 @@ async fn a_thousand_locks_and_hundreds_of_waiters_are_cheap() {
     let cluster = EtcdCluster::one();
     // A busy machine takes its time, also for all to leave at once.
     let patient = async || {
-        let store = store(&cluster).await;
-        let client = LockClient::builder(store).operation_timeout(2 * PATIENCE);
+        let builder = EtcdLock::builder(&cluster.url()).unwrap();
+        let store = builder.operation_timeout(PATIENCE).connect().await.unwrap();
+        let client = LockClient::builder(Arc::new(store)).operation_timeout(2 * PATIENCE);
         client.build().unwrap()
     };
     let (holders, waiters) = (patient().await, patient().await);

@@ -4,25 +4,19 @@ use std::{
     fs,
     path::Path,
     process::{Command, Stdio},
-    sync::Arc,
     time::Instant,
 };
 
 use integration_tests::{
     program,
-    servers::{Shared, redis::RedisServer, sentinel::Watched},
+    servers::{redis::RedisServer, sentinel::Watched},
 };
 use lock_core::{DistributedLock, LockClient, LostReason, Release, Severity};
 use lock_redis::RedisLock;
 
 use crate::support::*;
 
-fn shared() -> Arc<Watched> {
-    static SHARED: Shared<Watched> = Shared::new();
-    SHARED.get_or_start(Watched::start)
-}
-
-lock_core::conformance_tests!(Common::new(shared(), Watched::url));
+lock_core::conformance_tests!(Common::new(Watched::shared(), Watched::url));
 
 async fn client_of(servers: &Watched) -> LockClient {
     client_at(&servers.url()).await.build().unwrap()
@@ -62,6 +56,10 @@ async fn a_lock_that_a_fail_over_forgot_is_lost_at_once() {
     let other = client_of(&servers).await;
     let guard = holder.lock("l").ttl(ms(30_000)).acquire().await.unwrap();
     // As if it had come too late for the replica.
+    eventually("the lock is replicated", async || {
+        !servers.servers[1].keys("distlock:{l}*").is_empty()
+    })
+    .await;
     servers.servers[1].command(&["CONFIG", "SET", "replica-read-only", "no"]);
     servers.servers[1].command(&["FLUSHALL"]);
     servers.servers[0].kill();
@@ -140,7 +138,7 @@ async fn an_unknown_master_is_refused_at_once() {
 
 #[tokio::test]
 async fn missing_sentinels_are_reported() {
-    let servers = shared();
+    let servers = Watched::shared();
     let store = open(&servers.url()).await;
     let found = async |store: &RedisLock| {
         let findings = store.examine().await.unwrap();

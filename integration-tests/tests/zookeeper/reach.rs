@@ -104,7 +104,9 @@ async fn ensembles_are_reached_over_tls() {
     waiting.await.unwrap().unwrap().release().await.unwrap();
 
     // This server requires a login from clients without a certificate.
-    let why = ZooKeeperLock::connect(&server.url()).await.unwrap_err();
+    let builder = ZooKeeperLock::builder(&server.url()).unwrap();
+    let why = builder.operation_timeout(PATIENCE).connect().await;
+    let why = why.unwrap_err();
     assert!(why.to_string().contains("user"), "{why}");
     assert!(!why.is_retryable(), "{why}");
     let url = with_login(&server.url(), "me:right", "?auth=sasl");
