@@ -122,6 +122,9 @@ pub fn cargo() -> Command {
             cargo.env_remove(name);
         }
     }
+    // As in this workspace's profile, so that other workspaces use what is compiled.
+    let debug = "CARGO_PROFILE_DEV_DEBUG";
+    cargo.env(debug, env::var_os(debug).unwrap_or_else(|| "0".into()));
     cargo
 }
 

@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::{
-    env, fs,
+    fs,
     path::{Path, PathBuf},
     process::{Command, Output},
 };
@@ -13,8 +13,6 @@ use integration_tests::program::cargo;
 
 /// What the documents show instead of an address that exists.
 const ADDRESS: &str = "https://distlock.example/distlock";
-
-const DEBUG: &str = "CARGO_PROFILE_DEV_DEBUG";
 
 fn sources() -> PathBuf {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -31,10 +29,6 @@ fn run(folder: &Path, configure: impl FnOnce(&mut Command)) -> String {
         .args(["run", "--quiet", "--target-dir"])
         .arg(folder.join("target"));
     cargo.env("CARGO_BUILD_BUILD_DIR", compiled);
-    // Cargo compiles again what has other settings than the workspace's.
-    if env::var_os(DEBUG).is_none() {
-        cargo.env(DEBUG, "line-tables-only");
-    }
     configure(cargo.current_dir(folder));
     succeeded(&mut cargo)
 }
