@@ -150,6 +150,11 @@ impl Sessions {
     async fn connect(&self, length: Duration) -> Result<Client, StoreError> {
         /// The client of ZooKeeper allows a login two fifths of the session; a refused connection takes no time.
         const SLOW: Duration = Duration::from_secs(1);
+        /// The client sends its first SASL request without waiting for the session (`start_once` in its source). A
+        /// server with Netty sometimes answers that one first, which ends the connection.
+        const SASL_RETRIES: u32 = 10;
+        let is_sasl = self.ensemble.login.as_ref().is_some_and(|it| it.is_sasl);
+        let mut retries = if is_sasl { SASL_RETRIES } else { 0 };
         let addresses = self.ensemble.addresses();
         let (begin, limit) = (Instant::now(), self.operation_timeout());
         loop {
@@ -163,9 +168,10 @@ impl Sessions {
                     let is_slow = tried.elapsed() >= SLOW;
                     let why = self.unreachable().await;
                     // A busy member needs another try.
-                    if !is_slow || !why.is_transient() {
+                    if !why.is_transient() || (!is_slow && retries == 0) {
                         return Err(why);
                     }
+                    retries = retries.saturating_sub(1);
                 }
                 Ok(Ok(Err(why))) => return Err(store_error(why)),
                 _ => {

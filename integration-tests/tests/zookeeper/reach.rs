@@ -3,7 +3,7 @@
 use std::{path::Path, process::Command};
 
 use distlock::LockConfig;
-use integration_tests::{claims::*, servers::zookeeper::ZooKeeper};
+use integration_tests::{claims::*, proxy::Proxy, servers::zookeeper::ZooKeeper};
 use lock_core::{DistributedLock, Error, HoldId, LockClient, conformance::Subject};
 use lock_zookeeper::ZooKeeperLock;
 use zookeeper_client::Client;
@@ -215,4 +215,17 @@ async fn the_locks_of_a_user_need_the_password() {
     // A store without a user is still open to everybody.
     let store = common.open().await;
     granted(&*store, &claim("l")).await;
+}
+
+/// A healthy server sometimes breaks such a login, by answering in the wrong order.
+#[tokio::test]
+async fn a_login_by_sasl_that_breaks_is_repeated() {
+    let common = Common::of(1);
+    let proxy = Proxy::start(&common.0.addresses()[0]).await.unwrap();
+    proxy.faults().lose_request(1);
+    let url = format!("zk://me:right@{}?auth=sasl", proxy.address());
+    let builder = ZooKeeperLock::builder(&url).unwrap().prefix(&common.1);
+    let store = builder.operation_timeout(PATIENCE).connect().await.unwrap();
+    assert_eq!(proxy.faults().cuts(), 1);
+    granted(&store, &claim("l")).await;
 }
