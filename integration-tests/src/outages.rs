@@ -166,6 +166,11 @@ async fn a_failed_renewal_is_retried(remote: &dyn Remote) {
         proxy.faults().heal();
         assert!(guard.is_held());
     }
+    // The faults may have used up most of the lease.
+    eventually("it is renewed", async || {
+        guard.renew(ms(9000)).await.is_ok()
+    })
+    .await;
     // Replaced by somebody else: the next renewal ends it, and changes nothing.
     assert!(rival.force_release("retried", None).await.unwrap());
     let other = claim("retried");

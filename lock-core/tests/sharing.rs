@@ -102,11 +102,13 @@ async fn a_downgrade_overtakes_a_renewal() {
 #[tokio::test]
 async fn a_downgrade_without_an_answer_is_repeated() {
     let faulty = Faulty::new(&MemoryLock::new());
-    let client = LockClient::builder(faulty.store()).ttl(600 * MS);
+    let client = LockClient::builder(faulty.store()).ttl(3000 * MS);
     let client = client.build().unwrap();
     let mut guard = client.acquire("k").await.unwrap();
-    faulty.faults.renew.set_for(1, Fault::Refuse);
+    // More than once, since the watchdog may renew first.
+    faulty.faults.renew.set(Fault::Refuse);
     let failed = guard.downgrade().await;
+    faulty.faults.renew.set(Fault::None);
     assert!(matches!(failed, Err(Error::Store { .. })), "{failed:?}");
     assert_eq!(guard.mode(), Mode::READ);
     let read = client.read("k").wait(Duration::from_secs(20)).acquire();
