@@ -8,8 +8,8 @@ use std::{sync::Arc, task::Poll};
 
 use common::{Fault, Faulty, MS};
 use lock_core::{
-    Asker, Attempt, Claim, DistributedLock, FencingToken, HoldId, Majority, MemoryLock, OwnerId,
-    Renewal, Ttl,
+    Asker, Attempt, Claim, DistributedLock, Error, FencingToken, HoldId, LockClient, Majority,
+    MemoryLock, OwnerId, Release, Renewal, Ttl,
 };
 use tokio::time::timeout;
 
@@ -72,6 +72,40 @@ async fn an_operator_learns_what_has_ended() {
     acquire(&majority, &holder).await;
     assert!(majority.force_release(&holder.key, None).await.unwrap());
     assert!(!majority.force_release(&holder.key, None).await.unwrap());
+}
+
+#[tokio::test]
+async fn a_release_reports_a_lock_that_a_majority_has_lost() {
+    for left in 0..3 {
+        let (stores, majority) = three();
+        let locks = LockClient::new(Arc::new(majority));
+        let guard = locks.acquire("l").await.unwrap();
+        let key = guard.key().clone();
+        for lost in [(left + 1) % 3, (left + 2) % 3] {
+            assert!(
+                stores[lost]
+                    .store()
+                    .force_release(&key, None)
+                    .await
+                    .unwrap()
+            );
+        }
+        let released = guard.release().await;
+        assert!(matches!(released, Err(Error::Lost { .. })), "{released:?}");
+        assert_eq!(stores[left].store().inspect(&key).await.unwrap(), None);
+    }
+}
+
+/// One store has missed the grant, and another one misses the release.
+#[tokio::test]
+async fn a_release_reports_no_loss_that_only_a_minority_knows() {
+    let (stores, majority) = three();
+    stores[1].faults.acquire.set(Fault::Refuse);
+    let holder = claim();
+    acquire(&majority, &holder).await;
+    stores[2].faults.release.set(Fault::Refuse);
+    let released = majority.release(&holder).await.unwrap();
+    assert_eq!(released, Release::Released { holds: 0 });
 }
 
 /// The first guard of the owner keeps its token, so the second one must not get a larger one.

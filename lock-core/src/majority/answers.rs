@@ -42,11 +42,16 @@ impl<T> Answers<T> {
         }
         if held.len() >= self.majority {
             Ok(Ok(held))
-        } else if gone.len() > self.by_store.len() - self.majority {
+        } else if self.leaves_no_majority(gone.len()) {
             Ok(Err(gone.contains(&true)))
         } else {
             Err(self.failure())
         }
+    }
+
+    /// Whether the rest is less than a majority without so many stores.
+    pub(super) fn leaves_no_majority(&self, count: usize) -> bool {
+        self.by_store.len() - count < self.majority
     }
 
     /// Why there is no majority.

@@ -315,10 +315,14 @@ impl Majority {
             Release::Released { holds } => Some(*holds),
             _ => None,
         });
+        let unknown = answers.given().filter(|it| **it == Release::NotHeld);
+        let held = !answers.leaves_no_majority(unknown.count());
         Ok(match holds.max() {
-            Some(holds) => Release::Released { holds },
+            Some(holds) if held => Release::Released { holds },
+            // The store with the queue hands the lock to a waiter before the others know of it.
+            Some(_) if claim.queue => Release::Withdrawn,
             None if answers.given().any(|it| *it == Release::Withdrawn) => Release::Withdrawn,
-            None => Release::NotHeld,
+            _ => Release::NotHeld,
         })
     }
 }
