@@ -242,6 +242,10 @@ impl PostgresServer {
         self.signal_all(Signal::KILL);
         if let Some(mut process) = self.process.take() {
             process.kill();
+            // Nobody else would remove it, and with 4,096 of them no Postgres starts on this machine.
+            if let Some(segment) = self.segment() {
+                let _ = Command::new("ipcrm").args(["-m", &segment]).output();
+            }
         }
     }
 
@@ -278,6 +282,8 @@ impl PostgresServer {
             .args(["-c", "log_line_prefix=%m [%p] %a "])
             .args(["-c", "lc_messages=C"])
             .args(["-c", "fsync=off"])
+            // In its folder: what a killed server has in /dev/shm stays until the machine restarts.
+            .args(["-c", "dynamic_shared_memory_type=mmap"])
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .stdout(Stdio::null())
             .stderr(log);
@@ -322,11 +328,21 @@ impl PostgresServer {
         }
     }
 
-    /// What the server says of itself to `pg_ctl`, in the eighth line of its lock file.
+    /// What the server says of itself to `pg_ctl`.
     fn is_ready(&self) -> bool {
-        let file = fs::read_to_string(self.data().join("postmaster.pid")).unwrap_or_default();
-        let status = file.lines().nth(7).unwrap_or_default();
-        status.trim_end() == "ready"
+        self.lock_file(8).is_some_and(|status| status == "ready")
+    }
+
+    /// The id of its segment of System V shared memory.
+    fn segment(&self) -> Option<String> {
+        self.lock_file(7)
+    }
+
+    /// The last word of a line of its lock file; Postgres' `pidfile.h` numbers the lines.
+    fn lock_file(&self, line: usize) -> Option<String> {
+        let file = fs::read_to_string(self.data().join("postmaster.pid")).ok()?;
+        let word = file.lines().nth(line - 1)?.split_whitespace().last()?;
+        Some(word.to_owned())
     }
 
     fn signal_all(&self, signal: Signal) {
@@ -461,6 +477,23 @@ fn copy_cluster(from: &Path, to: &Path) {
 #[cfg(all(test, debug_assertions))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_server_leaves_no_shared_memory_behind() {
+        let server = PostgresServer::start();
+        let pid = server.process().expect("it runs").pid();
+        let maps = fs::read_to_string(format!("/proc/{pid}/maps")).expect("its memory");
+        assert!(!maps.contains("/dev/shm/PostgreSQL"), "{maps}");
+        let segment = server.segment().expect("a segment");
+        let exists = || {
+            let all = fs::read_to_string("/proc/sysvipc/shm").expect("all segments");
+            all.lines()
+                .any(|line| line.split_whitespace().nth(1) == Some(&segment))
+        };
+        assert!(exists());
+        drop(server);
+        crate::servers::until("the segment is removed", || !exists());
+    }
 
     #[tokio::test]
     async fn a_connection_leads_a_process_group_but_no_session() {
