@@ -135,8 +135,11 @@ impl Handle {
         self.attempts.lock().push(opening.boxed().shared());
     }
 
-    fn discard(&self) {
-        self.store.lock().take();
+    /// Gives up a handle on which a request has timed out, unless it was replaced already.
+    fn discard(&self, silent: &Arc<dyn DistributedLock>) {
+        self.store
+            .lock()
+            .take_if(|store| Arc::ptr_eq(store, silent));
     }
 
     /// Keeps a handle that was discarded, and has answered after all.
@@ -176,7 +179,7 @@ async fn renew(shared: &Shared, handle: &Handle, mut batch: Vec<Arc<Held>>) {
     }
     // The connection may be dead: the next try uses another one. Or the link is slow: then this answer
     // still counts, and the connection is kept.
-    handle.discard();
+    handle.discard(&store);
     answered(shared, &batch, sent, Vec::new());
     if let Ok(answers) = timeout(shared.operation_timeout, sending).await
         && answers.iter().any(Result::is_ok)
@@ -240,13 +243,19 @@ async fn send(store: &dyn DistributedLock, locks: &[Arc<Held>], limit: Duration)
 
 async fn withdraw(shared: &Shared, handle: &Handle, withdrawal: Withdrawal) {
     let (claim, mode) = (withdrawal.claim(), withdrawal.mode());
-    let work = async { verbs::release(&*handle.get(shared).await?, claim, mode).await };
+    let mut used = None;
+    let work = async {
+        let store = used.insert(handle.get(shared).await?);
+        verbs::release(&**store, claim, mode).await
+    };
     let limit = shared.operation_timeout;
     let answer = match timeout(limit, AssertUnwindSafe(work).catch_unwind()).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(_)) => Err(StoreError::transient("the store panicked")),
         Err(_) => {
-            handle.discard();
+            if let Some(store) = &used {
+                handle.discard(store);
+            }
             Err(StoreError::transient("no answer in time"))
         }
     };

@@ -216,13 +216,13 @@ async fn shutdown_releases_and_reports() {
 #[tokio::test]
 async fn drain_waits_for_running_work() {
     let (store, _faulty, client) = setup();
-    let guard = client.lock("k").ttl(200 * MS).acquire().await.unwrap();
+    let guard = client.lock("k").ttl(1000 * MS).acquire().await.unwrap();
     let drain = tokio::spawn(client.clone().drain(20_000 * MS));
     eventually("closed for new work", async || {
         matches!(client.try_acquire("other").await, Err(Error::Closed))
     })
     .await;
-    tokio::time::sleep(600 * MS).await;
+    tokio::time::sleep(3000 * MS).await;
     assert!(guard.is_held(), "renewed for three ttls of draining");
     assert!(matches!(
         rival(&store).try_acquire("k").await,
@@ -231,4 +231,21 @@ async fn drain_waits_for_running_work() {
     guard.release().await.unwrap();
     assert!(drain.await.unwrap().is_clean());
     assert!(is_free(&store, "k").await);
+}
+
+/// Requests on a dead connection time out one after the other; its successor is not to blame for them.
+#[tokio::test]
+async fn a_dead_handle_is_replaced_only_once() {
+    let (store, faulty, _) = setup();
+    let client = LockClient::builder(faulty.store()).operation_timeout(2000 * MS);
+    let client = client.build().unwrap();
+    faulty.faults.release.set_for(2, Fault::Hang);
+    for key in ["first", "second"] {
+        drop(client.acquire(key).await.unwrap());
+        tokio::time::sleep(300 * MS).await;
+    }
+    for key in ["first", "second"] {
+        eventually("released", async || is_free(&store, key).await).await;
+    }
+    assert_eq!(faulty.faults.dedicated.calls(), 2);
 }
