@@ -33,8 +33,7 @@ endurance: ## 10,000 dropped acquires, 1,000 pauses and 100,000 names on each st
 
 mutants: ## change the code in 1,500 ways, one by one: does a test notice? takes days; see docs/reliability.md
 	mkdir -p target/mutants
-	-$(CARGO) mutants --package lock-core --output target/mutants/core $(MUTANTS) -- \
-		-E 'not test(blocked_runtime)' # takes most of a minute, and fails beside other work
+	-$(CARGO) mutants --package lock-core --output target/mutants/core $(MUTANTS)
 	-for store in redis postgres etcd sqlite; do \
 		$(CARGO) mutants --package lock-$$store --output target/mutants/$$store $(MUTANTS) \
 			--test-package lock-$$store,integration-tests -- --lib --test $$store; \

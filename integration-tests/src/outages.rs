@@ -214,7 +214,9 @@ async fn an_outage_is_shorter_or_longer_than_the_ttl(remote: &dyn Remote) {
 /// ttl.
 async fn cancelled_attempts_are_undone(remote: &dyn Remote) {
     let proxy = Proxy::start(remote.address()).await.unwrap();
-    let (client, rival) = (hasty(remote, &proxy).await, undisturbed(remote).await);
+    // With time to connect: that takes several of the delayed answers, on a server that is busy.
+    let store = remote.open(&proxy.address().to_string(), PATIENCE).await;
+    let (client, rival) = (LockClient::new(store.unwrap()), undisturbed(remote).await);
     proxy.faults().delay_replies(ms(60));
     for _ in 0..30 {
         let patience = ms(rand::rng().random_range(0..120));

@@ -189,7 +189,7 @@ impl LockGuard {
     /// # use std::{sync::Arc, time::Duration};
     /// # use lock_core::{LockClient, MemoryLock};
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-    /// # let locks = LockClient::builder(Arc::new(MemoryLock::new())).ttl(Duration::from_millis(300)).build()?;
+    /// # let locks = LockClient::builder(Arc::new(MemoryLock::new())).ttl(Duration::from_secs(1)).build()?;
     /// let guard = locks.acquire("reindex").await?;
     /// locks.request_release("reindex", "a new version is rolled out").await?;
     /// let why = guard.release_request().await;

@@ -164,7 +164,7 @@ async fn failures_and_losses_are_counted_exactly() {
     assert_eq!(manual.lost().await, LostReason::Expired);
     let asked = faults.renew.calls();
     faults.renew.set(Fault::Refuse);
-    let cut_off = client.lock("f").ttl(100 * MS).acquire().await.unwrap();
+    let cut_off = client.lock("f").ttl(1000 * MS).acquire().await.unwrap();
     assert_eq!(cut_off.lost().await, LostReason::Unreachable);
 
     // Nothing is in flight any more. Lost locks are released when their guards are dropped.

@@ -76,7 +76,7 @@ async fn a_downgrade_goes_back_to_the_permits_it_had() {
 #[tokio::test]
 async fn a_downgrade_overtakes_a_renewal() {
     let faulty = Faulty::new(&MemoryLock::new());
-    let ttl = 600 * MS;
+    let ttl = 1500 * MS;
     let client = LockClient::builder(faulty.store())
         .ttl(ttl)
         .build()

@@ -26,9 +26,9 @@ fn client(store: &MemoryLock) -> LockClient {
 async fn a_guard_moves_between_tasks_and_threads() {
     let store = MemoryLock::new();
     let client = client(&store);
-    let guard = client.lock("k").ttl(200 * MS).acquire().await.unwrap();
+    let guard = client.lock("k").ttl(1000 * MS).acquire().await.unwrap();
     let guard = tokio::spawn(async move {
-        tokio::time::sleep(500 * MS).await;
+        tokio::time::sleep(2500 * MS).await;
         guard
     })
     .await
@@ -133,7 +133,6 @@ async fn validity_needs_no_store() {
     let faulty = Faulty::new(&store);
     let client = LockClient::new(faulty.store());
     for fault in [Fault::None, Fault::Hang] {
-        let start = Instant::now();
         let guard = client
             .lock(format!("{fault:?}"))
             .ttl(400 * MS)
@@ -141,10 +140,12 @@ async fn validity_needs_no_store() {
             .acquire()
             .await
             .unwrap();
+        let acquired = Instant::now();
         faulty.faults.renew.set(fault);
         faulty.faults.release.set(fault);
         while guard.is_held() {
-            assert!(guard.valid_for() <= (400 * MS).saturating_sub(start.elapsed()) + 5 * MS);
+            let left = (400 * MS).saturating_sub(acquired.elapsed());
+            assert!(guard.valid_for() <= left);
             tokio::time::sleep(10 * MS).await;
         }
         assert_eq!(guard.lost().await, LostReason::Expired);
@@ -156,14 +157,14 @@ async fn validity_needs_no_store() {
 async fn the_wait_is_the_wait() {
     let store = MemoryLock::new();
     let client = client(&store);
-    let held = client.lock("k").ttl(300 * MS).acquire().await.unwrap();
+    let held = client.lock("k").ttl(1000 * MS).acquire().await.unwrap();
     // Longer than several ttls of both clients, and then granted.
     let patient = {
         let client = client.clone();
         tokio::spawn(async move {
             client
                 .lock("k")
-                .ttl(200 * MS)
+                .ttl(1000 * MS)
                 .wait(60_000 * MS)
                 .acquire()
                 .await
@@ -173,12 +174,12 @@ async fn the_wait_is_the_wait() {
     let error = client
         .lock("k")
         .ttl(60_000 * MS)
-        .wait(700 * MS)
+        .wait(2500 * MS)
         .acquire()
         .await
         .unwrap_err();
     assert!(matches!(error, Error::Timeout { .. }), "{error}");
-    assert!(start.elapsed() >= 700 * MS);
+    assert!(start.elapsed() >= 2500 * MS);
     assert!(start.elapsed() < 20_000 * MS, "not the ttl");
     for none in [Wait::No, Wait::from(Duration::ZERO)] {
         let error = client.lock("k").wait(none).acquire().await.unwrap_err();

@@ -7,99 +7,45 @@ mod common;
 use std::{
     sync::{Arc, atomic::Ordering},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use common::{Fault, Faulty, MS, eventually, is_free};
 use lock_core::{
     DistributedLock, Error, LockClient, LockGuard, LostReason, ManualClock, MemoryLock, Wait,
 };
-use parking_lot::Mutex;
 
 fn client(store: &MemoryLock) -> LockClient {
     LockClient::new(Arc::new(store.handle()))
 }
 
-/// All threads of the application's runtime are blocked for three ttls, fifty times; no lock is
-/// lost.
+/// In fifty applications, all threads of the runtime are blocked for three ttls; no lock is lost.
 #[test]
 fn a_blocked_runtime_loses_no_lock() {
-    // Ten applications at the same time, since they only block.
     thread::scope(|scope| {
-        for _ in 0..10 {
-            scope.spawn(|| block_runtime(5));
+        for _ in 0..50 {
+            scope.spawn(block_runtime);
         }
     });
 }
 
-/// Blocks a runtime of its own this many times; a round counts only if the machine lets the
-/// watchdog run.
-fn block_runtime(times: usize) {
-    const TTL: Duration = Duration::from_millis(300);
+fn block_runtime() {
+    const TTL: Duration = Duration::from_millis(1500);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .unwrap();
-    let store = MemoryLock::new();
-    let client = client(&store);
-    let stalls = Stalls::watch();
-    let mut blocks = 0;
-    for _ in 0..20 * times {
-        let locks: Vec<LockGuard> = runtime.block_on(async {
-            let mut locks = Vec::new();
-            for n in 0..10 {
-                let lock = client.lock(format!("k{n}")).ttl(TTL).wait(Wait::Forever);
-                locks.push(lock.acquire().await.unwrap());
-            }
-            locks
-        });
-        stalls.longest();
-        // The two workers, and this thread as the third.
-        let workers: Vec<_> = (0..2)
-            .map(|_| runtime.spawn(async { thread::sleep(3 * TTL) }))
-            .collect();
-        thread::sleep(3 * TTL);
-        for worker in workers {
-            runtime.block_on(worker).unwrap();
-        }
-        let held = locks.iter().all(LockGuard::is_held);
-        // If the machine runs no thread of this process for so long, nothing can be renewed.
-        if stalls.longest() < TTL / 3 {
-            assert!(held);
-            blocks += 1;
-        }
-        if blocks == times {
-            return;
-        }
+    let client = client(&MemoryLock::new());
+    let acquire = |n| runtime.block_on(client.lock(format!("k{n}")).ttl(TTL).acquire());
+    let locks: Vec<_> = (0..10).map(|n| acquire(n).unwrap()).collect();
+    // The two workers, and this thread as the third.
+    let workers = [(); 2].map(|()| runtime.spawn(async { thread::sleep(3 * TTL) }));
+    thread::sleep(3 * TTL);
+    for worker in workers {
+        runtime.block_on(worker).unwrap();
     }
-    panic!("the machine stood still in most of the rounds");
-}
-
-/// Measures for how long the machine does not run this process.
-struct Stalls(Arc<Mutex<Duration>>);
-
-impl Stalls {
-    fn watch() -> Self {
-        let longest = Arc::new(Mutex::new(Duration::ZERO));
-        let watched = Arc::downgrade(&longest);
-        thread::spawn(move || {
-            let mut last = Instant::now();
-            while let Some(longest) = watched.upgrade() {
-                thread::sleep(5 * MS);
-                let gap = last.elapsed();
-                last = Instant::now();
-                let mut longest = longest.lock();
-                *longest = gap.max(*longest);
-            }
-        });
-        Self(longest)
-    }
-
-    /// The longest time since the last call.
-    fn longest(&self) -> Duration {
-        std::mem::take(&mut self.0.lock())
-    }
+    assert!(locks.iter().all(LockGuard::is_held));
 }
 
 /// The application's runtime is gone; the lock is held until its guard is dropped, which needs no
@@ -110,10 +56,10 @@ fn a_runtime_that_is_gone_loses_no_lock() {
     let client = client(&store);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let guard = runtime
-        .block_on(client.lock("k").ttl(200 * MS).acquire())
+        .block_on(client.lock("k").ttl(1000 * MS).acquire())
         .unwrap();
     runtime.shutdown_background();
-    thread::sleep(800 * MS);
+    thread::sleep(2500 * MS);
     assert!(guard.is_held());
     drop(guard);
     let other = tokio::runtime::Runtime::new().unwrap();
@@ -128,8 +74,8 @@ async fn a_leaked_guard_ends_with_max_hold() {
     let start = std::time::Instant::now();
     let guard = client
         .lock("k")
-        .ttl(200 * MS)
-        .max_hold(700 * MS)
+        .ttl(1000 * MS)
+        .max_hold(2500 * MS)
         .acquire()
         .await
         .unwrap();
@@ -141,7 +87,7 @@ async fn a_leaked_guard_ends_with_max_hold() {
         .acquire()
         .await
         .unwrap();
-    assert!(start.elapsed() >= 600 * MS, "it was renewed until then");
+    assert!(start.elapsed() >= 2400 * MS, "it was renewed until then");
     assert!(next.token() > token);
 }
 
@@ -152,8 +98,8 @@ async fn max_hold_warns_and_ends() {
     let client = client(&store);
     let guard = client
         .lock("k")
-        .ttl(300 * MS)
-        .max_hold(900 * MS)
+        .ttl(2000 * MS)
+        .max_hold(4000 * MS)
         .acquire()
         .await
         .unwrap();
@@ -583,7 +529,7 @@ async fn a_lock_is_handed_over() {
     let store = MemoryLock::new();
     let faulty = Faulty::new(&store);
     let (here, there) = (LockClient::new(faulty.store()), client(&store));
-    let guard = here.lock("k").ttl(600 * MS).acquire().await.unwrap();
+    let guard = here.lock("k").ttl(1000 * MS).acquire().await.unwrap();
     let token = guard.token();
     let parcel = serde_json::to_string(&guard.detach().unwrap()).unwrap();
     assert_eq!(here.held_count(), 0);
@@ -592,7 +538,7 @@ async fn a_lock_is_handed_over() {
     let guard = there.attach(&handoff, None).await.unwrap();
     assert_eq!(guard.token(), token);
     let calls = faulty.faults.renew.calls();
-    tokio::time::sleep(1500 * MS).await;
+    tokio::time::sleep(2500 * MS).await;
     assert!(guard.is_held(), "renewed there");
     // One may have been on its way. Here there would have been seven.
     assert!(faulty.faults.renew.calls() <= calls + 1, "and not here");

@@ -24,7 +24,7 @@ async fn proxied(place: &Place, proxy: &Proxy, timeout: Duration) -> Arc<Postgre
 async fn a_lost_reply_is_resolved_by_a_repeat() {
     let place = Place::shared();
     let proxy = Proxy::start(place.server.address()).await.unwrap();
-    let store = proxied(&place, &proxy, millis(500)).await;
+    let store = proxied(&place, &proxy, secs(2)).await;
     for cut in [false, true] {
         let a = claim("k", 30_000);
         // The statement is prepared by now.
@@ -64,7 +64,7 @@ async fn a_lost_reply_is_resolved_by_a_repeat() {
 async fn a_release_again_leaves_the_next_owner_alone() {
     let place = Place::shared();
     let proxy = Proxy::start(place.server.address()).await.unwrap();
-    let store = proxied(&place, &proxy, millis(500)).await;
+    let store = proxied(&place, &proxy, secs(2)).await;
     let direct = place.store().await;
     let a = claim("k", 30_000);
     granted(store.try_acquire(&a).await.unwrap());
@@ -86,7 +86,7 @@ async fn a_release_again_leaves_the_next_owner_alone() {
 #[tokio::test]
 async fn a_late_acquire_does_not_overtake_its_withdrawal() {
     let place = Place::on(Arc::new(PostgresServer::start()));
-    let builder = place.builder().operation_timeout(millis(300));
+    let builder = place.builder().operation_timeout(secs(1));
     let store = Arc::new(builder.connect().await.unwrap());
     for _ in 0..3 {
         let a = claim("k", 60_000);

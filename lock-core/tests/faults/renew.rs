@@ -66,10 +66,10 @@ async fn the_first_lock_of_a_client_is_kept_though_connecting_takes_long() {
 async fn answers_to_renewals_count_however_late_they_are() {
     let (_store, faulty, _) = setup();
     let client = LockClient::new(faulty.store());
-    let guard = client.lock("k").ttl(1500 * MS).acquire().await.unwrap();
-    faulty.faults.renew.set(Fault::Late(500 * MS));
+    let guard = client.lock("k").ttl(3000 * MS).acquire().await.unwrap();
+    faulty.faults.renew.set(Fault::Late(1000 * MS));
     let start = Instant::now();
-    while start.elapsed() < 4000 * MS {
+    while start.elapsed() < 7000 * MS {
         assert!(guard.is_held(), "lost after {:?}", start.elapsed());
         tokio::time::sleep(20 * MS).await;
     }
@@ -80,7 +80,7 @@ async fn answers_to_renewals_count_however_late_they_are() {
 #[tokio::test]
 async fn unanswered_renewals_end_in_unreachable() {
     let (store, faulty, client) = setup();
-    let guard = client.lock("k").ttl(600 * MS).acquire().await.unwrap();
+    let guard = client.lock("k").ttl(2000 * MS).acquire().await.unwrap();
     faulty.faults.renew.set(Fault::Hang);
     guard.expiring().await;
     assert!(guard.is_held(), "expiring comes before lost");
@@ -110,7 +110,7 @@ async fn unanswered_renewals_end_in_unreachable() {
 async fn failed_renewals_are_retried() {
     panic_quietly_in_the_watchdog();
     let (_store, faulty, client) = setup();
-    let guard = client.lock("k").ttl(1000 * MS).acquire().await.unwrap();
+    let guard = client.lock("k").ttl(1500 * MS).acquire().await.unwrap();
     for fault in [Fault::Refuse, Fault::Hang, Fault::Panic, Fault::Forbid] {
         let before = faulty.faults.renew.calls();
         faulty.faults.renew.set_for(1, fault);
@@ -133,7 +133,7 @@ async fn a_lock_that_was_lost_is_renewed_when_acquired_again() {
     faulty.faults.renew.set(Fault::None);
     let second = client
         .lock("k")
-        .ttl(300 * MS)
+        .ttl(1000 * MS)
         .wait(Wait::Forever)
         .acquire()
         .await
@@ -154,11 +154,11 @@ async fn a_lock_that_was_lost_is_renewed_when_acquired_again() {
 #[tokio::test]
 async fn a_renewal_that_finds_nothing_is_the_last() {
     let (store, faulty, client) = setup();
-    let guard = client.lock("k").ttl(300 * MS).acquire().await.unwrap();
+    let guard = client.lock("k").ttl(1000 * MS).acquire().await.unwrap();
     assert!(rival(&store).force_release("k", None).await.unwrap());
     assert_eq!(guard.lost().await, LostReason::ForceReleased);
     let calls = faulty.faults.renew.calls();
-    tokio::time::sleep(500 * MS).await;
+    tokio::time::sleep(1000 * MS).await;
     assert_eq!(faulty.faults.renew.calls(), calls);
     let releases = faulty.faults.release.calls();
     assert!(matches!(guard.release().await, Err(Error::Lost { .. })));
@@ -176,13 +176,13 @@ async fn a_panic_in_a_renewal_stays_with_its_lock() {
     let (_store, faulty, client) = setup();
     let poisoned = client
         .lock("poisoned")
-        .ttl(400 * MS)
+        .ttl(1000 * MS)
         .acquire()
         .await
         .unwrap();
     let healthy = client
         .lock("healthy")
-        .ttl(400 * MS)
+        .ttl(1000 * MS)
         .acquire()
         .await
         .unwrap();
