@@ -181,6 +181,8 @@ async fn renew(shared: &Shared, handle: &Handle, mut batch: Vec<Arc<Held>>) {
     // still counts, and the connection is kept.
     handle.discard(&store);
     answered(shared, &batch, sent, Vec::new());
+    // The next try needs a round, and otherwise only the end of this job starts one.
+    shared.wake.notify_one();
     if let Ok(answers) = timeout(shared.operation_timeout, sending).await
         && answers.iter().any(Result::is_ok)
     {

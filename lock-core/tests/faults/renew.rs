@@ -233,6 +233,23 @@ async fn a_dead_handle_is_replaced_in_time() {
     assert!(guard.is_held());
 }
 
+/// Nothing else wakes the watchdog after the second time-out: it still waits for both late answers.
+#[tokio::test]
+async fn a_renewal_that_timed_out_is_repeated_in_time() {
+    let (_store, faulty, _) = setup();
+    let client = LockClient::new(faulty.store());
+    let guard = client.lock("k").ttl(3000 * MS).acquire().await.unwrap();
+    let renewals = &faulty.faults.renew;
+    eventually("it renews", async || renewals.calls() > 0).await;
+    renewals.set_for(2, Fault::Hang);
+    let before = renewals.calls();
+    eventually("it is renewed again, or lost", async || {
+        renewals.calls() > before + 3 || !guard.is_held()
+    })
+    .await;
+    assert!(guard.is_held());
+}
+
 /// Work that outlives its lease still returns its result, and no release delays that.
 #[tokio::test]
 async fn the_result_of_work_that_came_too_late_is_kept() {
