@@ -1,6 +1,6 @@
 //! Several independent servers, of which more than half have to grant a lock.
 
-use std::{process::Command, sync::Arc, time::Instant};
+use std::{cell::RefCell, process::Command, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
@@ -182,19 +182,21 @@ async fn the_clock_of_one_server_may_jump() {
 async fn nobody_starves() {
     let servers = independent();
     let clients = join_all((0..16).map(|_| client_of(&servers))).await;
-    let all = clients.iter().map(async |client| {
-        let mut waits = Vec::new();
-        for _ in 0..5 {
+    let order = RefCell::new(Vec::new());
+    let all = clients.iter().enumerate().map(async |(index, client)| {
+        for _ in 0..3 {
             let guard = client.lock("l").wait(PATIENCE).acquire().await.unwrap();
-            waits.push(guard.waited());
+            order.borrow_mut().push(index);
+            // Until the last round, all the others are waiting when the lock becomes free.
+            if order.borrow().len() <= 2 * clients.len() + 1 {
+                queued(&**client.store(), "l", clients.len() - 1).await;
+            }
             guard.release().await.unwrap();
         }
-        waits
     });
-    let waits: Vec<_> = join_all(all).await.into_iter().flatten().collect();
-    let mean = waits.iter().sum::<std::time::Duration>() / waits.len() as u32;
-    let longest = *waits.iter().max().unwrap();
-    assert!(longest < 3 * mean, "{longest:?}, and {mean:?} on average");
+    join_all(all).await;
+    let order = order.into_inner();
+    assert_eq!(order, order[..clients.len()].repeat(3));
 }
 
 #[tokio::test]
