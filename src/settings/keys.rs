@@ -16,7 +16,7 @@ use lock_core::backend::Setting;
 #[derive(Debug)]
 #[cfg_attr(
     not(test),
-    expect(dead_code, reason = "part of it is for the page only")
+    expect(dead_code, reason = "some fields are used only by the generated page")
 )]
 pub(super) struct Key {
     /// Its name, with the section and a dot if it has one.
@@ -30,14 +30,14 @@ pub(super) struct Key {
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(
     not(test),
-    expect(dead_code, reason = "part of it is for the page only")
+    expect(dead_code, reason = "some fields are used only by the generated page")
 )]
 pub(super) enum Range {
     /// Between two durations, or one of these words.
     Time(Duration, Duration, &'static [&'static str]),
     Count(u64, u64),
     Words(&'static [&'static str]),
-    /// Describes the text.
+    /// A string, with a description of its valid values.
     Text(&'static str),
 }
 
@@ -109,7 +109,7 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 const YEAR: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 const DECADE: Duration = Duration::from_secs(10 * 366 * 24 * 60 * 60);
 const FLAG: Range = Range::Words(&["false", "true"]);
-const FILE: Range = Range::Text("a file in PEM format");
+const FILE: Range = Range::Text("PEM file");
 
 const fn time(least: Duration, most: Duration) -> Range {
     Range::Time(least, most, &[])
@@ -160,164 +160,157 @@ const fn count(name: &'static str, setting: &Setting<usize>, about: &'static str
 pub(super) const KEYS: &[Key] = &[
     key(
         "url",
-        Range::Text("the URL of a store that is compiled in; it must be set"),
+        Range::Text("URL of an enabled store"),
         "",
-        "the store; it may contain a password, which is never shown",
+        "The store. Required.",
     ),
     key(
         "prefix",
         Range::Text(
-            "Redis: 1 to 100 bytes without braces; etcd: 1 to 100 bytes without colons; Postgres: \
-             1 to 40 lower-case letters, digits and `_`; ZooKeeper: 1 to 100 bytes that are the name of a \
-             node; not for SQLite and memory",
+            "1 to 100 bytes without braces (Redis) or colons (etcd); a node name (ZooKeeper); 1 to \
+         40 lowercase letters, digits or `_` (Postgres)",
         ),
         "distlock",
-        "the beginning of all keys or tables; separates the applications that use a store",
+        "Namespace for keys or tables. Separates applications that share a store.",
     ),
     key(
         "ttl",
         time(MS, YEAR),
         "30s",
-        "the length of a lease: how long a lock stays taken when its holder has crashed",
+        "Lease duration: how long a crashed holder blocks others.",
     ),
     key(
         "wait",
         Range::Time(MS, DECADE, &["none", "forever"]),
         "35s",
-        "how long an acquire waits while the lock is busy",
+        "How long to wait for a busy lock.",
     ),
     key(
         "max_hold",
         time(MS, DECADE),
         "",
-        "the longest time that a lock may be held in all; no limit unless set",
+        "Maximum total hold time. Unlimited by default.",
     ),
     key(
         "renewal",
         time(MS, YEAR),
         "",
-        "how long after a grant or a renewal the lease is renewed, shorter than `ttl`; a third of the ttl \
-         unless set",
+        "Renewal interval. Defaults to a third of `ttl`.",
     ),
     key(
         "operation_timeout",
         time(MS, HOUR),
         "5s",
-        "how long one request to the store may take",
+        "Timeout for one store operation.",
     ),
     key(
         "max_holds",
         Range::Count(1, u32::MAX as u64),
         "1000",
-        "how often an owner may enter one lock",
+        "Maximum hold count of a reentrant lock.",
     ),
     key(
         "label",
         Range::Text("1 to 255 bytes without control characters"),
         "",
-        "a name that others see when they inspect a lock, and the label `client` of metrics",
+        "Client name, shown by `inspect` and in the `client` metric label.",
     ),
     key(
         "metrics_by_key",
         FLAG,
         "false",
-        "whether every metric has the lock's key as a label, which costs a series for each",
+        "Labels metrics with the lock key, adding series for every key.",
     ),
     key(
         "tls.ca",
         FILE,
         "",
-        "the authorities to trust instead of the system's",
+        "CA certificates to trust instead of the system roots.",
     ),
-    key(
-        "tls.certificate",
-        FILE,
-        "",
-        "the client's own certificate; with `tls.key`",
-    ),
+    key("tls.certificate", FILE, "", "Client certificate."),
     key(
         "tls.key",
         FILE,
         "",
-        "the key of that certificate; with `tls.certificate`",
+        "Private key for the client certificate.",
     ),
     #[cfg(feature = "redis")]
     duration(
         "redis.operation_timeout",
         &lock_redis::settings::OPERATION_TIMEOUT,
-        "how long one command may take, with connecting; keep it below `operation_timeout`",
+        "Command timeout, including connecting. Keep it below `operation_timeout`.",
     ),
     #[cfg(feature = "redis")]
     duration(
         "redis.claim_window",
         &lock_redis::settings::CLAIM_WINDOW,
-        "after a hand-over, how long the first waiter has to claim the lock",
+        "How long a released lock is reserved for the first waiter.",
     ),
     #[cfg(feature = "redis")]
     duration(
         "redis.token_retention",
         &lock_redis::settings::TOKEN_RETENTION,
-        "how long the server remembers the last token of a lock",
+        "How long the server keeps a lock's last fencing token.",
     ),
     #[cfg(feature = "redis")]
     count(
         "redis.acks",
         &lock_redis::settings::ACKS,
-        "how many replicas must acknowledge a lock before it counts, like `?acks=` in the URL",
+        "Replica acknowledgments required per grant or renewal; same as `?acks=`.",
     ),
     #[cfg(feature = "postgres")]
     key(
         "postgres.schema",
         Range::Text("1 to 63 ASCII letters, digits and `_`"),
         "public",
-        "the schema of the tables",
+        "Schema for the lock tables.",
     ),
     #[cfg(feature = "postgres")]
     key(
         "postgres.schema_mode",
         Range::Words(&["ensure", "check"]),
         "ensure",
-        "whether missing tables are created, or an error",
+        "Whether to create missing tables or fail.",
     ),
     #[cfg(feature = "postgres")]
     key(
         "postgres.listen_url",
-        Range::Text("a Postgres URL"),
+        Range::Text("Postgres URL"),
         "",
-        "the address of the server itself, for notifications, if `url` is a pooler",
+        "Direct server address for notifications when `url` is a pooler.",
     ),
     #[cfg(feature = "postgres")]
     key(
         "postgres.listen",
         FLAG,
         "true",
-        "whether waiters are notified, instead of polling every `postgres.poll_interval`",
+        "Wakes waiters with notifications instead of polling.",
     ),
     #[cfg(feature = "postgres")]
     key(
         "postgres.pooler",
         Range::Words(&["detect", "none", "transaction"]),
         "detect",
-        "whether there is a pooler, and in which mode",
+        "Connection pooler mode.",
     ),
     #[cfg(feature = "postgres")]
     key(
         "postgres.synchronous_commit",
         Range::Words(&["server_default", "on", "remote_apply", "local", "off"]),
         "server_default",
-        "how safe a commit must be before the server answers",
+        "Durability level of lock commits.",
     ),
     #[cfg(feature = "postgres")]
     duration(
         "postgres.request_timeout",
         &lock_postgres::settings::REQUEST_TIMEOUT,
-        "how long one statement may take, or opening a connection",
+        "Timeout for one statement or connection attempt.",
     ),
     #[cfg(feature = "postgres")]
     count(
         "postgres.batch_limit",
         &lock_postgres::settings::BATCH_LIMIT,
-        "how many requests are sent in one statement at most",
+        "Maximum requests per statement.",
     ),
     #[cfg(feature = "postgres")]
     Key {
@@ -329,62 +322,62 @@ pub(super) const KEYS: &[Key] = &[
         ..duration(
             "postgres.sweep_interval",
             &lock_postgres::settings::SWEEP_INTERVAL,
-            "how often this process deletes the rows of idle locks",
+            "How often to delete the rows of idle locks.",
         )
     },
     #[cfg(feature = "postgres")]
     duration(
         "postgres.keep_idle",
         &lock_postgres::settings::KEEP_IDLE,
-        "how long a row is kept after its lock was last held",
+        "How long to keep an idle lock's row.",
     ),
     #[cfg(feature = "postgres")]
     duration(
         "postgres.poll_interval",
         &lock_postgres::settings::POLL_INTERVAL,
-        "how often waiters poll if they cannot be notified",
+        "Polling interval when notifications are unavailable.",
     ),
     #[cfg(feature = "etcd")]
     duration(
         "etcd.operation_timeout",
         &lock_etcd::settings::OPERATION_TIMEOUT,
-        "how long one request may take, with connecting and asking other members; keep it below \
-         `operation_timeout`",
+        "Request timeout, including connecting and retries on other members. Keep it below \
+         `operation_timeout`.",
     ),
     #[cfg(feature = "etcd")]
     count(
         "etcd.lease_pool",
         &lock_etcd::settings::LEASE_POOL,
-        "how many unused leases are kept for the next locks",
+        "Maximum idle leases kept for reuse.",
     ),
     #[cfg(feature = "zookeeper")]
     duration(
         "zookeeper.operation_timeout",
         &lock_zookeeper::settings::OPERATION_TIMEOUT,
-        "how long one request may take, connecting included; keep it below `operation_timeout`",
+        "Request timeout, including connecting. Keep it below `operation_timeout`.",
     ),
     #[cfg(feature = "sqlite")]
     duration(
         "sqlite.busy_timeout",
         &lock_sqlite::settings::BUSY_TIMEOUT,
-        "how long a call waits while another program has locked the file",
+        "How long to wait for a locked database file.",
     ),
     #[cfg(feature = "sqlite")]
     duration(
         "sqlite.poll_interval",
         &lock_sqlite::settings::POLL_INTERVAL,
-        "how often a process with waiters checks whether the file has changed",
+        "How often waiters poll the file for changes.",
     ),
     #[cfg(feature = "sqlite")]
     duration(
         "sqlite.claim_window",
         &lock_sqlite::settings::CLAIM_WINDOW,
-        "how long a waiter that shows no activity keeps its position in the queue",
+        "How long an unresponsive waiter keeps its queue position.",
     ),
     #[cfg(feature = "sqlite")]
     duration(
         "sqlite.forget_after",
         &lock_sqlite::settings::FORGET_AFTER,
-        "how long a lock must be unused before its row may be deleted",
+        "Idle time before a lock's row may be deleted.",
     ),
 ];
