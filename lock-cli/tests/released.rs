@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "released/second.rs"]
+mod second;
 mod support;
 
 use std::{io::Read, net::TcpListener, process::Stdio, thread};
@@ -100,8 +102,13 @@ const COMMANDS: &[(&str, i32)] = &[
 
 #[test]
 fn command_lines_end_as_they_did() {
+    assert_exit_codes(COMMANDS);
+}
+
+/// Runs the command lines in their order on a new store.
+fn assert_exit_codes(commands: &[(&str, i32)]) {
     let place = Place::new();
-    for (line, expected) in COMMANDS {
+    for (line, expected) in commands {
         let mut command = place.distlock("");
         // A tab is a space within an argument.
         command.args(

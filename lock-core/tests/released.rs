@@ -2,6 +2,11 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "released/group_record.rs"]
+mod group_record;
+#[path = "released/second.rs"]
+mod second;
+
 use std::sync::Arc;
 
 use async_trait::async_trait;

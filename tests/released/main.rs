@@ -1,4 +1,5 @@
-//! A program written against version 0.1: all that the crate offered then, used as it was used then.
+//! Programs written against the releases: commit 6172af1, and in `second/` commit 67e6226. They use
+//! all that the crate offered then, as it was used then.
 //!
 //! What does not compile or pass any more breaks somebody's program. So nothing is changed here;
 //! what is new is tested elsewhere. The contract for stores of one's own is in
@@ -8,6 +9,7 @@
 #![allow(deprecated, reason = "former names go on working")]
 
 mod client;
+mod second;
 mod settings;
 mod stores;
 mod types;

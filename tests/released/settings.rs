@@ -126,33 +126,42 @@ fn fields() -> [LockConfig; 5] {
 
 #[test]
 fn every_setting_is_read_from_every_format_and_from_variables() {
-    let folder = tempfile::tempdir().unwrap();
     for ((url, settings), fields) in SETTINGS.iter().zip(fields()) {
-        let text = tree(url, settings).to_string();
-        let of_json: LockConfig = serde_json::from_str(&text).unwrap();
-        assert_eq!(of_json, fields, "{text}");
-
-        // JSON is YAML too.
-        for name in ["locks.json", "locks.yaml", "locks.yml"] {
-            let path = folder.path().join(name);
-            std::fs::write(&path, &text).unwrap();
-            let read: Result<LockConfig> = LockConfig::loader().file(path).load();
-            assert_eq!(read.unwrap(), fields, "{name}: {text}");
-        }
-
-        let path = folder.path().join("locks.toml");
-        std::fs::write(&path, toml(url, settings)).unwrap();
-        let loader: LockConfigLoader = LockConfig::loader().optional_file(path);
-        assert_eq!(loader.load().unwrap(), fields);
-
-        let mut variables = vec![("SHOP_URL".to_owned(), (*url).to_owned())];
-        variables.extend(settings.iter().map(|(key, value)| {
-            let name = key.to_uppercase().replace('.', "__");
-            (format!("SHOP_{name}"), (*value).to_owned())
-        }));
-        let read = LockConfig::loader().variables("SHOP", variables).load();
-        assert_eq!(read.unwrap(), fields);
+        assert_read_from_every_source(url, settings, &fields);
     }
+}
+
+/// Asserts that `settings` yield `fields` in every file format and as variables.
+pub(crate) fn assert_read_from_every_source(
+    url: &str,
+    settings: &[(&str, &str)],
+    fields: &LockConfig,
+) {
+    let folder = tempfile::tempdir().unwrap();
+    let text = tree(url, settings).to_string();
+    let of_json: LockConfig = serde_json::from_str(&text).unwrap();
+    assert_eq!(&of_json, fields, "{text}");
+
+    // JSON is YAML too.
+    for name in ["locks.json", "locks.yaml", "locks.yml"] {
+        let path = folder.path().join(name);
+        std::fs::write(&path, &text).unwrap();
+        let read: Result<LockConfig> = LockConfig::loader().file(path).load();
+        assert_eq!(&read.unwrap(), fields, "{name}: {text}");
+    }
+
+    let path = folder.path().join("locks.toml");
+    std::fs::write(&path, toml(url, settings)).unwrap();
+    let loader: LockConfigLoader = LockConfig::loader().optional_file(path);
+    assert_eq!(&loader.load().unwrap(), fields);
+
+    let mut variables = vec![("SHOP_URL".to_owned(), url.to_owned())];
+    variables.extend(settings.iter().map(|(key, value)| {
+        let name = key.to_uppercase().replace('.', "__");
+        (format!("SHOP_{name}"), (*value).to_owned())
+    }));
+    let read = LockConfig::loader().variables("SHOP", variables).load();
+    assert_eq!(&read.unwrap(), fields);
 }
 
 /// As one writes it in JSON and in TOML: a number, `true`, or text in quotes.

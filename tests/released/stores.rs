@@ -16,11 +16,11 @@ use distlock::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn is_store<T: DistributedLock>() {}
-fn is_builder<T: Clone + Debug + Send + Sync + 'static>() {}
+pub(crate) fn is_store<T: DistributedLock>() {}
+pub(crate) fn is_builder<T: Clone + Debug + Send + Sync + 'static>() {}
 fn is_unwind_safe<T: UnwindSafe + RefUnwindSafe>() {}
 fn is_shared<T: Debug + Send + Sync + 'static>() {}
-fn is_sent<T: Send>(future: T) -> T {
+pub(crate) fn is_sent<T: Send>(future: T) -> T {
     future
 }
 

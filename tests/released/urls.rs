@@ -49,7 +49,7 @@ async fn urls_lead_to_their_server() {
     leads(&url, postgres.accept()).await;
 }
 
-async fn leads<T>(url: &str, connection: impl Future<Output = std::io::Result<T>>) {
+pub(crate) async fn leads<T>(url: &str, connection: impl Future<Output = std::io::Result<T>>) {
     tokio::select! {
         biased;
         connection = connection => drop(connection.unwrap()),
