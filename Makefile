@@ -12,13 +12,18 @@ test: ## install what the tests need and run them; STORE=redis runs those of one
 	.ci/packages
 	.ci/test
 
-proofs: ## the long tests: short campaigns, planted bugs, the protocol as a model, endurance, version 0.1
+proofs: ## the long tests: short campaigns, planted bugs, the protocol as a model, endurance, the releases
 	.ci/packages
 	.ci/test proofs
 
-released: ## before a release: does the public API still have all of 0.1? needs cargo-semver-checks
-	$(CARGO) semver-checks --baseline-rev 6172af1 --release-type minor --all-features \
-		-p distlock -p lock-core -p lock-sqlite -p lock-redis -p lock-postgres -p lock-etcd
+SEMVER_CHECKS = $(CARGO) semver-checks --release-type minor --all-features \
+	-p distlock -p lock-core -p lock-sqlite -p lock-redis -p lock-postgres -p lock-etcd
+
+released: ## check API, flags and stored formats against both releases; needs cargo-semver-checks
+	.ci/packages
+	$(CARGO) test --workspace --all-features --test released --test beside_released -- --include-ignored --test-threads 2
+	$(SEMVER_CHECKS) --baseline-rev 6172af1
+	$(SEMVER_CHECKS) --baseline-rev 67e6226 -p lock-zookeeper
 
 load: ## 16 processes x 200 runs of one lock, the full size of a test that `test` runs smaller
 	DISTLOCK_TEST_RUNS=200 $(CARGO) test --release -p lock-cli --test queue -- --nocapture

@@ -1,5 +1,5 @@
 //! The program `distlock`, built by cargo when it is not there yet: the one of these sources, and
-//! the one of version 0.1.
+//! those of the releases.
 
 use std::{
     env,
@@ -8,8 +8,31 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// The commit that is version 0.1.
-const RELEASED: &str = "6172af1593c59ac52238a49d18ac1077bba5beac";
+/// A released commit. Both call themselves version 0.1.0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Release {
+    /// Exclusive locks on SQLite, Redis, Postgres and etcd.
+    First,
+    /// Adds shared locks, Sentinel, Cluster, Redlock and ZooKeeper.
+    Second,
+}
+
+impl Release {
+    /// Every release, oldest first.
+    pub const ALL: [Self; 2] = [Self::First, Self::Second];
+
+    fn commit(self) -> &'static str {
+        match self {
+            Self::First => "6172af1593c59ac52238a49d18ac1077bba5beac",
+            Self::Second => "67e622631f1ab67b13fb61981e6fda6d889d6a46",
+        }
+    }
+
+    /// The name of its program: all programs are built into one directory.
+    fn program(self) -> String {
+        format!("distlock-{}", &self.commit()[..7])
+    }
+}
 
 /// The program of these sources, with every store.
 ///
@@ -30,39 +53,41 @@ pub fn example(name: &str) -> PathBuf {
     built.join("examples").join(name)
 }
 
-/// The program of version 0.1, with every store, from the project's own history.
+/// The program of a release, with every store, from the project's own history.
 ///
 /// # Panics
 ///
-/// When this is no clone that has that version, or it does not compile.
-pub fn released() -> PathBuf {
+/// When this is no clone that has that release, or it does not compile.
+pub fn released(release: Release) -> PathBuf {
     let folder = target().join("released");
-    fs::create_dir_all(&folder).expect("a folder for version 0.1");
+    fs::create_dir_all(&folder).expect("a directory for the releases");
     // Tests run at the same time, each in its own process.
     let lock = File::create(folder.join("lock")).expect("a lock file");
     lock.lock().expect("a lock on it");
-    let old = folder.join(RELEASED);
+    let program = release.program();
+    let old = folder.join(&program);
     if !old.exists() {
         let new = folder.join("new");
         let _ = fs::remove_dir_all(&new);
-        unpack(&new);
-        fs::rename(&new, &old).expect("sources of version 0.1");
+        unpack(release, &new);
+        fs::rename(&new, &old).expect("the sources of the release");
     }
     // The versions that are compiled already.
     fs::copy(sources().join("Cargo.lock"), old.join("Cargo.lock")).expect("a lock file for cargo");
-    build(&old, &["--bin", "distlock-0-1"]).join("distlock-0-1")
+    build(&old, &["--bin", &program]).join(program)
 }
 
-fn unpack(into: &Path) {
+fn unpack(release: Release, into: &Path) {
+    let commit = release.commit();
     let git = |args: &[&str]| {
         let mut git = Command::new("git");
-        git.args(args).arg(RELEASED).current_dir(sources());
+        git.args(args).arg(commit).current_dir(sources());
         git
     };
     let known = git(&["cat-file", "-e"]).stderr(Stdio::null()).status();
     assert!(
         known.is_ok_and(|status| status.success()),
-        "version 0.1, commit {RELEASED}, is not here: this test needs a git clone with its whole \
+        "the released commit {commit} is not here: this test needs a git clone with its whole \
          history; `git fetch --unshallow` completes a shallow one"
     );
     fs::create_dir_all(into).expect("a folder");
@@ -77,14 +102,17 @@ fn unpack(into: &Path) {
     assert!(tar.status().expect("tar").success());
     assert!(archive.wait().expect("git").success());
 
-    // Another name, since both programs are put into one folder. Another version, since cargo tells
-    // packages of two workspaces in one target folder apart by name, version and place in the
-    // workspace alone. And without the libraries of others, which need versions of their own.
     let (root, program) = (into.join("Cargo.toml"), into.join("lock-cli/Cargo.toml"));
-    replace(&program, "name = \"distlock\"", "name = \"distlock-0-1\"");
+    let name = format!("name = \"{}\"", release.program());
+    replace(&program, "name = \"distlock\"", &name);
+    // Cargo tells the packages of two workspaces in one target directory apart only by name, version
+    // and relative path.
     let version = "[workspace.package]\nversion = \"0.1.0";
-    replace(&root, version, &format!("{version}+released"));
-    replace(&root, "    \"integration-tests/peers\",\n", "");
+    replace(&root, version, &format!("{version}+{commit}"));
+    if release == Release::First {
+        // The other lock libraries need dependencies that are not in the lock file.
+        replace(&root, "    \"integration-tests/peers\",\n", "");
+    }
 }
 
 fn replace(file: &Path, from: &str, to: &str) {

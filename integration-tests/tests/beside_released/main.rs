@@ -1,0 +1,175 @@
+//! A release and this version on the same store at the same time, as during a rolling upgrade: each
+//! reads what the other writes, and each waits for the other.
+//!
+//! It builds the releases from the project's history.
+
+#![allow(clippy::unwrap_used)]
+
+mod exclusive;
+mod shared;
+mod side;
+
+use std::{fs, process::Stdio};
+
+use integration_tests::{
+    process::Process,
+    program::{Release, distlock, released},
+    servers::{
+        cluster::RedisCluster, etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer,
+        sentinel::Watched, zookeeper::ZooKeeper,
+    },
+};
+
+use side::{Side, Store, until};
+
+#[test]
+#[ignore = "a long proof"]
+fn both_use_one_file_of_sqlite() {
+    for release in Release::ALL {
+        let folder = tempfile::tempdir().unwrap();
+        let url = |name| format!("sqlite://{}", folder.path().join(name).display());
+        share(release, ["old.db", "new.db"].map(url).map(Store::at));
+    }
+}
+
+#[test]
+#[ignore = "a long proof"]
+fn both_use_one_redis() {
+    for release in Release::ALL {
+        let servers = [RedisServer::start(), RedisServer::start()];
+        share(
+            release,
+            servers.each_ref().map(|server| Store::at(server.url())),
+        );
+    }
+}
+
+#[test]
+#[ignore = "a long proof"]
+fn both_use_one_postgres() {
+    for release in Release::ALL {
+        let servers = [PostgresServer::start(), PostgresServer::start()];
+        share(
+            release,
+            servers.each_ref().map(|server| Store::at(server.url())),
+        );
+    }
+}
+
+#[test]
+#[ignore = "a long proof"]
+fn both_use_one_etcd() {
+    for release in Release::ALL {
+        let servers = [EtcdCluster::one(), EtcdCluster::one()];
+        share(
+            release,
+            servers.each_ref().map(|server| Store::at(server.url())),
+        );
+    }
+}
+
+#[test]
+#[ignore = "a long proof"]
+fn both_use_one_sentinel_master() {
+    let servers = Watched::start();
+    share_by_prefix(&format!("{}?acks=1", servers.url()));
+}
+
+#[test]
+#[ignore = "a long proof"]
+fn both_use_one_redis_cluster() {
+    let cluster = RedisCluster::start();
+    share_by_prefix(&cluster.url());
+}
+
+#[test]
+#[ignore = "a long proof"]
+fn both_use_one_redlock() {
+    let servers = [(); 3].map(|()| RedisServer::durable());
+    let addresses = servers.each_ref().map(RedisServer::address);
+    share_by_prefix(&format!("redlock://{}", addresses.join(",")));
+}
+
+#[test]
+#[ignore = "a long proof"]
+fn both_use_one_zookeeper() {
+    let server = ZooKeeper::of(1);
+    share_by_prefix(&server.url());
+}
+
+#[tokio::test]
+#[ignore = "a long proof"]
+async fn a_database_of_postgres_is_migrated_while_it_is_used() {
+    for release in Release::ALL {
+        migrate_while_in_use(release).await;
+    }
+}
+
+/// New processes migrate what a release has made while processes of both versions use it: who holds a lock
+/// keeps it, who waits keeps the place, and nobody is let in beside somebody else.
+async fn migrate_while_in_use(release: Release) {
+    let server = PostgresServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let [old, new] = [released(release), distlock()]
+        .map(|program| Side::new(&program, &Store::at(server.url())));
+    let run = |side: &Side, key: &str, script: &str| {
+        let mut command = side.command(&format!("run {key} --ttl 6s --grace 100ms -- sh -ec"));
+        command.arg(script).current_dir(&folder);
+        Process::start(command.stdin(Stdio::piped()))
+    };
+    let log = folder.path().join("log");
+    let script = |name| format!("echo {name} begins >>log; cat; echo {name} ends >>log");
+    let mut first = run(&old, "held", &script("first"));
+    until("a holder", || log.exists());
+    let mut second = run(&old, "held", &script("second"));
+    until("a waiter", || old.waiters("held") == 1);
+
+    let exclusive = "mkdir inside; sleep 0.05; rmdir inside; echo >>visits";
+    let sides = [&new, &old, &new].into_iter().cycle().take(18);
+    let crowd: Vec<_> = sides.map(|side| run(side, "busy", exclusive)).collect();
+    for mut visitor in crowd {
+        assert!(visitor.wait().unwrap().success());
+    }
+    let visits = fs::read_to_string(folder.path().join("visits")).unwrap();
+    assert_eq!(visits.lines().count(), 18);
+    let made = "SELECT count(*) FROM pg_proc WHERE proname = 'distlock_run_v2'";
+    assert_eq!(server.value::<i64>(made).await, 1);
+
+    assert_eq!(new.waiters("held"), 1);
+    for process in [&mut first, &mut second] {
+        drop(process.child().stdin.take());
+        assert!(process.wait().unwrap().success());
+    }
+    let lines = "first begins\nfirst ends\nsecond begins\nsecond ends\n";
+    assert_eq!(fs::read_to_string(log).unwrap(), lines);
+    assert!(!server.log().contains("ERROR"), "{}", server.log());
+}
+
+/// For the stores that the second release added. They have no schema, so two prefixes are as good as
+/// two servers.
+fn share_by_prefix(url: &str) {
+    let store = |prefix: &str| Store {
+        url: url.to_owned(),
+        prefix: Some(prefix.to_owned()),
+    };
+    share(Release::Second, ["old", "new"].map(store));
+}
+
+/// On two empty stores: each version is the first on one of them, and creates what it needs there.
+fn share(release: Release, stores: [Store; 2]) {
+    let programs = [released(release), distlock()];
+    for (first, store) in stores.iter().enumerate() {
+        let sides = programs.each_ref().map(|program| Side::new(program, store));
+        let (one, other) = (&sides[first], &sides[1 - first]);
+        println!(
+            "{release:?} release, {} version first",
+            ["old", "new"][first]
+        );
+        one.is_read_by(other);
+        one.is_followed_by(other);
+        match release {
+            Release::First => sides[0].waits_for_readers(&sides[1]),
+            Release::Second => shared::check(one, other),
+        }
+    }
+}

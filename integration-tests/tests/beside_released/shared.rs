@@ -1,0 +1,115 @@
+//! Read-write locks and semaphores, which the second release added.
+
+use std::process::Stdio;
+
+use integration_tests::process::Process;
+use serde_json::Value;
+
+use crate::side::{Side, until};
+
+pub(crate) fn check(one: &Side, other: &Side) {
+    readers_form_one_group(one, other);
+    readers_and_writers_wait_in_one_queue(one, other);
+    // Redlock has no semaphores.
+    if !one.store.is_redlock() {
+        permits_count_against_one_limit(one, other);
+    }
+}
+
+/// Takes a lock that stays held after the process has exited.
+fn take(side: &Side, args: &str) -> Value {
+    side.json(&format!("try {args} --ttl {}", side.store.long_ttl()))
+}
+
+fn owner(grant: &Value) -> &str {
+    grant["owner"].as_str().unwrap()
+}
+
+fn remove(side: &Side, key: &str, grant: &Value) {
+    assert_eq!(
+        side.code(&format!("release {key} --member {}", owner(grant))),
+        0
+    );
+}
+
+/// Starts a process that holds its lock until it is passed to [`finish`].
+fn start(side: &Side, args: &str) -> Process {
+    let mut command = side.command(&format!("run {args} -- cat"));
+    Process::start(command.stdin(Stdio::piped()))
+}
+
+fn finish(mut process: Process) {
+    drop(process.child().stdin.take());
+    assert!(process.wait().unwrap().success());
+}
+
+/// Each version joins, reenters, upgrades and removes what the other has stored.
+fn readers_form_one_group(one: &Side, other: &Side) {
+    let first = take(one, "prices --shared --label first");
+    let second = take(other, "prices --shared --label second");
+    assert_eq!(first["token"], second["token"]);
+    assert_eq!(one.members("prices").len(), 2);
+    assert_eq!(one.members("prices"), other.members("prices"));
+    assert_eq!(one.sees("prices"), other.sees("prices"));
+
+    let as_first = format!("run prices --no-wait --owner {}", owner(&first));
+    assert_eq!(other.code(&format!("{as_first} --shared -- true")), 0);
+    let upgrade = format!("{as_first} -- true");
+    assert_eq!(other.code(&upgrade), 200);
+    remove(one, "prices", &second);
+    assert_eq!(other.code(&upgrade), 0);
+    assert_eq!(one.code("try prices"), 200);
+
+    remove(other, "prices", &first);
+    let writer = take(one, "prices");
+    assert!(writer["token"].as_u64() > first["token"].as_u64());
+    assert_eq!(other.code("try prices --shared"), 200);
+}
+
+/// Readers of both versions are admitted together, and none overtakes a writer.
+fn readers_and_writers_wait_in_one_queue(one: &Side, other: &Side) {
+    let is_held_by = |label: &str| one.json("inspect catalog")["holder"]["label"] == label;
+    let queue = |side: &Side, args: &str, waiters: usize| {
+        let process = start(side, &format!("catalog {args}"));
+        until(args, || other.waiters("catalog") == waiters);
+        process
+    };
+    let first = start(one, "catalog --label first");
+    until("the first writer", || is_held_by("first"));
+    let readers = [queue(other, "--shared", 1), queue(one, "--shared", 2)];
+    let writer = queue(other, "--label second", 3);
+    let late = queue(one, "--shared --label late", 4);
+    assert_eq!(one.sees("catalog"), other.sees("catalog"));
+
+    finish(first);
+    until("two readers", || other.members("catalog").len() == 2);
+    until("two waiters", || one.waiters("catalog") == 2);
+    readers.into_iter().for_each(finish);
+    until("the second writer", || is_held_by("second"));
+    assert_eq!(one.waiters("catalog"), 1);
+    finish(writer);
+    finish(late);
+}
+
+/// The limit that one version stores binds the other, and admits its waiters.
+fn permits_count_against_one_limit(one: &Side, other: &Side) {
+    let two = "workers --limit 3 --permits 2";
+    let first = take(one, two);
+    assert_eq!(other.code(&format!("try {two}")), 200);
+    let second = take(other, "workers --limit 3");
+    assert_eq!(one.code("try workers --limit 3"), 200);
+
+    let waiter = start(other, two);
+    until("a waiter", || one.waiters("workers") == 1);
+    assert_eq!(one.code("limit workers 5"), 0);
+    until("three members", || one.members("workers").len() == 3);
+    assert_eq!(one.members("workers"), other.members("workers"));
+    assert_eq!(other.code("try workers --limit 100"), 200);
+    finish(waiter);
+
+    assert_eq!(other.code("limit workers --clear"), 0);
+    assert_eq!(one.code("try workers --limit 3"), 200);
+    remove(other, "workers", &first);
+    remove(one, "workers", &second);
+    take(other, "workers");
+}

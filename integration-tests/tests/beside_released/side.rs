@@ -1,0 +1,128 @@
+//! One version of the program on one store.
+
+use std::{
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use serde_json::Value;
+
+/// Where the locks are.
+#[derive(Clone)]
+pub(crate) struct Store {
+    pub(crate) url: String,
+    /// The first release ignores it.
+    pub(crate) prefix: Option<String>,
+}
+
+impl Store {
+    pub(crate) fn at(url: String) -> Self {
+        Self { url, prefix: None }
+    }
+
+    pub(crate) fn is_redlock(&self) -> bool {
+        self.url.starts_with("redlock:")
+    }
+
+    /// The TTL of a lock that nothing renews; it outlasts the test.
+    pub(crate) fn long_ttl(&self) -> &'static str {
+        if self.is_redlock() { "1m" } else { "10m" }
+    }
+}
+
+pub(crate) struct Side {
+    program: PathBuf,
+    pub(crate) store: Store,
+}
+
+impl Side {
+    pub(crate) fn new(program: &Path, store: &Store) -> Self {
+        Self {
+            program: program.to_owned(),
+            store: store.clone(),
+        }
+    }
+
+    pub(crate) fn command(&self, args: &str) -> Command {
+        let mut command = Command::new(&self.program);
+        command
+            .args(args.split(' '))
+            .env("DISTLOCK_URL", &self.store.url);
+        command.envs(
+            self.store
+                .prefix
+                .iter()
+                .map(|prefix| ("DISTLOCK_PREFIX", prefix)),
+        );
+        command
+    }
+
+    pub(crate) fn code(&self, args: &str) -> i32 {
+        let ended = self.command(args).stdin(Stdio::null()).output().unwrap();
+        let code = ended.status.code();
+        code.unwrap_or_else(|| panic!("{args}: {ended:?}"))
+    }
+
+    pub(crate) fn json(&self, args: &str) -> Value {
+        let ended = self.command(&format!("--json {args}")).output().unwrap();
+        assert!(ended.status.success(), "{args}: {ended:?}");
+        serde_json::from_slice(&ended.stdout).unwrap()
+    }
+
+    pub(crate) fn waiters(&self, key: &str) -> usize {
+        let info = self.json(&format!("inspect {key}"));
+        info["waiters"].as_array().unwrap().len()
+    }
+
+    /// Who holds the lock and who waits, without the times, which pass.
+    pub(crate) fn sees(&self, key: &str) -> Value {
+        let [inspected, listed] = ["inspect", "list"].map(|verb| {
+            let mut info = self.json(&format!("{verb} {key}"));
+            let info = if verb == "list" {
+                &mut info[0]
+            } else {
+                &mut info
+            };
+            assert!(info["holder"].is_object(), "{info}");
+            remove_times(info);
+            // `list` shows no members.
+            info.as_object_mut().unwrap().remove("members");
+            info.take()
+        });
+        assert_eq!(inspected, listed);
+        inspected
+    }
+
+    /// The members of a shared lock, without the times.
+    pub(crate) fn members(&self, key: &str) -> Vec<Value> {
+        let mut members = self.json(&format!("inspect {key}"))["members"].take();
+        remove_times(&mut members);
+        serde_json::from_value::<Option<_>>(members)
+            .unwrap()
+            .unwrap_or_default()
+    }
+}
+
+fn remove_times(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_times),
+        Value::Object(members) => {
+            members.retain(|name, _| !name.ends_with("_ms"));
+            members.values_mut().for_each(remove_times);
+        }
+        _ => {}
+    }
+}
+
+pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(
+            start.elapsed() < Duration::from_secs(60),
+            "waited in vain for {what}"
+        );
+        sleep(Duration::from_millis(20));
+    }
+}
