@@ -1,29 +1,244 @@
-//! A distributed lock in the store that an application already runs.
+//! Distributed mutexes, read-write locks and semaphores for async Rust, backed by Redis, Postgres,
+//! etcd, ZooKeeper or a SQLite file.
 //!
-//! The client, [`LockClient`], is the same for every store. A URL chooses the store, and a feature of the same
-//! name compiles it in:
+//! Locks are fair (FIFO) leases. A background thread renews them while you hold them, they expire if
+//! your process crashes, and each grant carries a fencing token. [`LockClient`] is the entry point,
+//! [`Acquire`] configures one acquisition, and [`LockGuard`] represents a held lock.
 //!
-//! | URL | feature |
-//! | --- | --- |
-//! | `memory:` | none |
-//! | `sqlite:`, `sqlite:///path` | `sqlite` |
-//! | `redis://`, `valkey://`, `unix://`; `rediss://`, `valkeys://` for TLS; `redis+sentinel://h1,h2,h3/NAME`; `redis-cluster://h1,h2`; `redlock://h1,h2,h3` | `redis`, and `tls` |
-//! | `postgres://`, `postgresql://` | `postgres` |
-//! | `etcd://`; `etcds://` for TLS | `etcd`, and `tls` |
-//! | `zk://h1,h2,h3`; `zks://` for TLS | `zookeeper`, and `tls` |
+//! - [Running work under a lock](#running-work-under-a-lock)
+//! - [Choosing a store](#choosing-a-store)
+//! - [Guards and timeouts](#guards-and-timeouts)
+//! - [Lock loss](#lock-loss)
+//! - [Fencing tokens](#fencing-tokens)
+//! - [Reentrancy](#reentrancy)
+//! - [Read-write locks and semaphores](#read-write-locks-and-semaphores)
+//! - [Multiple locks](#multiple-locks)
+//! - [Scheduled jobs and leader election](#scheduled-jobs-and-leader-election)
+//! - [Cancellation and shutdown](#cancellation-and-shutdown)
 //!
-//! With the feature `config`, `LockConfig` takes the URL and every option from files and the
-//! environment.
+//! # Running work under a lock
+//!
+//! [`LockClient::run`] waits for the lock, runs an async closure and releases the lock. Create one
+//! client and clone it: clones share connections and the renewal thread.
 //!
 //! ```
-//! # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-//! let client = distlock::connect("memory:").await?;
-//! let guard = client.acquire("orders/42").await?;
-//! println!("fencing token {}", guard.token());
+//! use std::sync::{Arc, atomic::{AtomicU32, Ordering::SeqCst}};
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+//!     let locks = distlock::connect("memory:").await?;
+//!     let counter = Arc::new(AtomicU32::new(0)); // stands in for a row in a database
+//!
+//!     let mut tasks = tokio::task::JoinSet::new();
+//!     for _ in 0..10 {
+//!         let (locks, counter) = (locks.clone(), counter.clone());
+//!         tasks.spawn(async move {
+//!             locks.run("counter", async |_| {
+//!                 let value = counter.load(SeqCst);
+//!                 tokio::task::yield_now().await; // without the lock, updates would be lost here
+//!                 counter.store(value + 1, SeqCst);
+//!             })
+//!             .await
+//!         });
+//!     }
+//!     for result in tasks.join_all().await {
+//!         result?;
+//!     }
+//!     assert_eq!(counter.load(SeqCst), 10);
+//!     Ok(())
+//! }
+//! ```
+//!
+//! If the closure returns a `Result`, [`LockClient::run_fallible`] merges lock errors into its error
+//! type.
+//!
+//! # Choosing a store
+//!
+//! The URL passed to [`connect()`] selects the backend, called a *store*, at run time. The client
+//! type is the same for all of them, so your code can accept a [`LockClient`] and be tested against
+//! `memory:`.
+//!
+//! | Store | URL | Feature |
+//! | --- | --- | --- |
+//! | Memory (one process) | `memory:` | |
+//! | SQLite (one machine) | `sqlite:`, `sqlite:///path` | `sqlite` |
+//! | Redis, Valkey | `redis://host`, `valkey://host`, `unix:///path` | `redis` |
+//! | Redis Sentinel | `redis+sentinel://h1,h2,h3/NAME` | `redis` |
+//! | Redis Cluster | `redis-cluster://h1,h2` | `redis` |
+//! | Redlock | `redlock://h1,h2,h3` | `redis` |
+//! | Postgres | `postgres://host/db`, `postgresql://host/db` | `postgres` |
+//! | etcd | `etcd://h1,h2,h3` | `etcd` |
+//! | ZooKeeper | `zk://h1,h2,h3` | `zookeeper` |
+//!
+//! The `tls` feature enables `rediss:`, `valkeys:`, `etcds:`, `zks:` and TLS for Postgres. The
+//! `config` feature adds `LockConfig`, which loads settings from files and the environment. To set
+//! client-wide defaults in code, combine [`open`] with [`LockClient::builder`]:
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! # #[tokio::main] async fn main() -> distlock::Result<()> {
+//! let store = distlock::open("memory:").await?;
+//! let locks = distlock::LockClient::builder(store)
+//!     .ttl(Duration::from_secs(10))
+//!     .label("checkout")
+//!     .build()?;
+//! # Ok(()) }
+//! ```
+//!
+//! # Guards and timeouts
+//!
+//! Awaiting [`LockClient::lock`] returns a guard. [`ttl`](Acquire::ttl) sets how long a crashed
+//! holder blocks others (30 s by default), and [`wait`](Acquire::wait) sets how long to queue (35 s).
+//! Dropping a guard releases the lock in the background; [`release`](LockGuard::release) also
+//! reports whether it was held to the end.
+//!
+//! ```
+//! use std::time::Duration;
+//! use distlock::Error;
+//!
+//! # #[tokio::main] async fn main() -> distlock::Result<()> {
+//! # let locks = distlock::connect("memory:").await?;
+//! let guard = locks.lock("report").ttl(Duration::from_secs(10)).await?;
+//!
+//! let busy = locks.try_acquire("report").await;
+//! assert!(matches!(busy, Err(Error::Busy { .. })));
+//!
+//! let late = locks.lock("report").wait(Duration::from_millis(50)).await;
+//! assert!(matches!(late, Err(Error::Timeout { .. })));
+//!
 //! guard.release().await?;
-//! # Ok::<(), distlock::Error>(()) })?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! # Ok(()) }
 //! ```
+//!
+//! # Lock loss
+//!
+//! A lock is lost if it cannot be renewed in time, is force-released, or reaches its
+//! [`max_hold`](Acquire::max_hold). `run` then cancels the closure. With a guard, check
+//! [`is_held`](LockGuard::is_held) or await [`lost`](LockGuard::lost).
+//!
+//! ```
+//! use std::time::Duration;
+//! use distlock::RunError;
+//!
+//! # #[tokio::main] async fn main() -> distlock::Result<()> {
+//! # let locks = distlock::connect("memory:").await?;
+//! let result = locks
+//!     .lock("import")
+//!     .max_hold(Duration::from_millis(500))
+//!     .run(async |_| std::future::pending::<()>().await) // stuck forever
+//!     .await;
+//! assert!(matches!(result, Err(RunError::Lost { .. })));
+//! # Ok(()) }
+//! ```
+//!
+//! # Fencing tokens
+//!
+//! A paused process can send a write that arrives after its lease has expired. To reject it, send
+//! the guard's [`ticket`](LockGuard::ticket) with each request and have the resource remember the
+//! newest one. [`FenceGate`] does this for your own services; the Postgres, Redis and etcd modules
+//! have `RowFence`, `ScriptFence` and `TxnFence`.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> distlock::Result<()> {
+//! # let locks = distlock::connect("memory:").await?;
+//! let first = locks.run("orders/42", async |guard| guard.ticket()).await?;
+//! let second = locks.run("orders/42", async |guard| guard.ticket()).await?;
+//! assert!(second.token > first.token);
+//!
+//! // A resource that has seen the second ticket rejects the first.
+//! assert!(first.check(second.token, second.owner).is_err());
+//! # Ok(()) }
+//! ```
+//!
+//! # Reentrancy
+//!
+//! Acquisitions made through the same [`Owner`] are reentrant. The lock is released when the hold
+//! count reaches zero.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> distlock::Result<()> {
+//! # let locks = distlock::connect("memory:").await?;
+//! let owner = locks.owner();
+//! let outer = owner.lock("orders/42").await?;
+//! let inner = owner.lock("orders/42").await?; // does not wait
+//! inner.release().await?;
+//! assert!(outer.is_held());
+//! # Ok(()) }
+//! ```
+//!
+//! # Read-write locks and semaphores
+//!
+//! [`read`](LockClient::read) and [`semaphore`](LockClient::semaphore) acquire shared locks. Readers
+//! and writers wait in one queue, so neither starves. Redlock does not support semaphores.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> distlock::Result<()> {
+//! # let locks = distlock::connect("memory:").await?;
+//! let mut first = locks.read("prices").await?;
+//! let second = locks.read("prices").await?;
+//! assert!(locks.write("prices").try_acquire().await.is_err());
+//! second.release().await?;
+//! first.upgrade().await?; // now exclusive
+//!
+//! let _permits = locks.semaphore("converter", 3).permits(2).await?;
+//! let _last = locks.semaphore("converter", 3).await?;
+//! assert!(locks.semaphore("converter", 3).try_acquire().await.is_err());
+//! # Ok(()) }
+//! ```
+//!
+//! # Multiple locks
+//!
+//! [`lock_all`](LockClient::lock_all) acquires keys in sorted order, so two calls cannot deadlock
+//! each other.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> distlock::Result<()> {
+//! # let locks = distlock::connect("memory:").await?;
+//! let accounts = locks.lock_all(["account/7", "account/3"]).acquire().await?;
+//! assert!(accounts.is_held());
+//! accounts.release().await?;
+//! # Ok(()) }
+//! ```
+//!
+//! # Scheduled jobs and leader election
+//!
+//! [`run_once`](Acquire::run_once) skips the job if the lock is busy, and
+//! [`min_hold`](Acquire::min_hold) keeps it busy for instances that fire slightly later.
+//!
+//! ```
+//! use std::time::Duration;
+//! use distlock::Outcome;
+//!
+//! # #[tokio::main] async fn main() -> distlock::Result<()> {
+//! # let locks = distlock::connect("memory:").await?;
+//! let job = || locks.lock("hourly-report").min_hold(Duration::from_secs(30));
+//! assert!(matches!(job().run_once(async |_| "sent").await?, Outcome::Done("sent")));
+//! assert!(matches!(job().run_once(async |_| "sent").await?, Outcome::Skipped(_)));
+//! # Ok(()) }
+//! ```
+//!
+//! For leader election, call [`run`](Acquire::run) in a loop with [`Wait::Forever`]. The holder
+//! leads until its closure returns or the lock is lost.
+//!
+//! # Cancellation and shutdown
+//!
+//! Dropping a pending acquisition removes it from the queue. Dropping a `run` future cancels the
+//! work and releases the lock, even if a commit is still in flight, so spawn such work when its
+//! caller may be dropped, as a web handler can be.
+//!
+//! Before exiting, [`drain`](LockClient::drain) gives running work time to finish, and
+//! [`shutdown`](LockClient::shutdown) releases everything immediately.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> distlock::Result<()> {
+//! # let locks = distlock::connect("memory:").await?;
+//! let report = locks.drain(std::time::Duration::from_secs(20)).await;
+//! assert!(report.is_clean());
+//! # Ok(()) }
+//! ```
+//!
+//! The manual in the repository's `docs` directory covers the guarantees, store setup and operations.
 
 // docs.rs shows which feature an item needs; that takes a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -66,8 +281,6 @@ mod pages {
     struct Recipes;
     #[doc = include_str!("../docs/operating.md")]
     struct Operating;
-    #[doc = include_str!("../docs/coming-from.md")]
-    struct ComingFrom;
     #[cfg(feature = "config")]
     #[doc = include_str!("../docs/configuration.md")]
     struct Configuration;

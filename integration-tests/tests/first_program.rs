@@ -72,7 +72,7 @@ fn the_first_examples_run_in_an_empty_folder() {
         let package = "[package]\nname = \"first\"\nversion = \"0.1.0\"\nedition = \"2024\"\n\n";
         let manifest = format!("{package}{}", block(&page, "toml"));
         fs::write(at("Cargo.toml"), manifest).unwrap();
-        fs::write(at("src/main.rs"), block(&page, "rust")).unwrap();
+        fs::write(at("src/main.rs"), block(&page, "rust,no_run")).unwrap();
         let said = run(folder.path(), from_here);
         assert!(said.contains("with fencing token "), "{said}");
     }

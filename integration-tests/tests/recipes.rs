@@ -13,12 +13,12 @@ use integration_tests::servers::{etcd::EtcdCluster, postgres::PostgresServer, re
 
 async fn lead_whenever_possible(locks: &LockClient) {
     loop {
-        // Dropped at the moment of the loss; then it stands in the queue again.
+        // `lead` is canceled if the lock is lost; this instance then rejoins the queue.
         let term = locks.lock("leader").wait(Wait::Forever);
-        if let Err(why) = term.run(async |_| lead().await).await {
-            eprintln!("does not lead: {why}");
+        if let Err(error) = term.run(async |_| lead().await).await {
+            eprintln!("not the leader: {error}");
         }
-        // A term that ends at once, or a store that refuses, would keep this loop busy.
+        // Avoid spinning if `lead` returns immediately or the store rejects requests.
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }

@@ -50,7 +50,7 @@ fn commands_have_the_options_that_are_shown() {
         let ended = output(&mut Place::new().distlock(&options));
         assert!(ended.status.success(), "{line}: {ended:?}");
     }
-    assert!(shown > 10, "{shown}");
+    assert!(shown > 5, "{shown}");
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn scripts_run_as_they_stand() {
     let scripts: Vec<_> = scripts
         .map(|rest| rest.split("```").next().unwrap())
         .collect();
-    assert_eq!(scripts.len(), 3);
+    assert_eq!(scripts.len(), 2);
     for script in scripts {
         let place = Place::new();
         for (name, body) in STUBS {
