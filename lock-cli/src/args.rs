@@ -7,10 +7,10 @@ use distlock::{Acquire, FencingToken, LockClient, LockKey, OwnerId, Wait, parse_
 
 use crate::global::Global;
 
-/// Run a command under a distributed lock, and look after locks.
+/// Run a command under a distributed lock, and administer locks.
 ///
-/// Without a store URL, the locks are in an SQLite file of this user, for the processes of this machine. That
-/// needs no server.
+/// Without a store URL, distlock uses a per-user SQLite file, which needs no server but only coordinates
+/// processes on this machine.
 #[derive(Debug, Parser)]
 #[command(name = "distlock", version, after_long_help = EXIT_CODES, max_term_width = 100)]
 pub(crate) struct Args {
@@ -25,70 +25,70 @@ pub(crate) enum Command {
     /// Run a command while holding a lock
     #[command(after_long_help = RUN_DETAILS)]
     Run(Run),
-    /// Take a lock if it is free, and leave it held for the ttl or until it is released
+    /// Acquire a free lock and leave it held until it expires or is released
     ///
-    /// Nothing renews it. Prints the fencing token, for `distlock release --token`, and the owner, for
-    /// entering it again with `distlock run --owner`.
+    /// The lock is not renewed. Prints the fencing token, for `distlock release --token`, and the owner,
+    /// for reentrant use with `distlock run --owner`.
     Try(Claim),
-    /// Show the holder of a lock, with its token and the end of its lease, and the waiters
+    /// Show a lock's holder, fencing token, remaining lease and waiters
     Inspect {
-        /// The name of the lock
+        /// The lock key
         #[arg(value_parser = key)]
         key: LockKey,
     },
-    /// Show the locks that have a holder or waiters
+    /// List locks that have a holder or waiters
     List {
-        /// Only locks whose names start with this
+        /// Only show keys with this prefix
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
     },
-    /// Watch the locks as they change, on a terminal
+    /// Show a live view of the locks in the terminal
     ///
-    /// Reads them more than once a second, and less often if there are more than two thousand.
+    /// Polls more than once a second, or less often with more than 2,000 locks.
     #[cfg(feature = "watch")]
     Watch {
-        /// Only locks whose names start with this
+        /// Only show keys with this prefix
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
     },
-    /// Show the locks as they change on a web page, with metrics and a health check
+    /// Serve a live web view of the locks, with metrics and a health check
     ///
-    /// By default, only this machine can reach it, and it cannot change anything.
+    /// By default, it is read-only and listens on loopback.
     #[cfg(feature = "serve")]
     Serve(crate::serve::Serve),
-    /// Set the limit of a semaphore, instead of those that its users give
+    /// Override a semaphore's limit for all clients
     ///
-    /// With a larger limit, waiters enter at once if there is room; with a smaller one, nobody loses a permit.
+    /// Raising the limit admits waiters immediately. Lowering it revokes no permits.
     #[command(group = ArgGroup::new("how").args(["limit", "clear"]).required(true))]
     Limit {
-        /// The name of the lock
+        /// The lock key
         #[arg(value_parser = key)]
         key: LockKey,
         /// The number of permits, at least 1
         limit: Option<NonZeroU32>,
-        /// Remove this limit: those of the users count again
+        /// Remove the override, so that each client's own limit applies
         #[arg(long)]
         clear: bool,
     },
-    /// Release a lock that another process holds, or ask its holder to do so
+    /// Force-release a lock, or ask its holder to release it
     ///
-    /// The holder notices it at its next renewal. If the lock was released, `distlock run` then ends its
-    /// command; after a release request, it does what its --on-ask says.
+    /// The holder finds out at its next renewal. After a forced release, `distlock run` terminates its
+    /// command; after a release request, it follows --on-ask.
     #[command(group = ArgGroup::new("what").args(["token", "force", "ask", "member"]).required(true))]
     Release {
-        /// The name of the lock
+        /// The lock key
         #[arg(value_parser = key)]
         key: LockKey,
-        /// Release it only if its grant has this fencing token
+        /// Release only the grant with this fencing token
         #[arg(long, value_parser = token)]
         token: Option<FencingToken>,
-        /// Release it, whatever the token is
+        /// Release the current grant, regardless of its token
         #[arg(long)]
         force: bool,
-        /// Only ask the holder to release it
+        /// Send the holder a release request instead
         #[arg(long)]
         ask: bool,
-        /// The reason that the holder gets with --ask
+        /// The reason to send with --ask
         #[arg(
             long,
             value_name = "TEXT",
@@ -102,14 +102,14 @@ pub(crate) enum Command {
     },
     /// Show the store and its settings, with the source of each
     ///
-    /// It does not connect to the store.
+    /// Does not connect to the store.
     Config,
-    /// Examine the store's settings, and what they mean for the guarantees
+    /// Check whether the store's configuration upholds the guarantees
     ///
-    /// Measures the round trip, checks version, persistence, eviction, replication, clock and rights as far
-    /// as the store allows it, and takes and releases a lock with a random name. It changes nothing else.
+    /// Measures round-trip latency; checks version, persistence, eviction, replication, clock and
+    /// permissions where possible; and acquires and releases a lock with a random key. Changes nothing else.
     Doctor(crate::doctor::Doctor),
-    /// Measure stores side by side, next to the bare store; see `distlock bench --help`
+    /// Benchmark stores against a baseline; see `distlock bench --help`
     #[cfg(feature = "bench")]
     #[command(disable_help_flag = true)]
     Bench,
@@ -118,7 +118,7 @@ pub(crate) enum Command {
         /// The shell
         shell: clap_complete::Shell,
     },
-    /// Print the manual page of distlock or of one of its commands
+    /// Print the man page for distlock or one of its commands
     Man {
         /// The command
         command: Option<String>,
@@ -129,35 +129,35 @@ pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Claim {
-    /// The name of the lock: 1 to 255 bytes, no control characters
+    /// The lock key: 1 to 255 bytes, no control characters
     #[arg(value_parser = key)]
     pub(crate) key: LockKey,
 
-    /// How long the lock stays taken without a renewal, such as 500ms, 5s or 2m; 30s unless set
+    /// Lease duration, such as 500ms, 5s or 2m (default: 30s)
     ///
     /// `run` also reads DISTLOCK_TTL.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) ttl: Option<Duration>,
 
-    /// A name that others see when they inspect the lock
+    /// A name for the holder, shown by `inspect` and `list`
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
 
-    /// Enter as this owner, which may already hold the lock; 32 hexadecimal digits
+    /// Acquire as this owner (32 hex digits); reentrant if it already holds the lock
     ///
-    /// Without it, DISTLOCK_OWNER counts if you or a `distlock run` of the same lock has set it.
+    /// Defaults to DISTLOCK_OWNER, if set by you or by a `distlock run` on the same key.
     #[arg(long, value_name = "ID")]
     pub(crate) owner: Option<OwnerId>,
 
-    /// Share the lock with others that use this option, like readers
+    /// Acquire a shared (read) lock
     #[arg(long)]
     pub(crate) shared: bool,
 
-    /// Share the lock with at most so many holders in all, like a semaphore
+    /// Use the lock as a semaphore with this many permits
     #[arg(long, value_name = "NUMBER", conflicts_with = "shared")]
     pub(crate) limit: Option<NonZeroU32>,
 
-    /// How many permits of the limit to take; 1 unless set
+    /// Number of permits to acquire (default: 1)
     #[arg(long, value_name = "NUMBER", requires = "limit")]
     pub(crate) permits: Option<NonZeroU32>,
 }
@@ -185,21 +185,21 @@ pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) claim: Claim,
 
-    /// How long to wait for the lock, in the order of arrival; `forever` unless set
+    /// How long to wait in the FIFO queue (default: forever)
     #[arg(short, long, value_name = "DURATION", value_parser = wait)]
     pub(crate) wait: Option<Wait>,
 
-    /// Do not wait at all
+    /// Fail immediately if the lock is busy
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 
-    /// End the command after this time
+    /// Terminate the command after this time
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) max_hold: Option<Duration>,
 
-    /// How long the lock stays taken at least, even if the command ends earlier
+    /// Minimum hold time, even if the command exits sooner
     ///
-    /// The lock then stays taken until its lease ends, for the ttl or this time, whichever is longer.
+    /// The lock then remains until its lease expires. The lease is the longer of this time and the TTL.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) min_hold: Option<Duration>,
 
@@ -207,11 +207,11 @@ pub(crate) struct Run {
     #[arg(long, value_name = "ACTION", value_enum, default_value_t = OnLost::Kill)]
     pub(crate) on_lost: OnLost,
 
-    /// What to do when somebody asks for the lock, with `distlock release --ask`
+    /// What to do on a release request from `distlock release --ask`
     #[arg(long, value_name = "ACTION", value_enum, default_value_t = OnAsk::Warn)]
     pub(crate) on_ask: OnAsk,
 
-    /// How long after SIGTERM the command is killed; at most a third of the ttl, and a tenth unless set
+    /// Time between SIGTERM and SIGKILL; at most a third of the TTL (default: a tenth)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) grace: Option<Duration>,
 
@@ -222,17 +222,17 @@ pub(crate) struct Run {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OnLost {
-    /// End the command and its process group before anybody else can get the lock
+    /// Terminate the command's process group
     Kill,
-    /// Write a warning to stderr, and let the command go on
+    /// Print a warning and let the command continue
     Warn,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OnAsk {
-    /// Write a warning to stderr, and let the command go on
+    /// Print a warning and let the command continue
     Warn,
-    /// Also send SIGTERM to the command, and keep the lock until it has ended by itself
+    /// Also send SIGTERM, and hold the lock until the command exits
     End,
 }
 
@@ -255,46 +255,45 @@ fn wait(text: &str) -> Result<Wait, String> {
 }
 
 const EXIT_CODES: &str = "\
-Exit codes (those from 200 move with --exit-code-base):
-    0  done
-  200  the lock is busy, and waiting was not wanted
-  201  the lock did not become free within --wait
-  202  the lock was lost; the command was ended
-  203  the store cannot be reached, or did not answer in time
-  204  the store refuses: missing rights, or damaged or unknown data
-  205  wrong usage or configuration
+Exit codes (--exit-code-base moves those from 200 up):
+    0  success
+  200  the lock is busy and the command did not wait
+  201  --wait elapsed
+  202  the lock was lost; the command was terminated
+  203  the store is unreachable or timed out
+  204  the store refused: missing permissions, or corrupt or foreign data
+  205  invalid usage or configuration
   206  release: the lock is not held
   207  release: the lock is held with another token
   208  distlock itself failed
-  209  doctor: locks cannot be used; with --strict, or a guarantee is weakened";
+  209  doctor: locks do not work or, with --strict, a guarantee is weakened";
 
 const RUN_DETAILS: &str = "\
 Exit code:
-  That of the command; 128 + N if signal N ended it; 127 if it was not found, 126 if it could not be
-  executed. `distlock help` lists the codes for outcomes of distlock itself.
+  The command's own code; 128 + N if signal N killed it; 127 if it was not found; 126 if it could
+  not be executed. `distlock help` lists distlock's own codes.
 
-Environment of the command:
-  That of the caller, with DISTLOCK_KEY, DISTLOCK_TOKEN (the fencing token: send it to the resource
-  with every write) and DISTLOCK_OWNER. So a nested `distlock run` of the same lock enters it again
-  instead of waiting for itself. Inside a lock with another name, DISTLOCK_OUTER does the same for the
-  outer locks. The command gets DISTLOCK_URL, but not a store from --store.
+Command environment:
+  The command inherits the caller's environment, plus DISTLOCK_KEY, DISTLOCK_TOKEN (the fencing
+  token; send it with every write) and DISTLOCK_OWNER, which makes a nested `distlock run` on the
+  same key reentrant. DISTLOCK_OUTER does the same for enclosing locks with other keys.
+  DISTLOCK_URL is inherited, but --store is not passed on.
 
-Signals and terminal:
-  The command runs in a new process group. HUP, INT, QUIT, TERM, USR1, USR2 and WINCH are forwarded to
-  it, and the lock is renewed until the group has ended. On a terminal, the group gets the foreground,
-  and Ctrl-C and Ctrl-Z reach it directly. The lock of a stopped job is not renewed: if its lease ends
-  before `fg`, the stopped command is killed.
+Signals and job control:
+  The command runs in a new process group. HUP, INT, QUIT, TERM, USR1, USR2 and WINCH are forwarded
+  to it, and the lock is renewed until the group exits. On a terminal, the group runs in the
+  foreground and receives Ctrl-C and Ctrl-Z directly. A stopped job's lock is not renewed: if the
+  lease expires before `fg`, the command is killed.
 
-When the lock is lost:
-  The group gets SIGTERM, and SIGKILL after --grace, so that it has ended before the lease. If distlock
-  itself is killed, or is stopped for longer than the lease, the keeper kills the group: that is a small
-  process in the group. Processes that leave the group are not followed.
+Lock loss:
+  The group gets SIGTERM, then SIGKILL after --grace. If renewals fail, both are sent before the
+  lease expires. If distlock itself is killed or paused past the lease, a supervisor process kills
+  the group. Processes that leave the group are not tracked.
 
-After a release request:
-  `distlock release --ask` changes nothing by itself. With --on-ask end, the group gets SIGTERM once,
-  and as much time as it needs; the lock is renewed until it has ended. The exit code is that of the
-  command.
+Release requests:
+  By default, `distlock release --ask` only prints a warning. With --on-ask end, the group gets one
+  SIGTERM, and the lock is renewed until it exits. distlock then returns the command's exit code.
 
-When the command ends:
-  The remaining processes of its group have --grace to end by themselves, then get SIGTERM and SIGKILL.
-  Then the lock is released.";
+When the command exits:
+  Remaining processes in its group get --grace to exit, then SIGTERM and SIGKILL. The lock is
+  released afterward.";

@@ -6,9 +6,9 @@ use crate::failure::Kind;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Global {
-    /// The store with the locks, such as `redis://host`, `postgres://host/db`, `sqlite:///path`
+    /// The store URL, such as `redis://host`, `postgres://host/db` or `sqlite:///path`
     ///
-    /// Put a URL with a password into the variable: every user of the machine can see arguments.
+    /// Put URLs that contain passwords in DISTLOCK_URL, because other users can see process arguments.
     #[arg(
         long,
         global = true,
@@ -18,13 +18,13 @@ pub(crate) struct Global {
     )]
     pub(crate) store: Option<String>,
 
-    /// The settings file of an application, to use its locks
+    /// An application's configuration file, to use the same locks
     ///
-    /// `distlock config` shows which settings count, with those from variables.
+    /// `distlock config` shows the effective settings, including those from the environment.
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
 
-    /// Write the name of the store to stderr
+    /// Print the selected store to stderr
     #[arg(short, long, global = true)]
     pub(crate) verbose: bool,
 
@@ -32,7 +32,7 @@ pub(crate) struct Global {
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
-    /// Move distlock's own exit codes to N and up
+    /// Start distlock's own exit codes at N
     #[arg(
         long,
         global = true,
@@ -43,10 +43,10 @@ pub(crate) struct Global {
     )]
     pub(crate) exit_code_base: u8,
 
-    /// End with 0 and without a message for this outcome
+    /// Exit silently with 0 on this outcome
     ///
-    /// `distlock run --no-wait --accept busy` skips the command if it already runs elsewhere. May be given
-    /// more than once.
+    /// `distlock run --no-wait --accept busy` skips the command if it is already running elsewhere. Can be
+    /// repeated.
     #[arg(long, global = true, value_name = "OUTCOME", value_delimiter = ',')]
     pub(crate) accept: Vec<Kind>,
 }
