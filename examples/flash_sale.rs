@@ -1,6 +1,6 @@
 //! A flash sale: 100 items, and 8 buyers, each a process that buys one item after the other. A
 //! purchase reads the stock, checks it, pays, and writes the stock back; first without a lock, then
-//! with one.
+//! with one. Then a rush: far more buyers arrive than one lock can serve, and each waits a second at most.
 //!
 //! `cargo run --features sqlite --example flash_sale`
 //!
@@ -17,10 +17,19 @@ use std::{
     time::Duration,
 };
 
+use distlock::LockClient;
+use tokio::{task::JoinSet, time::Instant};
+
 const ITEMS: u32 = 100;
 const BUYERS: u32 = 8;
 /// The time between reading and writing the stock, in which other buyers read the same number.
 const PAYMENT: Duration = Duration::from_millis(3);
+
+/// In the rush, a buyer arrives every millisecond at one of four instances of the shop.
+const RUSH_BUYERS: u32 = 2_000;
+const RUSH_INTERVAL: Duration = Duration::from_millis(1);
+const RUSH_INSTANCES: usize = 4;
+const RUSH_WAIT: Duration = Duration::from_secs(1);
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -34,7 +43,7 @@ fn main() -> Result<()> {
     }
 }
 
-/// Runs the sale twice, and compares the sold items with the stock.
+/// Runs the sale twice and compares the sold items with the stock; then runs the rush.
 fn demo(store: Option<&str>) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let embedded = format!("sqlite://{}", folder.path().join("locks.db").display());
@@ -56,8 +65,58 @@ fn demo(store: Option<&str>) -> Result<()> {
     println!("  exactly {sold} sold, of {ITEMS}\n");
 
     println!("without a lock: {without}");
-    println!("with a lock: exactly {sold}");
+    println!("with a lock: exactly {sold}\n");
+
+    let time = RUSH_INTERVAL * RUSH_BUYERS;
+    println!("a rush: {RUSH_BUYERS} buyers in {time:?}, who wait {RUSH_WAIT:?} at most:");
+    rush(&folder.path().join("rush"), store)
+}
+
+/// Lets buyers arrive faster than they can be served, with an item in stock for each.
+#[tokio::main]
+async fn rush(folder: &Path, store: &str) -> Result<()> {
+    fs::create_dir(folder)?;
+    let shop = Shop::at(folder);
+    shop.set_stock(RUSH_BUYERS, "shop")?;
+    let mut instances = Vec::new();
+    for _ in 0..RUSH_INSTANCES {
+        instances.push(distlock::connect(store).await?);
+    }
+
+    let start = Instant::now();
+    let mut buyers = JoinSet::new();
+    for (number, locks) in (0..RUSH_BUYERS).zip(instances.iter().cycle()) {
+        tokio::time::sleep_until(start + RUSH_INTERVAL * number).await;
+        buyers.spawn(visit(locks.clone(), Shop::at(folder)));
+    }
+    let (mut served, mut turned_away, mut errors) = (0, 0, Vec::new());
+    for visit in buyers.join_all().await {
+        match visit? {
+            Ok(()) => served += 1,
+            Err(distlock::Error::Timeout { .. }) => turned_away += 1,
+            Err(error) => errors.push(error),
+        }
+    }
+    if shop.stock()? + served != RUSH_BUYERS {
+        return Err(format!("the stock does not match the {served} sales").into());
+    }
+    println!("  {served} served, {turned_away} turned away");
+    if let Some(first) = errors.first() {
+        println!("  {} got an error, such as: {first}", errors.len());
+    }
     Ok(())
+}
+
+/// One buyer of the rush; the inner error says why it did not get the lock.
+async fn visit(locks: LockClient, shop: Shop) -> io::Result<distlock::Result<()>> {
+    let guard = match locks.lock("stock").wait(RUSH_WAIT).await {
+        Ok(guard) => guard,
+        Err(error) => return Ok(Err(error)),
+    };
+    shop.buy("rush").await?;
+    // The item is sold even if the release fails: the lease then expires.
+    let _ = guard.release().await;
+    Ok(Ok(()))
 }
 
 /// Runs one sale with all buyers; returns how many items were sold.

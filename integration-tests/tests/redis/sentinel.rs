@@ -214,5 +214,5 @@ async fn a_sale_sells_what_was_there_while_three_masters_die() {
     }
     let output = sale.wait_with_output().unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
-    assert!(said.ends_with("with a lock: exactly 100\n"), "{said}");
+    assert!(said.contains("\nwith a lock: exactly 100\n"), "{said}");
 }
