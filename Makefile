@@ -5,7 +5,7 @@ CARGO ?= cargo
 help: ## what there is to make
 	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 8
 
-demo: ## sell 100 items without and with a lock, on the embedded store
+demo: ## sell 100 items without and with a lock, then run a rush, on the embedded store
 	$(CARGO) run --features sqlite --example flash_sale
 
 test: ## install what the tests need and run them; STORE=redis runs those of one store
@@ -59,7 +59,7 @@ bench: ## stores and other libraries side by side, in half an hour: target/bench
 	mkdir -p target/bench
 	$(CARGO) test --release --manifest-path integration-tests/peers/Cargo.toml
 	$(CARGO) run --release --manifest-path integration-tests/peers/Cargo.toml -- --seconds 1 --json target/bench/report.json \
-		--html target/bench/report.html --markdown target/bench/report.md
+		--html target/bench/report.html --markdown target/bench/report.md --svg target/bench/rush.svg
 
 wear: ## what very many cycles leave behind in Postgres and etcd, what it costs to count, and locks on several servers
 	$(CARGO) bench -p integration-tests --bench '*'

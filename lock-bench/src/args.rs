@@ -42,6 +42,10 @@ pub struct Args {
     #[arg(long, value_name = "FILE")]
     pub markdown: Option<PathBuf>,
 
+    /// Write the plot of the scenario `rush` as an image for light and dark pages
+    #[arg(long, value_name = "FILE")]
+    pub svg: Option<PathBuf>,
+
     /// Run a little of everything in a minute, to see that it works; the figures mean nothing
     #[arg(long, action = ArgAction::SetTrue)]
     pub smoke: bool,

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use uuid::Uuid;
 
 use crate::{
-    Args, Error, Kind, Plan, Report, Result, Roster, Target,
+    Args, Error, Kind, Plan, Report, Result, Roster, Scenario, Target,
     plan::LONG,
     probe::Probe,
     record::compare,
@@ -25,6 +25,8 @@ use crate::{
 #[derive(Debug)]
 pub struct Bench {
     stores: Vec<(Kind, String)>,
+    /// Whether the caller named the stores.
+    has_named_stores: bool,
     plan: Plan,
     outputs: Outputs,
     roster: Roster,
@@ -39,6 +41,7 @@ pub struct Outputs {
     json: Option<PathBuf>,
     html: Option<PathBuf>,
     markdown: Option<PathBuf>,
+    svg: Option<PathBuf>,
 }
 
 /// The result of a run.
@@ -59,9 +62,14 @@ impl Bench {
     /// [`Error::Usage`] for an invalid option, [`Error::Output`] for a file that cannot be written.
     pub fn new(args: &Args, roster: Roster, private: impl FnOnce() -> Vec<String>) -> Result<Self> {
         let mut stores = args.stores()?;
+        let plan = args.plan();
+        if args.svg.is_some() && !plan.scenarios.contains(&Scenario::Rush) {
+            return Err(Error::Usage("--svg needs the scenario `rush`".to_owned()));
+        }
         let outputs = Outputs::of(args)?;
+        let has_named_stores = !stores.is_empty();
         let folder = tempfile::tempdir().map_err(|why| Error::failed("a folder", why))?;
-        if stores.is_empty() {
+        if !has_named_stores {
             stores.push((Kind::Memory, "memory:".to_owned()));
             if cfg!(feature = "sqlite") {
                 let path = folder.path().join("locks.db");
@@ -73,7 +81,8 @@ impl Bench {
         }
         Ok(Self {
             stores,
-            plan: args.plan(),
+            has_named_stores,
+            plan,
             outputs,
             roster,
             versions: vec![format!("distlock {}", env!("CARGO_PKG_VERSION"))],
@@ -97,6 +106,19 @@ impl Bench {
         let report = runtime()?.block_on(self.measure())?;
         let is_written = self.outputs.write(&report)?;
         Ok(Outcome { report, is_written })
+    }
+
+    /// Whether a scenario runs on a store.
+    fn includes(&self, kind: Kind, scenario: Scenario) -> bool {
+        match scenario {
+            _ if kind.has_baseline() => true,
+            Scenario::Rush => true,
+            // ZooKeeper allows 60 connections from one address by default, and Redlock multiplies
+            // connections and renewals by the number of its servers.
+            Scenario::Clients | Scenario::Growth => false,
+            // There is nothing to compare these with, so they only run on request.
+            _ => self.has_named_stores,
+        }
     }
 
     async fn measure(&self) -> Result<Report> {
@@ -148,14 +170,19 @@ impl Bench {
             };
             for scenario in &heavy {
                 bar.set_message(format!("{kind}: {}", scenario.name()));
-                participants.run(*scenario).await?;
+                if self.includes(*kind, *scenario) {
+                    participants.run(*scenario).await?;
+                }
                 bar.inc(1);
             }
             all.push(participants);
         }
         for scenario in light {
             bar.set_message(scenario.name());
-            try_join_all(all.iter_mut().map(|store| store.run(scenario))).await?;
+            let stores = all
+                .iter_mut()
+                .filter(|store| self.includes(store.target.kind, scenario));
+            try_join_all(stores.map(|store| store.run(scenario))).await?;
             bar.inc(1);
         }
         for participants in all {
@@ -184,7 +211,7 @@ fn bar(steps: usize) -> ProgressBar {
 
 impl Outputs {
     fn of(args: &Args) -> Result<Self> {
-        for path in [&args.json, &args.html, &args.markdown]
+        for path in [&args.json, &args.html, &args.markdown, &args.svg]
             .into_iter()
             .flatten()
         {
@@ -195,6 +222,7 @@ impl Outputs {
             json: args.json.clone(),
             html: args.html.clone(),
             markdown: args.markdown.clone(),
+            svg: args.svg.clone(),
         })
     }
 
@@ -205,6 +233,7 @@ impl Outputs {
             (&self.json, Report::json as fn(&Report) -> Result<String>),
             (&self.html, Report::html),
             (&self.markdown, |report| Ok(report.markdown())),
+            (&self.svg, |report| Ok(report.rush_svg())),
         ];
         for (path, of) in files {
             if let Some(path) = path {

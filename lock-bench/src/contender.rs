@@ -36,6 +36,14 @@ pub trait Locks: Send + Sync {
     /// Acquires the lock of `key`, and waits as long as necessary.
     async fn acquire(&self, key: &str) -> Result<Box<dyn Held>>;
 
+    /// Acquires the lock of `key`; `None` if that takes longer than `wait`.
+    ///
+    /// By default it drops the future of [`acquire`](Self::acquire), which must then be cancel safe.
+    async fn acquire_within(&self, key: &str, wait: Duration) -> Result<Option<Box<dyn Held>>> {
+        let acquired = tokio::time::timeout(wait, self.acquire(key)).await;
+        acquired.ok().transpose()
+    }
+
     /// Acquires the lock of `key` as an owner that may already hold it; `None` without re-entry.
     async fn enter(&self, _key: &str) -> Option<Result<Box<dyn Held>>> {
         None
@@ -76,6 +84,10 @@ pub enum Kind {
     Postgres,
     /// etcd.
     Etcd,
+    /// Independent Redis servers, of which a majority grants a lock.
+    Redlock,
+    /// ZooKeeper.
+    ZooKeeper,
 }
 
 impl Kind {
@@ -85,14 +97,18 @@ impl Kind {
     ///
     /// [`Error::Usage`] for an unknown scheme. It does not repeat the URL, which may contain a password.
     pub fn of(url: &str) -> Result<Self> {
+        let is_redlock = url.to_ascii_lowercase().starts_with("redlock");
         match distlock::store_of(url) {
             Some("memory") => Ok(Self::Memory),
             Some("sqlite") => Ok(Self::Sqlite),
+            Some("redis") if is_redlock => Ok(Self::Redlock),
             Some("redis") => Ok(Self::Redis),
             Some("postgres") => Ok(Self::Postgres),
             Some("etcd") => Ok(Self::Etcd),
+            Some("zookeeper") => Ok(Self::ZooKeeper),
             _ => Err(Error::Usage(
-                "the store URL must begin with `memory:`, `sqlite:`, `redis:`, `postgres:` or `etcd:`"
+                "the store URL must begin with `memory:`, `sqlite:`, `redis:`, `redlock:`, `postgres:`, \
+                 `etcd:` or `zk:`"
                     .to_owned(),
             )),
         }
@@ -105,7 +121,12 @@ impl Kind {
 
     /// Whether clients connect to a server.
     pub(crate) fn has_server(self) -> bool {
-        matches!(self, Self::Redis | Self::Postgres | Self::Etcd)
+        !matches!(self, Self::Memory | Self::Sqlite)
+    }
+
+    /// Whether the benchmark has a baseline for it, the bare store.
+    pub(crate) fn has_baseline(self) -> bool {
+        !matches!(self, Self::Redlock | Self::ZooKeeper)
     }
 
     /// Whether it answers without waiting for a disk.
@@ -122,6 +143,8 @@ impl fmt::Display for Kind {
             Self::Redis => "redis",
             Self::Postgres => "postgres",
             Self::Etcd => "etcd",
+            Self::Redlock => "redlock",
+            Self::ZooKeeper => "zookeeper",
         })
     }
 }

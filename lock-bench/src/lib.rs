@@ -39,7 +39,7 @@ pub use bench::{Bench, Outcome, Outputs};
 pub use contender::{Contender, Features, Held, Kind, Locks, Roster, Target};
 pub use error::{Error, Result};
 pub use ours::ours;
-pub use plan::{Plan, Scenario};
+pub use plan::{Plan, Sale, Scenario};
 pub use record::{Metric, Record};
 pub use report::{Distribution, FeatureRow, Gap, Report};
 pub use serve::serve;

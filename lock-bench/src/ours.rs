@@ -1,9 +1,9 @@
 //! distlock itself.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use distlock::{LockClient, LockGuard, Owner, Wait};
+use distlock::{Acquire, LockClient, LockGuard, Owner, Wait};
 use parking_lot::Mutex;
 
 use crate::{Contender, Features, Held, Kind, Locks, Result, Target, floor};
@@ -72,13 +72,25 @@ struct Open {
     prefix: String,
 }
 
+impl Open {
+    fn lock(&self, key: &str) -> Result<Acquire> {
+        let client = self.client.lock().clone().ok_or_else(closed)?;
+        Ok(client.lock(format!("{}/{key}", self.prefix)))
+    }
+}
+
 #[async_trait]
 impl Locks for Open {
     async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
-        let client = self.client.lock().clone();
-        let client = client.ok_or_else(closed)?;
-        let guard = client.acquire(format!("{}/{key}", self.prefix)).await?;
-        Ok(Box::new(Guard(guard)))
+        Ok(Box::new(Guard(self.lock(key)?.acquire().await?)))
+    }
+
+    async fn acquire_within(&self, key: &str, wait: Duration) -> Result<Option<Box<dyn Held>>> {
+        match self.lock(key)?.wait(wait).acquire().await {
+            Ok(guard) => Ok(Some(Box::new(Guard(guard)))),
+            Err(distlock::Error::Timeout { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
     }
 
     async fn enter(&self, key: &str) -> Option<Result<Box<dyn Held>>> {

@@ -30,11 +30,13 @@ pub enum Scenario {
     Clients,
     /// More and more locks are held.
     Growth,
+    /// Buyers arrive at a fixed rate at one lock, and give up after a second.
+    Rush,
 }
 
 impl Scenario {
     /// All scenarios, in their order.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Pairs,
         Self::Reentry,
         Self::Handover,
@@ -45,6 +47,7 @@ impl Scenario {
         Self::WaitingApart,
         Self::Clients,
         Self::Growth,
+        Self::Rush,
     ];
 
     /// Its name in the records.
@@ -60,6 +63,7 @@ impl Scenario {
             Self::WaitingApart => "waiting_apart",
             Self::Clients => "clients",
             Self::Growth => "growth",
+            Self::Rush => "rush",
         }
     }
 
@@ -101,7 +105,32 @@ pub struct Plan {
     pub growth: Vec<usize>,
     /// The ttl of these locks, and of those that many clients hold.
     pub growing: Duration,
+    /// The rates of a rush, in arrivals a second.
+    pub arrivals: Vec<usize>,
+    /// The timing of each of them.
+    pub sale: Sale,
 }
+
+/// The timing of a rush at one rate.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Sale {
+    /// How long buyers arrive before sales count; longer than `wait`, so that the queue is at its full length.
+    pub ramp: Duration,
+    /// How long sales count.
+    pub window: Duration,
+    /// How long a buyer waits for the lock.
+    pub wait: Duration,
+}
+
+impl Sale {
+    /// How long the last buyers get to leave.
+    pub(crate) fn drain(self) -> Duration {
+        self.wait * 2
+    }
+}
+
+/// In place of a rate of arrivals: the sale without overload that a rush is compared with.
+pub(crate) const CALM: usize = 0;
 
 /// The ttl where no lease should end.
 pub(crate) const LONG: Duration = Duration::from_secs(30);
@@ -124,6 +153,12 @@ impl Plan {
             watch_rest: Duration::from_secs(6),
             growth: vec![1_000, 10_000, 100_000],
             growing: Duration::from_secs(30),
+            arrivals: vec![100, 1_000, 10_000],
+            sale: Sale {
+                ramp: Duration::from_secs(2),
+                window: Duration::from_secs(seconds),
+                wait: Duration::from_secs(1),
+            },
         }
     }
 
@@ -141,6 +176,12 @@ impl Plan {
             watch_rest: Duration::from_millis(200),
             growth: vec![10],
             growing: Duration::from_secs(2),
+            arrivals: vec![50, 500],
+            sale: Sale {
+                ramp: Duration::from_millis(150),
+                window: Duration::from_millis(100),
+                wait: Duration::from_millis(100),
+            },
             ..Self::full(1)
         }
     }

@@ -11,7 +11,7 @@ use crate::{Kind, Result, Target};
 
 /// A connection for questions to the store.
 pub(crate) enum Probe {
-    /// The store has no server.
+    /// The store has no server, or the benchmark has no client for it.
     None(Kind),
     #[cfg(feature = "redis")]
     Redis(redis::Redis),
@@ -43,6 +43,7 @@ impl Probe {
         match self {
             Self::None(kind) => Ok(match kind {
                 Kind::Memory => "memory of this process".to_owned(),
+                kind if kind.has_server() => kind.to_string(),
                 kind => format!("{kind}, embedded"),
             }),
             #[cfg(feature = "redis")]

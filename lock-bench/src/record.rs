@@ -36,6 +36,12 @@ pub enum Metric {
     CpuPerRenewal,
     /// Memory of the client for each lock, in bytes.
     MemoryPerLock,
+    /// Buyers who got the lock and did their work, in a second.
+    SalesPerSecond,
+    /// The longest time from the arrival of a buyer to a grant or a refusal, in ms.
+    LongestWait,
+    /// Buyers who got an error other than a timeout, in percent.
+    FailedBuyers,
 }
 
 impl Metric {
@@ -46,9 +52,11 @@ impl Metric {
             Self::PairsPerSecond
             | Self::HandoversPerSecond
             | Self::TurnsPerSecond
-            | Self::RequestsPerSecond => "1/s",
+            | Self::RequestsPerSecond
+            | Self::SalesPerSecond => "1/s",
             Self::RequestsPerHandover | Self::Connections => "1",
-            Self::DeathToGrant => "ms",
+            Self::DeathToGrant | Self::LongestWait => "ms",
+            Self::FailedBuyers => "%",
             Self::ClientCpu => "ms/s",
             Self::ClientMemory => "KiB",
             Self::CpuPerRenewal => "us",
@@ -73,6 +81,9 @@ impl Metric {
             Self::ClientMemory => "client_memory",
             Self::CpuPerRenewal => "cpu_per_renewal",
             Self::MemoryPerLock => "memory_per_lock",
+            Self::SalesPerSecond => "sales_per_second",
+            Self::LongestWait => "longest_wait",
+            Self::FailedBuyers => "failed_buyers",
         }
     }
 }
@@ -86,7 +97,8 @@ pub struct Record {
     pub contender: String,
     /// The scenario.
     pub scenario: Scenario,
-    /// The number of tasks, waiters or held locks, depending on the scenario.
+    /// The number of tasks, waiters or held locks, depending on the scenario. In a rush, the arrivals a second,
+    /// or 0 for the calm sale.
     pub tasks: usize,
     /// What the figure measures.
     pub metric: Metric,
@@ -174,6 +186,9 @@ mod tests {
             Metric::PairLatency,
             Metric::CpuPerRenewal,
             Metric::DeathToGrant,
+            Metric::SalesPerSecond,
+            Metric::LongestWait,
+            Metric::FailedBuyers,
         ] {
             assert_eq!(serde_json::json!(metric), metric.name());
         }

@@ -2,6 +2,7 @@
 
 mod html;
 mod plot;
+mod rush;
 mod summary;
 mod table;
 
@@ -91,6 +92,11 @@ impl Report {
     /// None at present.
     pub fn html(&self) -> Result<String> {
         Ok(html::page(self))
+    }
+
+    /// The plot of the scenario `rush`, as an SVG image that is legible on light and dark pages.
+    pub fn rush_svg(&self) -> String {
+        rush::image(self)
     }
 
     /// The measured stores.
@@ -230,6 +236,41 @@ mod tests {
         assert_eq!(values[1]["metric"], "pair_latency");
         assert_eq!(values[1]["scenario"], "pairs");
         assert_eq!(values[1]["store"], "redis");
+    }
+
+    #[test]
+    fn a_rush_has_a_table_and_a_plot_that_show_a_collapse() {
+        let sales = |contender, rate, sales| Record {
+            scenario: Scenario::Rush,
+            metric: Metric::SalesPerSecond,
+            p99: None,
+            ..record(contender, rate, sales)
+        };
+        let report = Report {
+            records: vec![
+                sales("a<b>", 100, 90.0),
+                sales("a<b>", 10_000, 0.0),
+                sales("distlock", 0, 150.0),
+                sales("distlock", 100, 100.0),
+                sales("distlock", 10_000, 145.0),
+            ],
+            ..Report::default()
+        };
+        let tables = report.markdown();
+        for row in [
+            "| store | contender | calm | 100 arrivals/s | 10,000 arrivals/s |",
+            "| Redis | distlock | 150 | 100 | 145 |",
+            "| Redis | a<b> | – | 90 | 0 |",
+        ] {
+            assert!(tables.contains(row), "{tables}");
+        }
+        let (image, page) = (report.rush_svg(), report.html().expect("a page"));
+        assert!(image.starts_with(r#"<svg xmlns="http://www.w3.org/2000/svg""#));
+        for plot in [image, page] {
+            assert_eq!(plot.matches("<circle").count(), 4, "{plot}");
+            assert!(plot.contains("stroke-dasharray") && plot.contains("a&lt;b&gt;"));
+            assert!(!plot.contains("NaN"), "{plot}");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     Error, Result, Roster, Target,
-    scenario::{AtRest, contend},
+    scenario::{AtRest, contend, sell},
     worker::Job,
 };
 
@@ -60,6 +60,9 @@ async fn work(roster: Roster) -> Result<()> {
                 }
                 let Some(locks) = &open else { continue };
                 answer(&Ok(contend(locks, &key, tasks, time).await?))?;
+            }
+            Job::Rush { rate, sale } => {
+                answer(&Ok(sell(&**contender, &target, rate, sale).await?))?;
             }
             Job::Hold { key } => {
                 let locks = contender.open(&target).await?;

@@ -8,7 +8,7 @@ use tokio::{
     process::{Child, ChildStdin, ChildStdout, Command},
 };
 
-use crate::{Error, Result, Target};
+use crate::{Error, Result, Sale, Target};
 
 /// With this first argument, a program is a worker, and calls [`serve`](crate::serve()).
 pub const WORKER: &str = "__bench_worker";
@@ -26,6 +26,8 @@ pub(crate) enum Job {
     Hold { key: String },
     /// Keep idle locks; it answers when all are held, and again with what they cost.
     Rest { size: Size, time: Duration },
+    /// Run a flash sale with `rate` arrivals a second; the answer is its figures.
+    Rush { rate: usize, sale: Sale },
 }
 
 /// The number of idle clients, and of the locks and waiters that they share out among them.

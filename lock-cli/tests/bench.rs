@@ -34,6 +34,8 @@ fn every_scenario_has_figures() {
         "r.html",
         "--markdown",
         "r.md",
+        "--svg",
+        "r.svg",
     ];
     let output = bench(folder.path(), &args);
     assert!(output.status.success(), "{}", stderr(&output));
@@ -61,7 +63,7 @@ fn every_scenario_has_figures() {
         assert!(has("sqlite", "distlock", scenario), "sqlite: {scenario}");
     }
     // Scenarios that need several processes, and a store that they share.
-    for scenario in ["handover_processes", "death"] {
+    for scenario in ["handover_processes", "death", "rush"] {
         assert!(has("sqlite", "distlock", scenario), "sqlite: {scenario}");
     }
     for scenario in ["pairs", "handover", "held"] {
@@ -72,6 +74,11 @@ fn every_scenario_has_figures() {
 
     let page = fs::read_to_string(folder.path().join("r.html")).unwrap();
     assert!(page.contains("<svg") && page.contains("<table") && !page.contains("<script"));
+    let image = fs::read_to_string(folder.path().join("r.svg")).unwrap();
+    assert!(
+        image.starts_with("<svg") && image.contains("SQLite"),
+        "{image}"
+    );
     let tables = fs::read_to_string(folder.path().join("r.md")).unwrap();
     assert!(
         tables.contains("### Acquire and release: time of a pair"),
@@ -103,6 +110,7 @@ fn what_cannot_be_used_is_refused_first() {
         ),
         (&["--seconds", "0"], "0 is not in 1..=3600"),
         (&["--only", "sprint"], "sprint"),
+        (&["--only", "pairs", "--svg", "r.svg"], "needs the scenario"),
         (&["--json", "no/such/folder/r.json"], "cannot write"),
         (
             &["--store", "sqlite:///a.db", "--store", "sqlite:///b.db"],

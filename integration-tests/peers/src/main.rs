@@ -17,8 +17,8 @@ use servers::Servers;
 
 /// Measure every store side by side, with the bare store and other libraries.
 ///
-/// Without a store it starts a Redis, a Postgres and an etcd of its own, on loopback and in
-/// temporary folders.
+/// Without a store it starts its own servers, on loopback and in temporary directories: Redis, Postgres
+/// and etcd, and for the scenario `rush` also ZooKeeper and three servers for Redlock.
 #[derive(Debug, Parser)]
 #[command(name = "peers", max_term_width = 100)]
 struct Options {

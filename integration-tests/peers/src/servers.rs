@@ -1,12 +1,17 @@
 //! A private server of each kind.
 
-use integration_tests::servers::{etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer};
+use integration_tests::servers::{
+    etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer, zookeeper::ZooKeeper,
+};
 
-/// Set up as one would for locks: what is committed is on disk, in Postgres and etcd.
+/// Set up as one would for locks: what is committed is on disk, in Postgres, etcd and Redlock.
+/// ZooKeeper syncs its log too, but to a file system in memory.
 pub(crate) struct Servers {
     redis: RedisServer,
     postgres: PostgresServer,
     etcd: EtcdCluster,
+    redlock: [RedisServer; 3],
+    zookeeper: ZooKeeper,
 }
 
 impl Servers {
@@ -22,11 +27,20 @@ impl Servers {
             redis: RedisServer::start(),
             postgres,
             etcd: EtcdCluster::durable(1),
+            redlock: [(); 3].map(|()| RedisServer::durable()),
+            zookeeper: ZooKeeper::of(1),
         }
     }
 
     pub(crate) fn urls(&self) -> Vec<String> {
-        vec![self.redis.url(), self.postgres.url(), self.etcd.url()]
+        let redlock = self.redlock.each_ref().map(RedisServer::address);
+        vec![
+            self.redis.url(),
+            self.postgres.url(),
+            self.etcd.url(),
+            format!("redlock://{}", redlock.join(",")),
+            self.zookeeper.url(),
+        ]
     }
 }
 

@@ -6,12 +6,14 @@ use std::{fs, process::Command};
 
 use serde_json::Value;
 
-const STORES: [(&str, &[&str]); 5] = [
+const STORES: [(&str, &[&str]); 7] = [
     ("memory", &[]),
     ("sqlite", &[]),
     ("redis", &["rslock", "rds_lock", "distributed-lock-redis"]),
     ("postgres", &["sqlx-advisory", "distributed-lock-postgres"]),
     ("etcd", &["etcd-lock-rpc", "tokio-etcd-lock"]),
+    ("redlock", &[]),
+    ("zookeeper", &[]),
 ];
 
 #[test]
@@ -64,7 +66,8 @@ fn every_scenario_has_every_figure_of_everybody() {
 }
 
 /// In a moment there may be no renewal, in a few locks no page of memory, and a file is no socket.
-const MAY_BE_NONE: [&str; 4] = [
+const MAY_BE_NONE: [&str; 5] = [
+    "failed_buyers",
     "requests_per_second",
     "connections",
     "client_memory",
@@ -77,7 +80,16 @@ fn figures(store: &str, contender: &str) -> Vec<(&'static str, &'static str)> {
     let is_shared = store != "memory";
     let is_counted = !["memory", "sqlite"].contains(&store);
 
-    let mut figures = vec![("pairs", "pair_latency"), ("pairs", "pairs_per_second")];
+    let mut figures = Vec::new();
+    if is_shared && !is_floor {
+        figures.extend(
+            ["sales_per_second", "longest_wait", "failed_buyers"].map(|metric| ("rush", metric)),
+        );
+    }
+    if ["redlock", "zookeeper"].contains(&store) {
+        return figures;
+    }
+    figures.extend([("pairs", "pair_latency"), ("pairs", "pairs_per_second")]);
     let mut contended = vec!["handover"];
     let mut at_rest = vec!["held"];
     if is_shared {

@@ -3,10 +3,11 @@
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::{
-    plot::{self, Dot, Dots, Line, Lines},
+    plot::{self, Colours, Dot, Dots, Line, Lines},
+    rush,
     table::{self, Table},
 };
-use crate::{Kind, Metric, Record, Report, Scenario, record::FLOOR};
+use crate::{Kind, Metric, Record, Report, Scenario};
 
 const STYLE: &str = "
 :root { color-scheme: light dark; --text: #222; --page: #fff; --line: #ddd; --ours: #e4f4ee; --quiet: #666 }
@@ -17,7 +18,8 @@ body { font: 16px/1.5 system-ui, sans-serif; max-width: 82rem; margin: 2rem auto
 h2 { margin-top: 2.5rem; border-bottom: 1px solid var(--line) }
 .plots { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 28rem), 1fr)); gap: 1.5rem }
 figure { margin: 0; font-size: 0.86rem } svg { width: 100%; height: auto }
-svg text { font-size: 13px; fill: var(--text) } polyline { fill: none } .grid { stroke: var(--line) }
+svg text { font-size: 13px; fill: var(--text) } .grid { stroke: var(--line) }
+.row { grid-column: 1 / -1 }
 .legend { display: flex; flex-wrap: wrap; gap: 0 1rem; margin: 0; padding: 0; list-style: none }
 .legend i { display: inline-block; width: 1.2em; height: 0.3em; margin-right: 0.4em; vertical-align: middle }
 .dots { display: grid; grid-template-columns: minmax(6rem, max-content) 1fr max-content; gap: 0 0.8rem; margin-top: 0.4rem }
@@ -58,7 +60,7 @@ pub(super) fn page(report: &Report) -> String {
                 p {
                     "The floor is the bare store: the same requests from the same client library, "
                     "and no more; figures in brackets are multiples of it. Figures are medians of "
-                    "interleaved rounds; all axes are logarithmic."
+                    "interleaved rounds; all axes are logarithmic, except for sales."
                 }
                 @for table in &first { h2 { (table.title) } (drawn(table)) }
                 @for section in sections { (section) }
@@ -87,6 +89,8 @@ enum Drawn {
     /// One plot of all contenders on all stores: a metric at the largest number of tasks. The texts are the
     /// title and the unit.
     All(Scenario, Metric, &'static str, &'static str),
+    /// One plot with a panel for each store: sales by arrivals.
+    Rush,
 }
 
 const SECTIONS: &[Section] = &[
@@ -160,6 +164,11 @@ const SECTIONS: &[Section] = &[
                 "µs",
             ),
         ],
+    },
+    Section {
+        title: "One lock in overload",
+        scenarios: &[Scenario::Rush],
+        plots: &[Drawn::Rush],
     },
     Section {
         title: "A holder dies",
@@ -283,6 +292,7 @@ impl Drawn {
     fn of(&self, report: &Report) -> Vec<Markup> {
         let stores = report.stores().into_iter();
         match self {
+            Self::Rush => vec![html! { figure.row { (rush::inline(report)) } }],
             Self::OverTasks(scenario, metric, across, up) => stores
                 .filter_map(|store| {
                     let colours = Colours::of(report, store);
@@ -353,29 +363,6 @@ impl Drawn {
         }
     }
 }
-
-/// The colours of a store's contenders, the same in every plot.
-struct Colours<'a>(Vec<&'a str>);
-
-impl<'a> Colours<'a> {
-    fn of(report: &'a Report, store: Kind) -> Self {
-        let of = report.records.iter().filter(|one| one.store == store);
-        let contenders = table::contenders(of).into_iter();
-        Self(contenders.map(|(_, name)| name).collect())
-    }
-
-    fn names(&self) -> impl Iterator<Item = &'a str> {
-        self.0.iter().copied()
-    }
-
-    fn colour(&self, name: &str) -> &'static str {
-        let others = self.0.iter().filter(|one| !OURS.contains(one));
-        let index = others.take_while(|one| **one != name).count();
-        plot::of_contender(name, index)
-    }
-}
-
-const OURS: [&str; 2] = ["distlock", FLOOR];
 
 fn over_tasks(
     report: &Report,

@@ -1,10 +1,10 @@
-//! Plots with logarithmic axes: lines as SVG, and rows of dots as HTML. Their colours suit a light and a
+//! Plots, mostly with logarithmic axes: lines as SVG, and rows of dots as HTML. Their colours suit a light and a
 //! dark page, and a legend is outside the plot.
 
 use maud::{Markup, html};
 
-use super::table::number;
-use crate::Kind;
+use super::table::{self, number};
+use crate::{Kind, Report, record::FLOOR};
 
 /// Lines with a dot at each value.
 pub(super) struct Lines {
@@ -37,8 +37,31 @@ pub(super) struct Dot {
     pub(super) value: f64,
 }
 
+/// The colours of a store's contenders, the same in every plot.
+pub(super) struct Colours<'a>(Vec<&'a str>);
+
+impl<'a> Colours<'a> {
+    pub(super) fn of(report: &'a Report, store: Kind) -> Self {
+        let of = report.records.iter().filter(|one| one.store == store);
+        let contenders = table::contenders(of).into_iter();
+        Self(contenders.map(|(_, name)| name).collect())
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &'a str> {
+        self.0.iter().copied()
+    }
+
+    pub(super) fn colour(&self, name: &str) -> &'static str {
+        let others = self.0.iter().filter(|one| !OURS.contains(one));
+        let index = others.take_while(|one| **one != name).count();
+        of_contender(name, index)
+    }
+}
+
+const OURS: [&str; 2] = ["distlock", FLOOR];
+
 /// The colour of a contender: fixed for `distlock` and the floor, and by index for the others of a store.
-pub(super) fn of_contender(name: &str, index: usize) -> &'static str {
+fn of_contender(name: &str, index: usize) -> &'static str {
     const OTHERS: [&str; 4] = ["#d95f02", "#7f78c8", "#dd3f82", "#ad8024"];
     match name {
         "distlock" => "#00936c",
@@ -55,6 +78,46 @@ pub(super) fn of_store(kind: Kind) -> &'static str {
         Kind::Redis => "#dc3a3b",
         Kind::Postgres => "#7f78c8",
         Kind::Etcd => "#de8a06",
+        Kind::Redlock => "#dd3f82",
+        Kind::ZooKeeper => "#5a9a2f",
+    }
+}
+
+/// Maps values to places on an axis.
+pub(super) trait Scale {
+    /// The values with a label.
+    fn labels(&self) -> Vec<f64>;
+
+    /// Where a value is, from 0 to 1.
+    fn place(&self, value: f64) -> f64;
+}
+
+/// A linear axis from zero, for figures that may be zero.
+pub(super) struct Linear {
+    step: f64,
+    steps: u32,
+}
+
+impl Linear {
+    pub(super) fn up_to(max: f64) -> Self {
+        let max = max.max(1.0);
+        let step = steps(max / 5.0)
+            .find(|step| *step >= max / 5.0)
+            .unwrap_or(max);
+        Self {
+            step,
+            steps: (max / step).ceil() as u32,
+        }
+    }
+}
+
+impl Scale for Linear {
+    fn labels(&self) -> Vec<f64> {
+        (0..=self.steps).map(|n| f64::from(n) * self.step).collect()
+    }
+
+    fn place(&self, value: f64) -> f64 {
+        value / self.step / f64::from(self.steps)
     }
 }
 
@@ -83,7 +146,9 @@ impl Axis {
             high: above(high.max(low * 1.9)).unwrap_or(high),
         }
     }
+}
 
+impl Scale for Axis {
     /// The values with a label: 1, 2, 5, 10 and so on, or only powers of ten if these are many.
     fn labels(&self) -> Vec<f64> {
         let tens = self.low.log10().floor() as i32..=self.high.log10().ceil() as i32;
@@ -102,7 +167,6 @@ impl Axis {
         }
     }
 
-    /// Where a value is, from 0 to 1.
     fn place(&self, value: f64) -> f64 {
         ((value / self.low).ln() / (self.high / self.low).ln()).clamp(0.0, 1.0)
     }
@@ -116,23 +180,68 @@ fn steps(value: f64) -> impl DoubleEndedIterator<Item = f64> {
         .map(move |factor| factor * ten)
 }
 
-const WIDTH: f64 = 480.0;
-const HEIGHT: f64 = 290.0;
-const LEFT: f64 = 80.0;
+/// The size of a plot of lines, and the room for the labels on its left.
+#[derive(Clone, Copy)]
+pub(super) struct Frame {
+    pub(super) width: f64,
+    pub(super) height: f64,
+    pub(super) left: f64,
+}
+
 const RIGHT: f64 = 28.0;
 const TOP: f64 = 10.0;
 const BOTTOM: f64 = 46.0;
 
+impl Frame {
+    /// The x coordinate of a place from 0 to 1.
+    pub(super) fn x(self, place: f64) -> f64 {
+        self.left + place * (self.width - self.left - RIGHT)
+    }
+
+    /// The y coordinate of a place from 0 to 1.
+    pub(super) fn y(self, place: f64) -> f64 {
+        self.height - BOTTOM - place * (self.height - TOP - BOTTOM)
+    }
+}
+
 impl Lines {
     pub(super) fn draw(&self) -> Markup {
+        const FRAME: Frame = Frame {
+            width: 480.0,
+            height: 290.0,
+            left: 80.0,
+        };
+        let points = self.lines.iter().flat_map(|line| &line.points);
+        let up = Axis::of(points.map(|(_, y)| *y));
+        html! {
+            figure {
+                figcaption { b { (self.title) } ", " (self.up) }
+                svg role="img" viewBox={ "0 0 " (FRAME.width) " " (FRAME.height) } {
+                    (self.chart(FRAME, &up))
+                }
+                ul.legend {
+                    @for line in &self.lines {
+                        li { i style={ "background:" (line.colour) } {} (line.name) }
+                    }
+                }
+            }
+        }
+    }
+
+    /// The SVG elements of the grid, its labels and the lines.
+    pub(super) fn chart(&self, frame: Frame, up: &impl Scale) -> Markup {
         let points = || self.lines.iter().flat_map(|line| &line.points);
         let (low, high) = points().fold((f64::INFINITY, 0.0), |(low, high), (x, _)| {
             (f64::min(low, *x), f64::max(high, *x))
         });
-        let across = Axis { low, high };
-        let up = Axis::of(points().map(|(_, y)| *y));
-        let x = |value| LEFT + across.place(value) * (WIDTH - LEFT - RIGHT);
-        let y = |value| HEIGHT - BOTTOM - up.place(value) * (HEIGHT - TOP - BOTTOM);
+        // A single value still needs an axis of some length.
+        let across = Axis {
+            low,
+            high: high.max(low * 1.001),
+        };
+        let x = |value| frame.x(across.place(value));
+        let y = |value| frame.y(up.place(value));
+        let (left, right, top, bottom) = (frame.x(0.0), frame.x(1.0), frame.y(1.0), frame.y(0.0));
         let mut marks: Vec<(f64, String)> = match self.marks {
             [] => points().map(|(x, _)| (*x, number(*x))).collect(),
             marks => marks.iter().map(|(x, text)| (*x, (*text).into())).collect(),
@@ -146,32 +255,20 @@ impl Lines {
             points.collect::<Vec<_>>().join(" ")
         };
         html! {
-            figure {
-                figcaption { b { (self.title) } ", " (self.up) }
-                svg role="img" viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } {
-                    @for value in up.labels() {
-                        line.grid x1=(LEFT) x2=(WIDTH - RIGHT) y1=(y(value)) y2=(y(value)) {}
-                        text x=(LEFT - 8.0) y=(y(value) + 4.0) text-anchor="end" { (number(value)) }
-                    }
-                    @for (value, text) in &marks {
-                        line.grid x1=(x(*value)) x2=(x(*value)) y1=(TOP) y2=(HEIGHT - BOTTOM) {}
-                        text x=(x(*value)) y=(HEIGHT - BOTTOM + 17.0) text-anchor="middle" { (text) }
-                    }
-                    text x=((WIDTH + LEFT - RIGHT) / 2.0) y=(HEIGHT - 8.0) text-anchor="middle" {
-                        (self.across)
-                    }
-                    @for line in &self.lines {
-                        polyline points=(path(line)) stroke=(line.colour)
-                            stroke-width=(if line.name == "distlock" { 3 } else { 2 }) {}
-                        @for (across, up) in &line.points {
-                            circle cx=(x(*across)) cy=(y(*up)) r="3.5" fill=(line.colour) {}
-                        }
-                    }
-                }
-                ul.legend {
-                    @for line in &self.lines {
-                        li { i style={ "background:" (line.colour) } {} (line.name) }
-                    }
+            @for value in up.labels() {
+                line.grid x1=(left) x2=(right) y1=(y(value)) y2=(y(value)) {}
+                text x=(left - 8.0) y=(y(value) + 4.0) text-anchor="end" { (number(value)) }
+            }
+            @for (value, text) in &marks {
+                line.grid x1=(x(*value)) x2=(x(*value)) y1=(top) y2=(bottom) {}
+                text x=(x(*value)) y=(bottom + 17.0) text-anchor="middle" { (text) }
+            }
+            text x=(frame.x(0.5)) y=(frame.height - 8.0) text-anchor="middle" { (self.across) }
+            @for line in &self.lines {
+                polyline points=(path(line)) fill="none" stroke=(line.colour)
+                    stroke-width=(if line.name == "distlock" { 3 } else { 2 }) {}
+                @for (across, up) in &line.points {
+                    circle cx=(x(*across)) cy=(y(*up)) r="3.5" fill=(line.colour) {}
                 }
             }
         }
@@ -208,6 +305,17 @@ impl Dots {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_linear_axis_starts_at_zero_and_ends_at_a_label() {
+        let axis = Linear::up_to(163.0);
+        assert_eq!(axis.labels(), [0.0, 50.0, 100.0, 150.0, 200.0]);
+        assert_eq!(
+            [0.0, 50.0, 200.0].map(|it| axis.place(it)),
+            [0.0, 0.25, 1.0]
+        );
+        assert_eq!(Linear::up_to(0.0).place(0.0), 0.0);
+    }
 
     #[test]
     fn every_axis_has_two_labels_at_least() {

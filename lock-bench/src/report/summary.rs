@@ -45,7 +45,7 @@ enum Better {
     More,
 }
 
-const ASKED: [Asked; 6] = [
+const ASKED: [Asked; 7] = [
     Asked {
         scenario: Scenario::Pairs,
         tasks: 1,
@@ -87,6 +87,13 @@ const ASKED: [Asked; 6] = [
         metric: Metric::RequestsPerSecond,
         what: "requests a second of 1,000 waiters at rest",
         better: Better::Less,
+    },
+    Asked {
+        scenario: Scenario::Rush,
+        tasks: 10_000,
+        metric: Metric::SalesPerSecond,
+        what: "sales a second, 10,000 arrivals a second",
+        better: Better::More,
     },
 ];
 
@@ -130,6 +137,10 @@ impl Better {
         };
         if ours == best {
             "as good".to_owned()
+        } else if self == Self::More && best == 0.0 {
+            "better: the others make none".to_owned()
+        } else if self == Self::More && gain == 0.0 {
+            "worse: it makes none".to_owned()
         } else if gain.is_infinite() {
             "better: it needs none".to_owned()
         } else if gain >= 1.0 {
@@ -210,5 +221,13 @@ mod tests {
         assert_eq!(Better::More.verdict(100.0, 250.0), "2.50× worse");
         assert_eq!(Better::More.verdict(0.0, 0.0), "as good");
         assert_eq!(Better::Less.verdict(0.0, 5.0), "better: it needs none");
+        assert_eq!(
+            Better::More.verdict(1.0, 0.0),
+            "better: the others make none"
+        );
+        assert_eq!(
+            Better::More.verdict(1.0, f64::INFINITY),
+            "worse: it makes none"
+        );
     }
 }

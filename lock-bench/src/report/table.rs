@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::summary;
-use crate::{Kind, Metric, Record, Report, Scenario, record::FLOOR};
+use crate::{Kind, Metric, Record, Report, Scenario, plan::CALM, record::FLOOR};
 
 /// A title, a sentence, and rows of text.
 pub(super) struct Table {
@@ -227,6 +227,8 @@ pub(super) fn size(scenario: Scenario, tasks: usize) -> String {
         Scenario::Death | Scenario::Waiting | Scenario::WaitingApart => "waiter",
         Scenario::Held | Scenario::Growth => "lock",
         Scenario::Clients => "client",
+        Scenario::Rush if tasks == CALM => return "calm".to_owned(),
+        Scenario::Rush => return format!("{} arrivals/s", number(tasks as f64)),
     };
     let plural = if tasks == 1 { "" } else { "s" };
     format!("{} {what}{plural}", number(tasks as f64))
@@ -240,6 +242,8 @@ pub(super) fn store(kind: Kind) -> &'static str {
         Kind::Redis => "Redis",
         Kind::Postgres => "Postgres",
         Kind::Etcd => "etcd",
+        Kind::Redlock => "Redlock",
+        Kind::ZooKeeper => "ZooKeeper",
     }
 }
 
@@ -255,6 +259,7 @@ fn title(scenario: Scenario) -> &'static str {
         Scenario::WaitingApart => "Waiters for as many locks",
         Scenario::Clients => "Many clients",
         Scenario::Growth => "More and more locks",
+        Scenario::Rush => "Flash sale",
     }
 }
 
@@ -275,6 +280,9 @@ fn unit(metric: Metric) -> &'static str {
         Metric::ClientMemory => "memory, KiB",
         Metric::CpuPerRenewal => "processor time for a renewal, µs",
         Metric::MemoryPerLock => "memory for a lock, bytes",
+        Metric::SalesPerSecond => "sales a second",
+        Metric::LongestWait => "longest wait, ms",
+        Metric::FailedBuyers => "errors, % of buyers",
     }
 }
 
@@ -304,6 +312,9 @@ fn what(scenario: Scenario) -> &'static str {
             "As many clients as processes would have, each with its own connections and one lock with a lease of 30 s."
         }
         Scenario::Growth => "Locks with a lease of 30 s are held.",
+        Scenario::Rush => {
+            "Buyers arrive at a fixed rate at four clients, wait up to 1 s for one lock, and hold it for 5 ms."
+        }
     }
 }
 
@@ -335,6 +346,13 @@ fn means(metric: Metric) -> &'static str {
             "Processor time of the client in µs, for each lock and third of its lease."
         }
         Metric::MemoryPerLock => "Additional memory of the client for each lock in bytes.",
+        Metric::SalesPerSecond => {
+            "Sales a second, after the first 2 s. In the calm sale, eight buyers take turns and never give up."
+        }
+        Metric::LongestWait => {
+            "The longest time from an arrival to a grant or a refusal in ms; the run ends 2 s after the last arrival."
+        }
+        Metric::FailedBuyers => "The percentage of buyers who got an error other than a timeout.",
     }
 }
 

@@ -5,6 +5,7 @@ mod death;
 mod pairs;
 mod reentry;
 mod rest;
+mod rush;
 
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
@@ -13,6 +14,7 @@ use tokio::time::timeout;
 
 pub(crate) use contend::contend;
 pub(crate) use rest::AtRest;
+pub(crate) use rush::sell;
 
 use crate::{
     Contender, Distribution, Error, Gap, Locks, Metric, Plan, Record, Result, Scenario, Target,
@@ -44,6 +46,7 @@ impl Participants<'_> {
             Scenario::WaitingApart => rest::waiting_apart(self).await,
             Scenario::Clients => rest::clients(self).await,
             Scenario::Growth => rest::growth(self).await,
+            Scenario::Rush => rush::run(self).await,
         }
     }
 

@@ -1,6 +1,6 @@
 //! distributed-lock-postgres: a lock of the session, so a connection for each lock and each waiter.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use distributed_lock_core::{
@@ -10,6 +10,10 @@ use distributed_lock_core::{
 use distributed_lock_postgres::PostgresLockProvider;
 use lock_bench::{Contender, Error, Features, Held, Locks, Result, Target};
 use sqlx_old::{PgPool, postgres::PgPoolOptions};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{Instant, timeout_at},
+};
 
 use super::advisory::MOST;
 
@@ -48,6 +52,7 @@ impl Contender for DistributedLockPostgres {
         Ok(Arc::new(Open {
             provider: provider.build().await.map_err(failed)?,
             pool,
+            connections: Arc::new(Semaphore::new(target.size)),
             prefix: target.prefix.clone(),
         }))
     }
@@ -60,6 +65,8 @@ fn failed(why: LockError) -> Error {
 struct Open {
     provider: PostgresLockProvider,
     pool: PgPool,
+    /// One permit for each connection of the pool.
+    connections: Arc<Semaphore>,
     prefix: String,
 }
 
@@ -68,7 +75,31 @@ impl Locks for Open {
     async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
         let lock = self.provider.create_lock(&format!("{}:{key}", self.prefix));
         let handle = lock.acquire(None).await.map_err(failed)?;
-        Ok(Box::new(Guard(handle)))
+        Ok(Box::new(Guard {
+            handle,
+            _connection: None,
+        }))
+    }
+
+    /// Its timeout leaves out the wait for a connection, so that wait is limited here.
+    async fn acquire_within(&self, key: &str, wait: Duration) -> Result<Option<Box<dyn Held>>> {
+        let deadline = Instant::now() + wait;
+        let Ok(Ok(connection)) =
+            timeout_at(deadline, self.connections.clone().acquire_owned()).await
+        else {
+            return Ok(None);
+        };
+        // Postgres reads a timeout of 0 ms as none.
+        let remaining = (deadline - Instant::now()).max(Duration::from_millis(1));
+        let lock = self.provider.create_lock(&format!("{}:{key}", self.prefix));
+        match lock.acquire(Some(remaining)).await {
+            Ok(handle) => Ok(Some(Box::new(Guard {
+                handle,
+                _connection: Some(connection),
+            }))),
+            Err(LockError::Timeout(_)) => Ok(None),
+            Err(error) => Err(failed(error)),
+        }
     }
 
     async fn close(&self) {
@@ -76,11 +107,14 @@ impl Locks for Open {
     }
 }
 
-struct Guard<H>(H);
+struct Guard<H> {
+    handle: H,
+    _connection: Option<OwnedSemaphorePermit>,
+}
 
 #[async_trait]
 impl<H: LockHandle + Send> Held for Guard<H> {
     async fn release(self: Box<Self>) -> Result<()> {
-        self.0.release().await.map_err(failed)
+        self.handle.release().await.map_err(failed)
     }
 }

@@ -1,6 +1,9 @@
 //! distributed-lock-redis: Redlock, here on one server, and a task for each lock that extends it.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use async_trait::async_trait;
 use distributed_lock_core::{
@@ -64,13 +67,20 @@ struct Open {
 #[async_trait]
 impl Locks for Open {
     async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
+        let held = self.acquire_within(key, Duration::MAX).await?;
+        held.ok_or_else(|| failed(LockError::Timeout(Duration::MAX)))
+    }
+
+    async fn acquire_within(&self, key: &str, wait: Duration) -> Result<Option<Box<dyn Held>>> {
         let lock = self.provider.create_lock(&format!("{}:{key}", self.prefix));
-        loop {
+        let start = Instant::now();
+        while start.elapsed() < wait {
             if let Some(handle) = lock.try_acquire().await.map_err(failed)? {
-                return Ok(Box::new(Guard(handle)));
+                return Ok(Some(Box::new(Guard(handle))));
             }
             tokio::time::sleep(PAUSE).await;
         }
+        Ok(None)
     }
 }
 

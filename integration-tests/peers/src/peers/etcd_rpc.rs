@@ -1,11 +1,14 @@
 //! The server's own locks: a lease, Lock, Unlock, and the end of the lease.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use async_trait::async_trait;
 use etcd_client::{Client, LockOptions};
 use lock_bench::{Contender, Error, Features, Held, Locks, Result, Target};
-use tokio::task::JoinHandle;
+use tokio::{task::JoinHandle, time::timeout};
 
 pub(crate) struct EtcdRpc;
 
@@ -57,6 +60,12 @@ struct Open {
 #[async_trait]
 impl Locks for Open {
     async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
+        let held = self.acquire_within(key, Duration::MAX).await?;
+        held.ok_or_else(|| Error::failed("etcd's Lock", "it timed out"))
+    }
+
+    async fn acquire_within(&self, key: &str, wait: Duration) -> Result<Option<Box<dyn Held>>> {
+        let start = Instant::now();
         let mut client = self.client.clone();
         let lease = client
             .lease_grant(self.ttl.as_secs() as i64, None)
@@ -67,13 +76,18 @@ impl Locks for Open {
         let keeping = Keeping(tokio::spawn(keep(client.clone(), lease, self.ttl)));
         let on_lease = LockOptions::new().with_lease(lease);
         let name = format!("{}/rpc/{key}", self.prefix);
-        let locked = client.lock(name, Some(on_lease)).await.map_err(failed)?;
-        Ok(Box::new(Guard {
-            key: locked.key().to_owned(),
+        let remaining = wait.saturating_sub(start.elapsed());
+        let Ok(locked) = timeout(remaining, client.lock(name, Some(on_lease))).await else {
+            // Deletes the key, even if the lock was granted meanwhile.
+            tokio::spawn(async move { client.lease_revoke(lease).await.map(drop) });
+            return Ok(None);
+        };
+        Ok(Some(Box::new(Guard {
+            key: locked.map_err(failed)?.key().to_owned(),
             client,
             lease,
             keeping,
-        }))
+        })))
     }
 }
 

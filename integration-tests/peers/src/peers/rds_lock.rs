@@ -1,6 +1,6 @@
 //! rds_lock: scripts on one Redis, and a task for each lock that extends it.
 
-use std::{pin::Pin, sync::Arc};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use lock_bench::{Contender, Error, Features, Held, Locks, Result, Target};
@@ -55,16 +55,32 @@ struct Open {
     ttl: u64,
 }
 
-#[async_trait]
-impl Locks for Open {
-    async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
+impl Open {
+    /// `timeout` is in milliseconds; -1 waits forever.
+    async fn lock(&self, key: &str, timeout: i64) -> Result<Option<Box<dyn Held>>> {
         let locker = Locker::new(self.connection.clone())
             .to(self.ttl)
             .ext_int(self.ttl / 3)
-            // Waits for ever.
-            .rty_to(-1);
-        let unlock = locker.lock(format!("{}:rds:{key}", self.prefix)).await;
-        Ok(Box::new(Guard(Box::pin(unlock.map_err(failed)?))))
+            .rty_to(timeout);
+        match locker.lock(format!("{}:rds:{key}", self.prefix)).await {
+            Ok(unlock) => Ok(Some(Box::new(Guard(Box::pin(unlock))))),
+            // Its errors have no types.
+            Err(error) if error.to_string() == "Timed out" => Ok(None),
+            Err(error) => Err(failed(error)),
+        }
+    }
+}
+
+#[async_trait]
+impl Locks for Open {
+    async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
+        self.lock(key, -1)
+            .await?
+            .ok_or_else(|| failed("it timed out"))
+    }
+
+    async fn acquire_within(&self, key: &str, wait: Duration) -> Result<Option<Box<dyn Held>>> {
+        self.lock(key, wait.as_millis() as i64).await
     }
 }
 

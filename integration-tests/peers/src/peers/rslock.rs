@@ -1,6 +1,9 @@
 //! rslock: Redlock, here on one server.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use async_trait::async_trait;
 use lock_bench::{Contender, Error, Features, Held, Locks, Result, Target};
@@ -46,20 +49,41 @@ struct Open {
     ttl: Duration,
 }
 
-#[async_trait]
-impl Locks for Open {
-    async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
-        let key = format!("{}:rslock:{key}", self.prefix);
-        let lock = self
-            .manager
-            .acquire_no_guard(key.as_bytes(), self.ttl)
-            .await;
-        let lock = Arc::new(lock.map_err(|why| Error::failed("rslock", why))?);
-        Ok(Box::new(Guard {
+impl Open {
+    fn name(&self, key: &str) -> String {
+        format!("{}:rslock:{key}", self.prefix)
+    }
+
+    fn guard(&self, lock: Lock) -> Box<dyn Held> {
+        let lock = Arc::new(lock);
+        Box::new(Guard {
             renewing: tokio::spawn(renew(self.manager.clone(), lock.clone(), self.ttl)),
             manager: self.manager.clone(),
             lock,
-        }))
+        })
+    }
+}
+
+#[async_trait]
+impl Locks for Open {
+    async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
+        let name = self.name(key);
+        let lock = self
+            .manager
+            .acquire_no_guard(name.as_bytes(), self.ttl)
+            .await;
+        Ok(self.guard(lock.map_err(|why| Error::failed("rslock", why))?))
+    }
+
+    /// The loop of `acquire_no_guard` with a deadline. A dropped attempt could leave the lock taken.
+    async fn acquire_within(&self, key: &str, wait: Duration) -> Result<Option<Box<dyn Held>>> {
+        let (name, deadline) = (self.name(key), Instant::now() + wait);
+        while Instant::now() < deadline {
+            if let Ok(lock) = self.manager.lock(name.as_bytes(), self.ttl).await {
+                return Ok(Some(self.guard(lock)));
+            }
+        }
+        Ok(None)
     }
 }
 

@@ -1,0 +1,268 @@
+//! A flash sale: buyers arrive at a fixed rate, whether or not earlier ones have been served.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::try_join_all;
+use parking_lot::Mutex;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+
+use super::{Participants, in_time};
+use crate::{
+    Contender, Error, Held, Locks, Metric, Result, Scenario, Target,
+    plan::{CALM, Sale},
+    record::FLOOR,
+    worker::{Job, Worker},
+};
+
+const SCENARIO: Scenario = Scenario::Rush;
+const CLIENTS: usize = 4;
+/// The pool of each client, for contenders that need a connection for each waiter.
+const POOL_SIZE: usize = 16;
+const CALM_BUYERS: usize = 8;
+/// How long a sale holds the lock.
+const WORK: Duration = Duration::from_millis(5);
+/// Short, so that what a collapsed contender leaves in the store expires soon.
+const TTL: Duration = Duration::from_secs(5);
+
+/// Measures each rate in a new process, which is killed afterwards: a contender that collapses leaves no
+/// tasks behind, and cannot delay the run.
+pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
+    if !participants.target.kind.is_shared() {
+        return Ok(());
+    }
+    let plan = participants.plan;
+    let target = participants.target(POOL_SIZE, TTL);
+    for index in 0..participants.contenders.len() {
+        let name = participants.name(index);
+        // The baseline cannot wait.
+        if name == FLOOR {
+            continue;
+        }
+        participants.probe.tidy().await?;
+        for &rate in [CALM].iter().chain(&plan.arrivals) {
+            let sale = plan.sale;
+            let measured = async {
+                let mut worker = Worker::start(name, &target).await?;
+                worker.ask(&Job::Rush { rate, sale }).await?;
+                let figures: Figures = worker.answer().await?;
+                worker.kill().await;
+                Ok(figures)
+            };
+            let results = &mut participants.results;
+            match in_time(sale.ramp + sale.window + sale.drain(), measured).await {
+                Ok(figures) => {
+                    for (metric, value) in figures {
+                        results.number(name, SCENARIO, rate, metric, value);
+                    }
+                }
+                Err(error) if rate == CALM => results.fail(name, SCENARIO, rate, error)?,
+                // A collapse in overload is a result, also for distlock.
+                Err(error) => results.gap(name, SCENARIO, rate, &error.to_string()),
+            }
+        }
+    }
+    Ok(())
+}
+
+type Figures = Vec<(Metric, f64)>;
+
+/// Runs one sale in this process, with `rate` arrivals a second, or the calm one.
+pub(crate) async fn sell(
+    contender: &dyn Contender,
+    target: &Target,
+    rate: usize,
+    sale: Sale,
+) -> Result<Figures> {
+    let clients = try_join_all((0..CLIENTS).map(|_| contender.open(target))).await?;
+    let key = format!("rush/{}/{rate}", contender.name());
+    if rate != CALM {
+        return Ok(rush(&clients, &key, rate, sale).await.into());
+    }
+    // The first round opens connections.
+    calm(&clients, &key, Duration::ZERO).await?;
+    let sales = calm(&clients, &key, sale.window).await?;
+    Ok(vec![(Metric::SalesPerSecond, sales)])
+}
+
+/// Sales a second when a few buyers buy again and again, and wait as long as necessary.
+async fn calm(clients: &[Arc<dyn Locks>], key: &str, window: Duration) -> Result<f64> {
+    let start = Instant::now();
+    let mut buyers = JoinSet::new();
+    for locks in clients.iter().cycle().take(CALM_BUYERS) {
+        let (locks, key) = (locks.clone(), key.to_owned());
+        buyers.spawn(async move {
+            let mut sales = Vec::new();
+            while sales.last().is_none_or(|last| *last < window) {
+                let held = locks.acquire(&key).await?;
+                sleep(WORK).await;
+                sales.push(start.elapsed());
+                held.release().await?;
+            }
+            Ok::<_, Error>(sales)
+        });
+    }
+    let mut sales = Vec::new();
+    while let Some(bought) = buyers.join_next().await {
+        sales.extend(bought.map_err(|error| Error::failed("a buyer", error))??);
+    }
+    // Counts up to the first sale after the window; from then on, buyers leave.
+    sales.sort();
+    let last = sales.partition_point(|at| *at < window);
+    Ok((last + 1) as f64 / sales[last].as_secs_f64())
+}
+
+/// What happened to one buyer.
+struct Visit {
+    arrived: Instant,
+    /// `None` while it waits.
+    answered: Option<Instant>,
+    sold: Option<Instant>,
+    has_failed: bool,
+}
+
+async fn rush(
+    clients: &[Arc<dyn Locks>],
+    key: &str,
+    rate: usize,
+    sale: Sale,
+) -> [(Metric, f64); 3] {
+    let start = Instant::now();
+    let window = start + sale.ramp..start + sale.ramp + sale.window;
+    let arrivals = (0..).map(|number| start + Duration::from_secs(number) / rate as u32);
+    let arrivals = arrivals.take_while(|at| *at < window.end);
+    let (mut visits, mut buyers) = (Vec::new(), JoinSet::new());
+    for (arrived, locks) in arrivals.zip(clients.iter().cycle()) {
+        sleep_until(arrived).await;
+        let visit = Arc::new(Mutex::new(Visit {
+            arrived,
+            answered: None,
+            sold: None,
+            has_failed: false,
+        }));
+        visits.push(visit.clone());
+        let (locks, key) = (locks.clone(), key.to_owned());
+        buyers.spawn(async move {
+            let answer = locks.acquire_within(&key, sale.wait).await;
+            visit.lock().answered = Some(Instant::now());
+            let bought = buy(answer, &visit).await;
+            visit.lock().has_failed = bought.is_err();
+        });
+    }
+    // Those that still wait after this count with the time that they have waited so far.
+    let _ = timeout(sale.drain(), buyers.join_all()).await;
+
+    let (mut sales, mut failures, mut longest) = (0, 0, Duration::ZERO);
+    let end = Instant::now();
+    for visit in &visits {
+        let visit = visit.lock();
+        sales += u32::from(visit.sold.is_some_and(|at| window.contains(&at)));
+        failures += u32::from(visit.has_failed);
+        longest = longest.max(visit.answered.unwrap_or(end) - visit.arrived);
+    }
+    [
+        (
+            Metric::SalesPerSecond,
+            f64::from(sales) / sale.window.as_secs_f64(),
+        ),
+        (Metric::LongestWait, longest.as_secs_f64() * 1e3),
+        (
+            Metric::FailedBuyers,
+            f64::from(failures) * 100.0 / visits.len() as f64,
+        ),
+    ]
+}
+
+async fn buy(answer: Result<Option<Box<dyn Held>>>, visit: &Mutex<Visit>) -> Result<()> {
+    let Some(held) = answer? else {
+        return Ok(());
+    };
+    sleep(WORK).await;
+    visit.lock().sold = Some(Instant::now());
+    held.release().await
+}
+
+#[cfg(test)]
+mod tests {
+    use async_trait::async_trait;
+    use tokio::sync::{self, OwnedMutexGuard};
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const SALE: Sale = Sale {
+        ramp: SECOND.saturating_mul(2),
+        window: SECOND,
+        wait: SECOND,
+    };
+
+    /// A fair lock that costs no time.
+    #[derive(Default)]
+    struct Ideal(Arc<sync::Mutex<()>>);
+
+    #[async_trait]
+    impl Locks for Ideal {
+        async fn acquire(&self, _: &str) -> Result<Box<dyn Held>> {
+            Ok(Box::new(self.0.clone().lock_owned().await))
+        }
+    }
+
+    #[async_trait]
+    impl Held for OwnedMutexGuard<()> {
+        async fn release(self: Box<Self>) -> Result<()> {
+            Ok(())
+        }
+    }
+
+    /// Ignores deadlines, and never answers.
+    struct Stuck;
+
+    #[async_trait]
+    impl Locks for Stuck {
+        async fn acquire(&self, _: &str) -> Result<Box<dyn Held>> {
+            std::future::pending().await
+        }
+
+        async fn acquire_within(&self, key: &str, _: Duration) -> Result<Option<Box<dyn Held>>> {
+            self.acquire(key).await.map(Some)
+        }
+    }
+
+    struct Broken;
+
+    #[async_trait]
+    impl Locks for Broken {
+        async fn acquire(&self, _: &str) -> Result<Box<dyn Held>> {
+            Err(Error::failed("the store", "it is down"))
+        }
+    }
+
+    /// Sales a second, the longest wait in ms, and failed buyers in percent.
+    async fn figures(clients: &[Arc<dyn Locks>], rate: usize) -> [f64; 3] {
+        rush(clients, "k", rate, SALE)
+            .await
+            .map(|(_, value)| value.round())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sales_follow_arrivals_up_to_the_calm_rate() {
+        let clients: [Arc<dyn Locks>; 1] = [Arc::new(Ideal::default())];
+        let calm = calm(&clients, "k", SECOND).await.expect("no failure");
+        assert_eq!(calm.round(), 200.0);
+        assert_eq!(figures(&clients, 100).await, [100.0, 0.0, 0.0]);
+        assert_eq!(figures(&clients, 1_000).await, [200.0, 1_000.0, 0.0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_contender_that_never_answers_does_not_delay_the_end() {
+        assert_eq!(figures(&[Arc::new(Stuck)], 100).await, [0.0, 4_990.0, 0.0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn errors_are_counted_and_do_not_end_the_sale() {
+        let clients: [Arc<dyn Locks>; 2] = [Arc::new(Ideal::default()), Arc::new(Broken)];
+        assert_eq!(figures(&clients, 100).await, [50.0, 0.0, 50.0]);
+    }
+}
