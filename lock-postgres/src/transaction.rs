@@ -105,6 +105,10 @@ impl PostgresLock {
     ///
     /// Call it anywhere in the transaction before the commit. The lease can still be renewed.
     ///
+    /// For a shared guard, it checks that member's own lease, and keeps writers out until the transaction
+    /// ends. Other members can still join, so a permit that expires after the check can be granted again
+    /// before the commit. With a semaphore, call it last.
+    ///
     /// ```no_run
     /// # async fn example(
     /// #     store: std::sync::Arc<lock_postgres::PostgresLock>, pool: sqlx::PgPool,
@@ -153,12 +157,16 @@ impl PostgresLock {
             })
         };
         match holder {
-            // The members of a group have the same token.
-            Some(holder)
-                if [guard.owner(), OwnerId::GROUP].contains(&holder.owner)
-                    && holder.token == guard.token() =>
-            {
-                Ok(())
+            Some(holder) if holder.token != guard.token() => lost(LostReason::TakenOver),
+            Some(holder) if holder.owner == guard.owner() => Ok(()),
+            // A group keeps its token when a member's lease ends.
+            Some(holder) if holder.owner == OwnerId::GROUP => {
+                let members = self.inspect_group(key).await.map_err(failed)?.members;
+                match members.iter().any(|member| member.owner == guard.owner()) {
+                    true => Ok(()),
+                    false if members.is_empty() => lost(LostReason::Expired),
+                    false => lost(LostReason::TakenOver),
+                }
             }
             Some(_) => lost(LostReason::TakenOver),
             None => lost(LostReason::Expired),

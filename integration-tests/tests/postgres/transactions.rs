@@ -244,6 +244,31 @@ async fn verify_in_stops_a_stale_holder() {
     }
 }
 
+/// The group and its token outlive the permit of one member.
+#[tokio::test]
+async fn verify_in_checks_the_lease_of_a_member() {
+    let place = Place::shared();
+    let store = place.store().await;
+    let client = LockClient::new(store.clone());
+    let mut connection = connection(&place).await;
+    let permit = || client.semaphore("k", 2).wait(secs(20));
+    let keeps_the_group = permit().await.unwrap();
+    let expired = permit().ttl(millis(500)).manual_renewal().await.unwrap();
+    let removed = permit().await.unwrap();
+    assert!(client.remove_member("k", removed.owner()).await.unwrap());
+    let successor = permit().await.unwrap();
+
+    let mut transaction = connection.begin().await.unwrap();
+    for stale in [&expired, &removed] {
+        assert_eq!(stale.token(), successor.token());
+        let refused = store.verify_in(&mut transaction, stale).await;
+        assert!(matches!(refused, Err(Error::Lost { .. })), "{refused:?}");
+    }
+    for member in [&keeps_the_group, &successor] {
+        store.verify_in(&mut transaction, member).await.unwrap();
+    }
+}
+
 /// A transaction of another database protects nothing, and says so.
 #[tokio::test]
 async fn another_database_is_refused() {
