@@ -146,7 +146,10 @@ impl Node {
                     self.waiters.forget(claim.hold);
                     return Ok(SharedAttempt::Admitted(member));
                 }
-                (Err(_), Attempt::Busy(busy)) => return Ok(SharedAttempt::Busy(busy)),
+                (Err(_), Attempt::Busy(busy)) => {
+                    self.waiters.mark_shared(claim.hold);
+                    return Ok(SharedAttempt::Busy(busy));
+                }
                 (Err(_), Attempt::Granted(_)) => {}
             }
         }

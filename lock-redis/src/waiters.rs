@@ -23,6 +23,8 @@ struct Waiter {
     queued_since: Option<u64>,
     /// Whether a release of the lock will notify it.
     will_be_notified: bool,
+    /// Whether it asks for a shared mode.
+    is_shared: bool,
     notifications: Arc<Notifications>,
 }
 
@@ -72,6 +74,19 @@ impl Waiters {
         });
     }
 
+    /// Records that this hold, if it is queued, asks for a shared mode.
+    pub(crate) fn mark_shared(&self, hold: HoldId) {
+        if let Some(waiter) = self.0.lock().get_mut(&hold) {
+            waiter.is_shared = true;
+        }
+    }
+
+    /// Whether this hold waits for a shared mode.
+    pub(crate) fn is_shared(&self, hold: HoldId) -> bool {
+        let waiters = self.0.lock();
+        waiters.get(&hold).is_some_and(|waiter| waiter.is_shared)
+    }
+
     /// Notifies this hold that it may try again, even if it does not wait at the moment.
     pub(crate) fn notify(&self, hold: HoldId) {
         if let Some(waiter) = self.0.lock().get(&hold) {
@@ -119,6 +134,7 @@ impl Waiters {
             at,
             queued_since: None,
             will_be_notified: false,
+            is_shared: false,
             notifications: Arc::default(),
         });
         waiter.at = at;

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::{Busy, HoldId, StoreError};
+use lock_core::{Busy, HoldId, OwnerId, StoreError};
 use parking_lot::Mutex;
 use tokio::{
     select,
@@ -131,7 +131,7 @@ impl Wakeup {
         let known = subscription.borrow_and_update().open;
         self.start();
         let expiry = sleep(match known {
-            Some(_) if registration.will_be_notified => self.expiry(busy),
+            Some(_) if registration.will_be_notified => self.expiry(hold, busy),
             _ => POLL / 2 + jitter(250 + self.waiting()),
         });
         tokio::pin!(expiry);
@@ -170,13 +170,21 @@ impl Wakeup {
 
     /// When to try again without a notification: a lease that ends without a release sends none. The first
     /// waiter tries first, and the others soon after, in case that it is dead.
-    fn expiry(&self, busy: &Busy) -> Duration {
+    ///
+    /// Neither does a waiter that dies. While a group holds the lock, no release may come to skip it, so the
+    /// shared waiters behind it check within the claim window; `enter.lua` then removes it.
+    fn expiry(&self, hold: HoldId, busy: &Busy) -> Duration {
         match busy.position {
             Some(position @ 1..=MAX_WATCHING) => {
                 let behind = u64::from(position.min(21)) - 1;
-                busy.remaining
-                    + Duration::from_millis(100 * behind + 2)
-                    + jitter(behind.min(1) * 50)
+                let holder = busy.holder.as_ref();
+                let may_join = holder.is_some_and(|holder| holder.owner == OwnerId::GROUP)
+                    && self.shared.waiters.is_shared(hold);
+                let mut pause = busy.remaining;
+                if may_join && behind > 0 {
+                    pause = pause.min(POLL.max(self.shared.claim_window / 2));
+                }
+                pause + Duration::from_millis(100 * behind + 2) + jitter(behind.min(1) * 50)
             }
             // The caller's own timer is enough.
             _ => Duration::from_secs(24 * 60 * 60),

@@ -3,11 +3,12 @@
 use std::{
     collections::HashMap,
     sync::{Arc, Mutex},
+    time::Instant,
 };
 
 use futures_util::future::join_all;
 use integration_tests::servers::redis::RedisServer;
-use lock_core::LockGuard;
+use lock_core::{LockClient, LockGuard, conformance::Subject};
 
 use crate::support::*;
 
@@ -67,4 +68,28 @@ fn enter(used: &Used, name: &str, permits: u32, guard: &LockGuard) {
     *now += permits;
     assert!(*now <= LIMIT, "{now} permits in use");
     *token = guard.token().as_u64().max(*token);
+}
+
+#[tokio::test]
+async fn a_dead_writer_delays_readers_briefly() {
+    let server = Common::new(Arc::new(RedisServer::start()), RedisServer::url);
+    readers_pass_a_dead_writer(&server).await;
+}
+
+/// A writer dies while it waits for a reader, with more readers behind it than poll.
+pub(crate) async fn readers_pass_a_dead_writer(subject: &dyn Subject) {
+    const READERS: usize = 40;
+    let client = LockClient::new(subject.open().await);
+    let _holder = client.read("l").await.unwrap();
+    let writer = subject.open().await;
+    busy(&*writer, &queuing("l")).await;
+    let readers = join_all((0..READERS).map(|_| client.read("l").wait(PATIENCE).acquire()));
+    let (guards, died) = tokio::join!(readers, async {
+        queued(&**client.store(), "l", 1 + READERS).await;
+        // The server sees the same as after a kill: the subscription ends and the request stays.
+        writer.close().await.unwrap();
+        Instant::now()
+    });
+    assert!(died.elapsed() < ms(3000), "{:?}", died.elapsed());
+    assert!(guards.iter().all(Result::is_ok), "{guards:?}");
 }

@@ -92,12 +92,18 @@ local function drop_dead_first()
 	return false
 end
 
+-- Whether a dead waiter was removed. Those behind it have not been notified.
+local dropped = false
 if not its and not (member and member.permits >= permits) then
 	local need, most = demand(permits, limit)
 	while (in_use(hold, member) or ALL) + need > most do
 		if not drop_dead_first() then
+			if dropped then
+				tell_next(1)
+			end
 			return refuse()
 		end
+		dropped = true
 	end
 end
 
@@ -135,10 +141,10 @@ end
 if not renews then
 	redis.call('HDEL', WAITERS, 'mode:' .. hold)
 end
-if waited or had and had ~= member.permits then
+if waited or dropped or had and had ~= member.permits then
 	tell_owner(owner)
 	-- Who waited behind it was told together with it, but for the one who is among the first hundred now.
-	settle(claim, waited and not had and 100 or 1)
+	settle(claim, waited and not had and not dropped and 100 or 1)
 else
 	set_end()
 end
