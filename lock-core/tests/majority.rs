@@ -6,10 +6,12 @@ mod common;
 
 use std::{sync::Arc, task::Poll};
 
-use common::{Fault, Faulty, MS};
+use async_trait::async_trait;
+use common::{Fault, Faulty, MS, is_free};
 use lock_core::{
-    Asker, Attempt, Claim, DistributedLock, Error, FencingToken, HoldId, LockClient, Majority,
-    MemoryLock, OwnerId, Release, Renewal, Ttl,
+    Asker, Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, HoldId,
+    LockClient, LockInfo, LockKey, LockPage, Majority, Membership, MemoryLock, Mode, OwnerId, Page,
+    Release, Renewal, SharedAttempt, StoreError, StoreErrorKind, Ttl,
 };
 use tokio::time::timeout;
 
@@ -139,5 +141,147 @@ async fn granted(store: &dyn DistributedLock, claim: &Claim) -> Option<FencingTo
     match store.try_acquire(claim).await {
         Ok(Attempt::Granted(grant)) => Some(grant.token),
         _ => None,
+    }
+}
+
+/// A read request that does not queue.
+fn reader() -> Claim {
+    Claim {
+        queue: false,
+        ..claim()
+    }
+}
+
+async fn read(store: &dyn DistributedLock, claim: &Claim) -> Membership {
+    match store.try_acquire_shared(claim, Mode::READ).await.unwrap() {
+        SharedAttempt::Admitted(membership) => membership,
+        refused => panic!("{refused:?}"),
+    }
+}
+
+/// Each store has a different group, kept alive by a reader that is about to leave.
+#[tokio::test]
+async fn a_reader_is_not_refused_while_the_stores_have_different_groups() {
+    let (stores, majority) = three();
+    let leaving = reader();
+    for (store, token) in stores.iter().zip([30, 20, 10]) {
+        let token = FencingToken::new(token).unwrap();
+        let joined = store.try_acquire_above(&leaving, Mode::READ, token);
+        joined.await.unwrap();
+    }
+    let arriving = reader();
+    let (membership, ()) = tokio::join!(biased; read(&majority, &arriving), async {
+        majority.release_shared(&leaving).await.unwrap();
+    });
+    assert_eq!(read(&majority, &reader()).await.token, membership.token);
+}
+
+/// The stores disagree on the first member, and a reader arrives while the last one leaves.
+#[tokio::test]
+async fn a_token_keeps_its_owner_while_the_group_dissolves() {
+    let (stores, majority) = three();
+    let (founder, leaving) = (reader(), reader());
+    read(&stores[0], &founder).await;
+    let earlier = read(&majority, &leaving).await;
+    stores[0].release(&founder).await.unwrap();
+    for store in &stores[1..] {
+        store.faults.release.set(Fault::Delayed(20 * MS));
+    }
+    let arriving = reader();
+    let (released, later) =
+        tokio::join!(biased; majority.release_shared(&leaving), read(&majority, &arriving));
+    released.unwrap();
+    assert!(
+        later.token > earlier.token || later == earlier,
+        "{later:?} after {earlier:?}"
+    );
+}
+
+/// A slow reader keeps the first store's group alive, while the other stores start a new one.
+#[tokio::test]
+async fn a_slow_reader_gets_the_ticket_of_the_majority() {
+    let (stores, majority) = three();
+    let (slow, first, second) = (reader(), reader(), reader());
+    let token = read(&stores[0], &slow).await.token;
+    read(&majority, &first).await;
+    majority.release_shared(&first).await.unwrap();
+    let earlier = read(&majority, &second).await;
+    for store in &stores[1..] {
+        let joined = store.try_acquire_above(&slow, Mode::READ, token);
+        joined.await.unwrap();
+    }
+    majority.release_shared(&second).await.unwrap();
+    assert_eq!(read(&majority, &slow).await, earlier);
+}
+
+/// A store with only the required methods.
+#[derive(Debug)]
+struct Basic(MemoryLock);
+
+#[async_trait]
+impl DistributedLock for Basic {
+    fn capabilities(&self) -> Capabilities {
+        self.0.capabilities()
+    }
+
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        self.0.try_acquire(claim).await
+    }
+
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        self.0.renew(claim).await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.0.release(claim).await
+    }
+
+    async fn wait(&self, claim: &Claim, busy: &Busy) {
+        self.0.wait(claim, busy).await;
+    }
+
+    async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
+        self.0.inspect(key).await
+    }
+
+    async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
+        self.0.list(prefix, page).await
+    }
+
+    async fn force_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+    ) -> Result<bool, StoreError> {
+        self.0.force_release(key, token).await
+    }
+
+    async fn request_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+        reason: &str,
+    ) -> Result<bool, StoreError> {
+        self.0.request_release(key, token, reason).await
+    }
+
+    async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
+        Ok(Arc::new(Self(self.0.handle())))
+    }
+
+    async fn close(&self) -> Result<(), StoreError> {
+        self.0.close().await
+    }
+}
+
+#[tokio::test]
+async fn stores_that_cannot_adopt_a_token_are_refused_and_keep_nothing() {
+    let stores = [(); 3].map(|()| MemoryLock::new());
+    let basic = |store: &MemoryLock| Arc::new(Basic(store.handle())) as Arc<dyn DistributedLock>;
+    let majority = Majority::new(stores.iter().map(basic)).unwrap();
+    let refused = majority.try_acquire(&claim()).await.unwrap_err();
+    assert_eq!(refused.kind(), StoreErrorKind::NotSupported, "{refused}");
+    for store in &stores {
+        assert!(is_free(store, "l").await);
     }
 }

@@ -9,12 +9,15 @@ use integration_tests::{
     servers::{Shared, redis::RedisServer},
 };
 use lock_core::{
-    DistributedLock, Error, HoldId, LockClient, Severity,
+    DistributedLock, Error, FenceGate, HoldId, LockClient, Severity,
     conformance::{BEHAVIOURS, Subject},
 };
 use lock_redis::RedisLock;
 
-use crate::support::{PATIENCE, eventually, ms, queued};
+use crate::{
+    sharing::readers_pass_a_dead_writer,
+    support::{PATIENCE, eventually, ms, queued},
+};
 
 /// Servers whose memory is as good as their disks.
 fn independent() -> [RedisServer; 3] {
@@ -207,4 +210,30 @@ async fn leases_that_outlive_a_memory_are_refused() {
     let why = why.unwrap_err().to_string();
     assert!(why.contains("at most 60s"), "{why}");
     assert!(RedisLock::builder("redlock://a,b").is_err());
+}
+
+/// Groups begin and end at different moments on each server.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_neither_refuse_nor_fence_each_other() {
+    let (servers, gate) = (shared(), Arc::new(FenceGate::default()));
+    let stores = join_all((0..4).map(|_| servers.open())).await;
+    let readers = stores.into_iter().zip(0..).map(|(store, reader)| {
+        let (client, gate) = (LockClient::new(store), gate.clone());
+        tokio::spawn(async move {
+            for turn in 0..60 {
+                tokio::time::sleep(ms((turn * 7 + reader * turn) % 11)).await;
+                let guard = client.read("l").try_acquire().await.unwrap();
+                drop(gate.pass(&guard.ticket()).await.unwrap());
+                guard.release().await.unwrap();
+            }
+        })
+    });
+    for reader in join_all(readers).await {
+        reader.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_dead_writer_delays_readers_briefly() {
+    readers_pass_a_dead_writer(&shared()).await;
 }

@@ -80,6 +80,9 @@ impl Answers<bool> {
 }
 
 /// The membership that at least `majority` of the stores have with the same token.
+///
+/// Concurrent readers reach the stores in different orders, so the stores may name different founders. The
+/// earliest store with the token decides, which gives all members one ticket.
 pub(super) fn agreed(parts: &[Membership], majority: usize) -> Option<Membership> {
     let with = |token| parts.iter().filter(move |part| part.token == token);
     let agreed = parts

@@ -16,6 +16,7 @@ use futures_util::{
     stream::FuturesUnordered,
 };
 use parking_lot::Mutex;
+use tokio::time::sleep;
 
 use crate::{
     Attempt, Busy, Capabilities, Claim, DistributedLock, Durability, Error, FencingToken, Finding,
@@ -35,12 +36,24 @@ const FIRST_ANSWER: Duration = Duration::from_secs(2);
 /// How long a store that did not answer is asked after the others.
 const SILENCE: Duration = Duration::from_secs(10);
 
+/// How long a reader keeps trying while the stores have different groups.
+const REGROUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The shortest pause between those tries.
+const REGROUP_PAUSE: Duration = Duration::from_millis(2);
+
+/// For how many tries a queued reader keeps its place while a store is missing.
+const REGROUP_TRIES_IN_PLACE: u32 = 3;
+
 /// A lock in several independent stores, held while more than half of them grant it: the method known
 /// as Redlock.
 ///
 /// The first store that answers orders the claims: it has the queue, and only a claim that it grants asks
 /// the other stores. So nobody takes votes from the first in the queue. All stores use the token of this
 /// grant, so that every later majority has a larger one.
+///
+/// The stores must implement [`DistributedLock::try_acquire_above`], as Redis and the memory store do. Without
+/// a majority of such stores, an acquisition fails with [`StoreErrorKind::NotSupported`] and holds nothing.
 ///
 /// It is safe as long as the clocks of the stores run steadily and the stores forget no locks: one that has
 /// lost its data must not answer before the longest lease has ended.
@@ -166,6 +179,11 @@ impl Majority {
         Answers::new(answers)
     }
 
+    /// The index of the store that orders the claims.
+    fn first_store(&self) -> Option<usize> {
+        self.members.iter().position(|member| !member.is_silent())
+    }
+
     /// The answer of the store that orders the claims, and its index.
     async fn first_answer(
         &self,
@@ -223,6 +241,12 @@ impl Majority {
             let grants = || known.iter().flatten();
             let agree = grants().filter(|grant| grant.token == token).count();
             let largest = grants().map(|grant| grant.token).max();
+            // Other readers may already have this majority's ticket. Raising one more store to its token
+            // could pair that token with another founder.
+            let all: Vec<_> = grants().cloned().collect();
+            if !mode.is_exclusive() && agreed(&all, self.majority()).is_some() {
+                return answers;
+            }
             match largest.filter(|largest| *largest > token) {
                 Some(largest) if agree < self.majority() && grants().count() >= self.majority() => {
                     token = largest;
@@ -234,29 +258,95 @@ impl Majority {
 
     /// One attempt in any mode.
     async fn attempt(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        let (first, grant) = match self.first_answer(claim, mode).await? {
-            (index, SharedAttempt::Admitted(grant)) => (index, grant),
-            (_, busy) => return Ok(busy),
-        };
-        let answers = self.spread(claim, mode, first, grant).await;
-        let grants: Vec<_> = answers.given().filter_map(admitted).cloned().collect();
-        // Any later majority includes a store that knows this token, and so gets a larger one. An owner that
-        // enters again keeps its token, even if a store has another one for it.
-        if let Some(agreed) = agreed(&grants, self.majority()) {
-            return Ok(SharedAttempt::Admitted(agreed));
-        }
-        // Clients that cannot reach the first store use the next one, and may have got some votes. A claim
-        // with too few gives them back, but not the first store's, and so stays the next one.
-        let given = self.ask(|index, store| {
-            let keeps = claim.queue && index == first;
-            async move {
-                match keeps {
-                    true => Ok(Release::NotHeld),
-                    false => verbs::release(store, claim, mode).await,
-                }
+        let begin = Instant::now();
+        let mut tries = 0;
+        loop {
+            let (first, grant) = match self.first_answer(claim, mode).await? {
+                (index, SharedAttempt::Admitted(grant)) => (index, grant),
+                (_, busy) => return Ok(busy),
+            };
+            let answers = self.spread(claim, mode, first, grant).await;
+            let grants: Vec<_> = answers.given().filter_map(admitted).cloned().collect();
+            // Any later majority includes a store that knows this token, and so gets a larger one. An owner
+            // that enters again keeps its token, even if a store has another one for it.
+            if let Some(agreed) = agreed(&grants, self.majority()) {
+                return Ok(SharedAttempt::Admitted(agreed));
             }
-        });
-        given.await;
+            tries += 1;
+            // Groups begin and end at different moments in each store, so readers can be admitted to groups
+            // with different tokens. They all leave, and the first to return starts a new group.
+            let regroups = !mode.is_exclusive()
+                && grants.len() >= self.majority()
+                && begin.elapsed() < REGROUP_TIMEOUT;
+            if regroups {
+                // If a store is missing, the others may be no majority without the first store's group.
+                let keeps_place = claim.queue
+                    && (tries <= REGROUP_TRIES_IN_PLACE || grants.len() == self.members.len());
+                self.return_votes(claim, mode, first, keeps_place).await;
+                sleep(backoff(tries, REGROUP_PAUSE, PATIENCE)).await;
+                continue;
+            }
+            // Clients that cannot reach the first store use the next one, and may have got some votes. A claim
+            // with too few gives them back, but not the first store's, and so stays the next one. After a
+            // permanent error the caller neither retries nor cancels, so nothing may stay.
+            let refusal = Self::refusal(claim, answers);
+            let is_final = refusal.as_ref().is_err_and(|error| !error.is_transient());
+            self.return_votes(claim, mode, first, claim.queue && !is_final)
+                .await;
+            return refusal;
+        }
+    }
+
+    /// Releases a claim that got no majority: everywhere, or in all stores but `first`.
+    async fn return_votes(&self, claim: &Claim, mode: Mode, first: usize, keeps_first: bool) {
+        if keeps_first {
+            self.release_except(claim, mode, first).await;
+        } else {
+            self.release_everywhere(claim, mode, Some(first)).await;
+        }
+    }
+
+    /// Releases a claim in all stores but `skipped`, which counts as having answered.
+    async fn release_except(&self, claim: &Claim, mode: Mode, skipped: usize) -> Answers<Release> {
+        let release = |index, store| async move {
+            match index == skipped {
+                true => Ok(Release::NotHeld),
+                false => verbs::release(store, claim, mode).await,
+            }
+        };
+        self.ask(release).await
+    }
+
+    /// Releases a claim in all stores.
+    ///
+    /// A reader leaves the store `first` last. Otherwise a new reader could start a new group there, join the
+    /// old one in the other stores, and get the old token with another founder, which a fence refuses.
+    async fn release_everywhere(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        first: Option<usize>,
+    ) -> Answers<Release> {
+        let Some(first) = first.filter(|_| !mode.is_exclusive()) else {
+            return self
+                .ask(|_, store| verbs::release(store, claim, mode))
+                .await;
+        };
+        let others = &self.release_except(claim, mode, first).await.by_store;
+        let release = |index: usize, store| async move {
+            match index == first {
+                true => verbs::release(store, claim, mode).await,
+                false => others[index].clone(),
+            }
+        };
+        self.ask(release).await
+    }
+
+    /// The result of an attempt that got no majority.
+    fn refusal(
+        claim: &Claim,
+        answers: Answers<SharedAttempt>,
+    ) -> Result<SharedAttempt, StoreError> {
         let refusal = answers.given().find_map(|answer| match answer {
             SharedAttempt::Busy(busy) => Some(busy.clone()),
             SharedAttempt::Admitted(_) => None,
@@ -304,8 +394,8 @@ impl Majority {
 
     /// Gives up a claim that has asked for this mode.
     async fn leave(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
-        let release = |_, store| verbs::release(store, claim, mode);
-        let answers = self.ask(release).await.require_majority()?;
+        let answers = self.release_everywhere(claim, mode, self.first_store());
+        let answers = answers.await.require_majority()?;
         for (member, answer) in self.members.iter().zip(&answers.by_store) {
             if answer.as_ref().is_err_and(StoreError::is_transient) {
                 repeat_release(member.store.clone(), claim.clone(), mode);
@@ -343,7 +433,7 @@ fn repeat_release(store: Arc<dyn DistributedLock>, claim: Claim, mode: Mode) {
         while begin.elapsed() < claim.ttl.as_duration() {
             failures += 1;
             let pause = backoff(failures, PATIENCE, FIRST_ANSWER);
-            tokio::time::sleep(pause).await;
+            sleep(pause).await;
             if !verbs::release(&*store, &claim, mode)
                 .await
                 .is_err_and(|why| why.is_transient())
@@ -462,9 +552,8 @@ impl DistributedLock for Majority {
     }
 
     async fn wait(&self, claim: &Claim, busy: &Busy) {
-        let first = self.members.iter().find(|member| !member.is_silent());
-        match first {
-            Some(first) => first.store.wait(claim, busy).await,
+        match self.first_store() {
+            Some(first) => self.members[first].store.wait(claim, busy).await,
             None => std::future::pending().await,
         }
     }
