@@ -1,5 +1,7 @@
 //! Acquiring a lock: one transaction when it is free, and one more when others want it.
 
+use std::sync::Arc;
+
 use futures_util::future::join;
 use lock_core::{
     Attempt, Busy, Claim, Clock, Grant, Mode, Moment, SharedAttempt, StoreError, SystemClock, Ttl,
@@ -14,14 +16,26 @@ use crate::{
     statements::{self, TRIES, View},
 };
 
+/// From this position on, a waiter learns about its lock from the watch. To find the first key, the server would
+/// load and sort all of them (`Range` in etcd's `server/etcdserver/apply.go`), and serve nothing else meanwhile.
+/// A late watch can only delay such a waiter; those near the front ask the server.
+const FAR_BACK: u32 = 32;
+
 impl Handle {
     /// One attempt of a claim: it puts its key if it has none, and gets the lock if that key is the first.
-    pub(crate) async fn attempt(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+    pub(crate) async fn attempt(self: &Arc<Self>, claim: &Claim) -> Result<Attempt, StoreError> {
         let (claims, leases) = (&self.shared.claims, &self.shared.leases);
         let (name, ttl) = (self.shared.names.of(claim), self.shared.granted(claim.ttl));
         let began = SystemClock.now();
         for _ in 0..TRIES {
             let known = claims.find(&name.id);
+            if let Some((State::Queued(_), own)) = &known
+                && let Some(view) = self.wakeup.view_of(name.lock(), own)
+                && view.is_blocked_for(claim)
+                && view.position.is_some_and(|position| position > FAR_BACK)
+            {
+                return self.busy(view).await;
+            }
             let mut view = match &known {
                 Some((state, own)) if *state != State::Trying => {
                     match self.wakeup.first(name.lock()) {
@@ -193,6 +207,9 @@ impl Handle {
                 }
                 // Somebody else gets the lock first, so queueing is not urgent.
                 may_wait = view.count > 1;
+                if view.count >= FAR_BACK && view.is_blocked_for(claim) {
+                    return self.join_far_back(name, own, view).await;
+                }
             }
             let attempt = Change {
                 txn: statements::attempt(name, own, queue),
@@ -216,6 +233,38 @@ impl Handle {
             }
             is_busy = true;
         }
+    }
+
+    /// Puts a key at the end of a long queue without reading the queue. `view` is from the watch.
+    async fn join_far_back(
+        &self,
+        name: &Name,
+        own: &Entry,
+        view: View,
+    ) -> Result<(View, bool), Failure> {
+        let join = Change {
+            txn: statements::put_if_missing(own),
+            joins: Some(name.lock().to_owned()),
+            may_wait: true,
+        };
+        let done = self.send_change(&join).await?;
+        if !done.succeeded {
+            // An earlier copy of the request has put it.
+            return Ok((self.read_view(name, Some(own)).await?, done.repeated));
+        }
+        let own = Entry {
+            created: done.revision,
+            modified: done.revision,
+            ..own.clone()
+        };
+        let view = View {
+            first: view.first,
+            own: Some(own),
+            position: Some(view.count + 1),
+            count: view.count + 1,
+            term: done.term,
+        };
+        Ok((view, done.repeated))
     }
 
     /// Forgets a claim whose key was refused for good, perhaps because its lease had ended.

@@ -45,6 +45,15 @@ impl Claims {
         self.0.lock().insert(id.clone(), ((state, entry), seen));
     }
 
+    /// Replaces the key of a held claim with a newer read of it, unless the claim was released meanwhile.
+    pub(crate) fn update_held(&self, id: &Id, entry: &Entry) {
+        if let Some(((State::Held, known), _)) = self.0.lock().get_mut(id)
+            && known.modified < entry.modified
+        {
+            *known = entry.clone();
+        }
+    }
+
     pub(crate) fn forget(&self, id: &Id) -> Option<Entry> {
         let forgotten = self.0.lock().remove(id);
         forgotten.map(|((_, entry), _)| entry)

@@ -136,27 +136,22 @@ impl Snapshot {
         let moment = |millis: u64| Moment::from_nanos(millis.saturating_mul(1_000_000));
         let now = moment(now());
         let (token, founder) = self.ticket().unwrap_or((NO_TOKEN, OwnerId::GROUP));
-        let mut group: Option<Group> = None;
-        for entry in self.members() {
-            let since = moment(entry.value.since);
-            let group = group.get_or_insert_with(|| Group::new(token, founder, since));
-            group.revocation = group.revocation.take().or(entry.value.revocation.clone());
+        let member = |entry: &Entry| {
             let holds = entry.value.holds.iter();
-            let holds = holds.map(|hold| (*hold, entry.value.mode_of(*hold)));
-            // A key that still exists counts, even if its lease should have ended.
-            let expires = now + remaining(entry).max(LEAST);
-            let mut parts = group.members.iter_mut();
-            match parts.find(|part| part.owner == entry.value.owner) {
-                Some(part) => part.holds.extend(holds),
-                None => group.members.push(GroupMember {
-                    owner: entry.value.owner,
-                    holds: holds.collect(),
-                    asker: entry.value.asker.clone(),
-                    since,
-                    expires,
-                }),
+            GroupMember {
+                owner: entry.value.owner,
+                holds: holds.map(|it| (*it, entry.value.mode_of(*it))).collect(),
+                asker: entry.value.asker.clone(),
+                since: moment(entry.value.since),
+                // A key that still exists counts, even if its lease should have ended.
+                expires: now + remaining(entry).max(LEAST),
             }
-        }
+        };
+        let group = self.entries.first().map(|first| {
+            let mut group = Group::new(token, founder, moment(first.value.since));
+            group.revocation = self.members().find_map(|it| it.value.revocation.clone());
+            group.with_members(self.members().map(member))
+        });
         let waiters = self.waiters().filter_map(|entry| {
             let hold = *entry.value.holds.first()?;
             Some(Queued {
@@ -167,9 +162,10 @@ impl Snapshot {
                 asker: entry.value.asker.clone(),
                 since: entry.value.since as i64,
                 alive_until: i64::MAX,
+                position: None,
             })
         });
-        LockState::new(now, token, group, waiters.collect(), self.limit)
+        LockState::new(now, token, group, waiters.collect(), 0, self.limit)
     }
 
     /// What a claim has to do to get this mode.

@@ -1,6 +1,8 @@
 //! Entering a lock that several owners may hold together. Claims of this process that come at the same time
 //! join in one transaction.
 
+use std::sync::Arc;
+
 use etcd_client::{Compare, Txn, TxnOp, TxnOpResponse};
 use futures_util::future::try_join_all;
 use lock_core::{Busy, Claim, Clock, LockKey, Mode, Moment, StoreError, SystemClock};
@@ -21,33 +23,39 @@ type Joining<'a> = (&'a Claim, Value);
 
 impl Handle {
     /// One attempt in any mode, on a lock that others may share.
-    pub(crate) async fn enter_group(&self, claim: &Claim, mode: Mode) -> Answer {
+    pub(crate) async fn enter_group(self: &Arc<Self>, claim: &Claim, mode: Mode) -> Answer {
         // One after the other or in a batch: concurrent attempts of this process would conflict.
-        let enter = |attempts: Vec<(Claim, Mode)>| async move {
-            let mut answers = Vec::with_capacity(attempts.len());
-            let mut may_join = true;
-            while let rest @ [(claim, mode), ..] = &attempts[answers.len()..] {
-                let began = SystemClock.now();
-                let joined = if may_join {
-                    self.join_together(rest, began).await
-                } else {
-                    None
-                };
-                if let Some((mut lock, count)) = joined {
-                    for (claim, mode) in &rest[..count] {
-                        answers.push(self.enter(claim, *mode, began, &mut lock).await);
-                    }
-                } else {
-                    // If it gets in, perhaps as the first, the others can join it.
-                    let answer = self.enter_alone(claim, *mode, began).await;
-                    may_join = matches!(answer, Ok(Ok(_)));
-                    answers.push(answer);
-                }
-            }
-            Ok(answers)
-        };
+        let handle = self.clone();
+        let enter = move |attempts| handle.clone().enter_all(attempts);
         let attempt = (claim.clone(), mode);
-        self.joining.send(&claim.key, attempt, enter).await?
+        self.joining.send(claim.key.clone(), attempt, enter).await?
+    }
+
+    async fn enter_all(
+        self: Arc<Self>,
+        attempts: Vec<(Claim, Mode)>,
+    ) -> Result<Vec<Answer>, StoreError> {
+        let mut answers = Vec::with_capacity(attempts.len());
+        let mut may_join = true;
+        while let rest @ [(claim, mode), ..] = &attempts[answers.len()..] {
+            let began = SystemClock.now();
+            let joined = if may_join {
+                self.join_together(rest, began).await
+            } else {
+                None
+            };
+            if let Some((mut lock, count)) = joined {
+                for (claim, mode) in &rest[..count] {
+                    answers.push(self.enter(claim, *mode, began, &mut lock).await);
+                }
+            } else {
+                // If it gets in, perhaps as the first, the others can join it.
+                let answer = self.enter_alone(claim, *mode, began).await;
+                may_join = matches!(answer, Ok(Ok(_)));
+                answers.push(answer);
+            }
+        }
+        Ok(answers)
     }
 
     async fn enter_alone(&self, claim: &Claim, mode: Mode, began: Moment) -> Answer {

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use lock_core::{Claim, Clock, Mode, StoreError, SystemClock, Ttl, backend::LockBatches};
+use lock_core::{Claim, Clock, LockKey, Mode, StoreError, SystemClock, Ttl, backend::KeyBatcher};
 use parking_lot::Mutex;
 use tokio::{
     sync::oneshot,
@@ -35,7 +35,7 @@ pub(crate) struct Handle {
     /// client renews.
     main: Option<Arc<Handle>>,
     /// Claims on shared locks, which enter in batches.
-    pub(crate) joining: LockBatches<(Claim, Mode), Answer>,
+    pub(crate) joining: KeyBatcher<LockKey, (Claim, Mode), Answer>,
     upkeep: Mutex<Option<(oneshot::Sender<()>, JoinHandle<()>)>>,
     /// The ttls of leases that `list` has asked for.
     lengths: Mutex<HashMap<i64, Duration>>,
@@ -62,7 +62,7 @@ impl Handle {
             connection,
             shared,
             main,
-            joining: LockBatches::default(),
+            joining: KeyBatcher::default(),
             upkeep: Mutex::default(),
             lengths: Mutex::default(),
         })

@@ -40,6 +40,7 @@ mod hold;
 mod last_group;
 mod lease;
 mod lease_requests;
+mod mirror;
 mod operator;
 mod reads;
 mod record;

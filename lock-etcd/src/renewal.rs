@@ -3,10 +3,12 @@
 //! The read notices keys that somebody has deleted, and keep-alives that were answered by a former
 //! leader. Neither request writes anything.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use futures_util::future::join_all;
-use lock_core::{Claim, Clock, Mode, Renewal, SharedRenewal, StoreError, SystemClock, Ttl};
+use lock_core::{
+    Claim, Clock, LockKey, Mode, Renewal, SharedRenewal, StoreError, SystemClock, Ttl,
+};
 
 use crate::{
     claims::State,
@@ -21,6 +23,7 @@ use crate::{
 };
 
 type Answer = Result<Renewal, StoreError>;
+type SharedAnswer = Result<SharedRenewal, StoreError>;
 
 impl Handle {
     pub(crate) async fn renew_all(&self, claims: &[Claim]) -> Vec<Answer> {
@@ -71,6 +74,62 @@ impl Handle {
         join_all(answers.collect::<Vec<_>>()).await
     }
 
+    /// Renews members of shared locks, with one read of each lock.
+    pub(crate) async fn renew_members(&self, claims: &[(Claim, Mode)]) -> Vec<SharedAnswer> {
+        let mut by_key: HashMap<&LockKey, Vec<usize>> = HashMap::new();
+        for (index, (claim, _)) in claims.iter().enumerate() {
+            by_key.entry(&claim.key).or_default().push(index);
+        }
+        let locks = by_key.into_iter().map(async |(key, indexes)| {
+            let members: Vec<_> = indexes.iter().map(|index| &claims[*index]).collect();
+            let answers = self.renew_group(key, &members).await;
+            indexes.into_iter().zip(answers)
+        });
+        let mut answers: Vec<_> = join_all(locks).await.into_iter().flatten().collect();
+        answers.sort_unstable_by_key(|(index, _)| *index);
+        answers.into_iter().map(|(_, answer)| answer).collect()
+    }
+
+    async fn renew_group(&self, key: &LockKey, members: &[&(Claim, Mode)]) -> Vec<SharedAnswer> {
+        let began = SystemClock.now();
+        let held = members.iter().filter_map(|(claim, _)| {
+            let held = self.held(&self.shared.names.of(claim))?;
+            let ttl = self.shared.granted(claim.ttl);
+            (!self.is_over(&held, ttl)).then_some(held.lease)
+        });
+        let leases = Vec::from_iter(held.collect::<BTreeSet<_>>());
+        let read = async {
+            let kept = keep_alive(&self.connection, &self.shared.leases, &leases).await?;
+            Ok::<_, StoreError>((kept, self.read_lock(key).await?))
+        };
+        let (kept, lock) = match read.await {
+            Ok(read) => read,
+            Err(why) => return vec![Err(why); members.len()],
+        };
+        // The usual case: the key is there in the same mode, and its lease was just kept alive.
+        let confirm = |claim: &Claim, mode| {
+            let entry = lock.members().find(|entry| entry.has(claim))?;
+            let lease = kept[leases.binary_search(&entry.lease).ok()?];
+            let ttl = self.shared.granted(claim.ttl);
+            let is_held = next(Some(entry), lease, lock.term, claim, ttl, began) == Next::Held;
+            (is_held && entry.value.mode_of(claim.hold) == mode).then(|| {
+                let name = self.shared.names.of(claim);
+                self.shared.claims.update_held(&name.id, entry);
+                lock.membership(claim, ttl)
+            })
+        };
+        let answers = members.iter().map(|(claim, mode)| {
+            let confirmed = confirm(claim, *mode);
+            async move {
+                match confirmed {
+                    Some(membership) => membership.map(SharedRenewal::Renewed),
+                    None => Box::pin(self.renew_member(claim, *mode)).await,
+                }
+            }
+        });
+        join_all(answers.collect::<Vec<_>>()).await
+    }
+
     /// The key by which a claim holds its lock, as far as this process knows.
     pub(crate) fn held(&self, name: &Name) -> Option<Entry> {
         let (state, entry) = self.shared.claims.find(&name.id)?;
@@ -112,11 +171,7 @@ impl Handle {
     }
 
     /// Renews one hold. It may also get a mode that allows more than before, never less.
-    pub(crate) async fn renew_member(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedRenewal, StoreError> {
+    async fn renew_member(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, StoreError> {
         let (name, ttl) = (self.shared.names.of(claim), self.shared.granted(claim.ttl));
         if self.end_overdue(&name, ttl).await? {
             return Ok(SharedRenewal::Gone { taken_over: false });

@@ -78,6 +78,12 @@ impl View {
         }
     }
 
+    /// Whether another owner holds the lock exclusively.
+    pub(crate) fn is_blocked_for(&self, claim: &Claim) -> bool {
+        let first = self.first.as_ref();
+        first.is_some_and(|first| !first.is_of(claim) && !first.is_shared())
+    }
+
     /// Whether the owner of a claim holds the lock alone.
     pub(crate) fn is_of(&self, claim: &Claim) -> bool {
         let first = self.first.as_ref();
@@ -94,20 +100,21 @@ pub(crate) fn in_order() -> GetOptions {
 /// Puts the claim's key if the lock is free. Otherwise reads the lock, and with `queue` puts the key all
 /// the same.
 pub(crate) fn attempt(name: &Name, entry: &Entry, queue: bool) -> Txn {
-    let put = || put(entry, Some(entry.lease));
     let mut otherwise = View::reads(name, Some(entry));
     if queue {
         // A repeated request must not write the key again.
-        otherwise.insert(
-            0,
-            TxnOp::txn(Txn::new().when([is_missing(entry)]).and_then([put()])),
-        );
+        otherwise.insert(0, TxnOp::txn(put_if_missing(entry)));
     }
     let is_free = Compare::create_revision(name.lock(), CompareOp::Equal, 0).with_prefix();
     Txn::new()
         .when([is_free])
-        .and_then([put()])
+        .and_then([put(entry, Some(entry.lease))])
         .or_else(otherwise)
+}
+
+pub(crate) fn put_if_missing(entry: &Entry) -> Txn {
+    let put = put(entry, Some(entry.lease));
+    Txn::new().when([is_missing(entry)]).and_then([put])
 }
 
 /// The condition that a key does not exist.

@@ -4,7 +4,6 @@ use std::{fmt, num::NonZeroU32, pin::pin, sync::Arc};
 
 use async_trait::async_trait;
 use etcd_client::Client;
-use futures_util::future::join_all;
 use lock_core::{
     Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
     LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
@@ -109,9 +108,7 @@ impl DistributedLock for EtcdLock {
         &self,
         claims: &[(Claim, Mode)],
     ) -> Vec<std::result::Result<SharedRenewal, StoreError>> {
-        let renewals = claims.iter();
-        let renewals = renewals.map(|(claim, mode)| self.handle.renew_member(claim, *mode));
-        join_all(renewals).await
+        self.handle.renew_members(claims).await
     }
 
     async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {

@@ -4,22 +4,15 @@
 //! the keys are read once, after the watch is confirmed. From then on the order of the queue follows from
 //! the events, and a release wakes only the waiter that is next.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    mem,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use etcd_client::{
-    Error, Event, EventType, GetOptions, GetResponse, ResponseHeader, WatchClient, WatchOptions,
-    WatchStream,
-};
+use etcd_client::{Error, Event, GetOptions, WatchClient, WatchOptions, WatchStream};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use lock_core::{Claim, StoreError};
+use lock_core::{Claim, OwnerId, StoreError};
 use parking_lot::Mutex;
 use tokio::{
     sync::{
+        Notify,
         mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
         watch,
     },
@@ -29,6 +22,7 @@ use tokio::{
 use crate::{
     connection::{Connection, backoff},
     error::Failure,
+    mirror::Queue,
     record::{Entry, Names},
     statements::{View, get},
 };
@@ -53,6 +47,8 @@ pub(crate) struct Wakeup {
 struct State {
     /// By the beginning of the lock's keys.
     locks: HashMap<String, Watched>,
+    /// The lock of each watch.
+    by_number: HashMap<i64, String>,
     /// The number of the last watch.
     last: i64,
     /// Sends new watches to the task that has the stream.
@@ -65,87 +61,12 @@ type Watch = (i64, String);
 #[derive(Debug)]
 struct Watched {
     number: i64,
+    /// Its receivers are notified only when the keys are read anew. Events notify through `owners`.
     queue: watch::Sender<Queue>,
+    /// Wakes the waiters of one owner.
+    owners: HashMap<OwnerId, Arc<Notify>>,
     /// When it last had a waiter.
     used: Instant,
-}
-
-/// The keys of a lock in the order of their creation.
-#[derive(Debug, Default)]
-struct Queue {
-    /// By revision and name: the keys of claims that enter in one transaction have the same revision.
-    keys: BTreeMap<(i64, String), Entry>,
-    /// The revision of the last known change; 0 before the keys were read.
-    revision: i64,
-    /// Events that arrived before the keys were read.
-    early: Vec<Event>,
-}
-
-fn position(entry: &Entry) -> (i64, String) {
-    (entry.created, entry.key.clone())
-}
-
-impl Queue {
-    fn read(&mut self, names: &Names, response: &GetResponse) {
-        // Ignores keys that distlock has not written.
-        let entries = response.kvs().iter().flat_map(|kv| names.entry(kv));
-        self.keys = entries.map(|entry| (position(&entry), entry)).collect();
-        self.revision = response.header().map_or(0, ResponseHeader::revision);
-        let early = mem::take(&mut self.early);
-        self.apply(names, &early);
-    }
-
-    fn apply(&mut self, names: &Names, events: &[Event]) {
-        if self.revision == 0 {
-            return self.early.extend_from_slice(events);
-        }
-        for event in events {
-            let Some(kv) = event.kv().filter(|kv| kv.mod_revision() >= self.revision) else {
-                continue;
-            };
-            self.revision = kv.mod_revision();
-            if event.event_type() == EventType::Delete {
-                self.keys
-                    .retain(|_, entry| entry.key.as_bytes() != kv.key());
-            } else if let Ok(entry) = names.entry(kv) {
-                self.keys.insert(position(&entry), entry);
-            }
-        }
-    }
-
-    /// Whether a waiter should try again: the first key is its owner's, or its own is gone.
-    fn should_try(&self, own: &Entry) -> bool {
-        if self.revision >= own.created && !self.keys.contains_key(&position(own)) {
-            return true;
-        }
-        let Some((_, first)) = self.keys.first_key_value() else {
-            return false;
-        };
-        let is_own = |entry: &Entry| entry.value.owner == own.value.owner;
-        let mut ahead = self
-            .keys
-            .range(..(own.created, String::new()))
-            .map(|(_, entry)| entry);
-        if own.is_shared() {
-            // All keys ahead share the lock, and something has changed since this claim was refused.
-            let is_in =
-                |entry: &Entry| entry.value.group.is_some() || entry.created == first.created;
-            return self.revision > own.refused
-                && ahead.all(|entry| entry.is_shared() && is_in(entry));
-        }
-        is_own(first) && (!first.is_shared() || ahead.all(is_own))
-    }
-
-    fn view(&self, claim: &Claim) -> View {
-        let index = self.keys.values().position(|entry| entry.has(claim));
-        View {
-            first: self.keys.values().next().cloned(),
-            own: index.and_then(|index| self.keys.values().nth(index).cloned()),
-            position: index.map(|index| index as u32 + 1),
-            count: self.keys.len() as u32,
-            term: 0,
-        }
-    }
 }
 
 impl Wakeup {
@@ -161,7 +82,14 @@ impl Wakeup {
     pub(crate) fn first(&self, lock: &str) -> Option<Entry> {
         let state = self.state.lock();
         let queue = state.locks.get(lock)?.queue.borrow();
-        queue.keys.values().next().cloned()
+        queue.first().cloned()
+    }
+
+    /// A lock as it is known from its watch, if that has seen the claim's key.
+    pub(crate) fn view_of(&self, lock: &str, own: &Entry) -> Option<View> {
+        let state = self.state.lock();
+        let queue = state.locks.get(lock)?.queue.borrow();
+        queue.view_of(own)
     }
 
     /// A lock that a claim may have to wait for, as it is known from its watch.
@@ -169,7 +97,7 @@ impl Wakeup {
         let read = async {
             loop {
                 let mut queue = self.watch(lock);
-                if let Ok(queue) = queue.wait_for(|queue| queue.revision > 0).await {
+                if let Ok(queue) = queue.wait_for(Queue::is_read).await {
                     return queue.view(claim);
                 }
                 sleep(backoff(1)).await;
@@ -183,9 +111,22 @@ impl Wakeup {
     /// Returns when the claim that has put this key should try again.
     pub(crate) async fn wait(&self, lock: &str, own: &Entry) {
         let mut queue = self.watch(lock);
-        // An error means that the listener has ended, for example with its runtime. Trying again starts
-        // another one.
-        let _ = queue.wait_for(|queue| queue.should_try(own)).await;
+        let turn = self.state.lock().locks.get_mut(lock).map(|watched| {
+            let turn = watched.owners.entry(own.value.owner).or_default();
+            turn.clone()
+        });
+        // If the listener has ended, for example with its runtime, trying again starts another one.
+        let Some(turn) = turn else { return };
+        loop {
+            let notified = turn.notified();
+            if queue.borrow_and_update().should_try(own) {
+                return;
+            }
+            tokio::select! {
+                () = notified => {}
+                changed = queue.changed() => if changed.is_err() { return },
+            }
+        }
     }
 
     fn watch(&self, lock: &str) -> watch::Receiver<Queue> {
@@ -199,8 +140,10 @@ impl Wakeup {
         let watched = Watched {
             number: state.last,
             queue,
+            owners: HashMap::new(),
             used: Instant::now(),
         };
+        state.by_number.insert(watched.number, lock.to_owned());
         state.locks.insert(lock.to_owned(), watched);
         let sent = match &state.watches {
             Some(watches) => watches.send(watch).is_ok(),
@@ -228,19 +171,36 @@ impl Wakeup {
 impl State {
     /// The lock of a watch.
     fn find(&self, number: i64) -> Option<(&String, &Watched)> {
-        let mut locks = self.locks.iter();
-        locks.find(|(_, watched)| watched.number == number)
+        self.locks.get_key_value(self.by_number.get(&number)?)
     }
 
     /// Forgets the locks without recent waiters, and returns the numbers of their watches.
     fn take_idle(&mut self) -> Vec<i64> {
         let idle = self.locks.extract_if(|_, watched| {
+            watched.owners.retain(|_, turn| Arc::strong_count(turn) > 1);
             if watched.queue.receiver_count() > 0 {
                 watched.used = Instant::now();
             }
             watched.used.elapsed() >= LINGER
         });
-        idle.map(|(_, watched)| watched.number).collect()
+        let idle: Vec<_> = idle.map(|(_, watched)| watched.number).collect();
+        for number in &idle {
+            self.by_number.remove(number);
+        }
+        idle
+    }
+}
+
+impl Watched {
+    /// Applies events, and wakes only the waiters that they may concern.
+    fn apply(&self, names: &Names, events: &[Event]) {
+        self.queue.send_if_modified(|queue| {
+            let concerned = queue.apply(names, events).into_iter();
+            for turn in concerned.filter_map(|owner| self.owners.get(&owner)) {
+                turn.notify_waiters();
+            }
+            false
+        });
     }
 }
 
@@ -322,9 +282,7 @@ impl Listener {
                                 (get(connection, &lock, all).await, lock)
                             });
                         }
-                        Some((_, watched)) => watched.queue.send_modify(|queue| {
-                            queue.apply(&self.names, response.events());
-                        }),
+                        Some((_, watched)) => watched.apply(&self.names, response.events()),
                         None => {} // a progress notification, or an event of a cancelled watch
                     }
                 }

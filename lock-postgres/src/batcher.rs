@@ -297,8 +297,7 @@ impl Batcher {
                 let now = Instant::now();
                 let age = now - *queued.locked.get_or_insert(now);
                 if age < LOCKED_LIMIT {
-                    let pause =
-                        (age / 4).clamp(Duration::from_millis(2), Duration::from_millis(50));
+                    let pause = self.locked_pause(&queued.request, age);
                     queued.send_by = Some(now + pause.mul_f64(0.5 + fastrand::f64() / 2.0));
                     self.delayed.push(queued);
                     return;
@@ -328,6 +327,23 @@ impl Batcher {
             }
         };
         let _ = queued.reply.send(answer);
+    }
+
+    /// The pause before a request is repeated that has found the row of its lock locked for `age`. Many sessions
+    /// may compete for the row: those that join or leave the queue back off, so that handovers get through.
+    fn locked_pause(&self, request: &Request, age: Duration) -> Duration {
+        const MS: Duration = Duration::from_millis(1);
+        let waiter = request.hold().and_then(|hold| self.waiters.is_queued(hold));
+        let may_wait = match request.verb {
+            Verb::Acquire => waiter == Some(false),
+            Verb::Release => waiter.is_some(),
+            _ => false,
+        };
+        if may_wait {
+            (age * 2).clamp(2 * MS, 400 * MS)
+        } else {
+            (age / 4).clamp(2 * MS, 50 * MS)
+        }
     }
 
     fn wake(&self, reply: &Reply) {

@@ -5,119 +5,119 @@
 //! not changed since it was read. A free lock with waiters is first acquired exclusively, which keeps the
 //! order of the queue, and then becomes a group.
 
-use std::{num::NonZeroU32, time::Duration};
+use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
+use async_trait::async_trait;
 use lock_core::{
-    Attempt, Busy, Claim, GroupInfo, HoldId, LockKey, Membership, Mode, OwnerId, Release,
-    SharedRenewal, StoreError, Ttl,
-    backend::{Change, LockState, Outcome},
+    Attempt, Busy, Claim, GroupInfo, LockKey, Membership, Mode, SharedRenewal, StoreError, Ttl,
+    backend::{Change, Focus, KeyBatcher, LockState, Outcome, RowEngine, Rows, Update, Written},
 };
-use tokio::time::{Instant, sleep};
 
 use crate::{
     PostgresLock,
     error::store_error,
-    row::{self, Load, SetLimit, SetMode, Version, Write, Written},
+    row::{self, Load, SetLimit, SetMode, Version, Write, WriteAll},
+    task::ConnectionTask,
 };
 
 /// How many waiters are notified at once that they may enter. Each of them notifies the next ones.
 const MAX_NOTIFIED: usize = 8;
 
-impl PostgresLock {
-    fn ttl(&self, claim: &Claim) -> Ttl {
-        claim.ttl.max(self.connector.min_ttl)
+type Answer<T> = Result<T, StoreError>;
+
+/// Reads and writes the rows of shared locks. Concurrent reads share a statement, and so do writes.
+#[derive(Debug)]
+pub(crate) struct GroupRows {
+    task: Arc<ConnectionTask>,
+    loads: KeyBatcher<(), (LockKey, Option<Focus>), Answer<(LockState, Version)>>,
+    writes: KeyBatcher<(), Write, Answer<(Written, bool)>>,
+}
+
+impl GroupRows {
+    pub(crate) fn engine(task: Arc<ConnectionTask>) -> RowEngine<Self> {
+        RowEngine::new(Self {
+            task,
+            loads: KeyBatcher::default(),
+            writes: KeyBatcher::default(),
+        })
+    }
+}
+
+#[async_trait]
+impl Rows for GroupRows {
+    type Version = Version;
+
+    async fn load(&self, key: &LockKey, focus: Option<Focus>) -> Answer<(LockState, Version)> {
+        let task = self.task.clone();
+        let serve = move |locks| load_all(task.clone(), locks);
+        self.loads.send((), (key.clone(), focus), serve).await?
     }
 
-    async fn load(&self, key: &LockKey) -> Result<(LockState, Version), StoreError> {
-        let found = self.task.send(Load(key.clone())).await?;
-        let row = found.rows.first();
-        let row = row.ok_or_else(|| StoreError::permanent("distlock_floor has no row"))?;
-        row::read(row).map_err(store_error)
-    }
-
-    /// Writes the members of a lock, and notifies the waiters that may enter. Returns the result, and whether
-    /// an earlier copy of the request may have been applied.
-    async fn write(
+    async fn store_if_unchanged(
         &self,
         key: &LockKey,
         was: Version,
-        state: &LockState,
-        entered: Vec<HoldId>,
-    ) -> Result<(Written, bool), StoreError> {
+        Update { state, entered, .. }: Update<'_>,
+    ) -> Answer<(Written, bool)> {
+        let notified = state.next().take(MAX_NOTIFIED).map(|next| next.hold);
         let write = Write {
-            process: self.connector.process,
             key: key.clone(),
             was,
             group: state.group.clone(),
             entered,
-            notified: state
-                .next()
-                .take(MAX_NOTIFIED)
-                .map(|next| next.hold)
-                .collect(),
+            notified: notified.collect(),
         };
-        let found = self.task.send(write).await?;
-        let row = found.rows.first();
-        let row = row.ok_or_else(|| StoreError::permanent("the server returned no row"))?;
-        let (written, wake) = row::written(row).map_err(store_error)?;
-        for hold in wake {
-            self.waiters.notify(hold);
-        }
-        Ok((written, found.repeated))
+        let task = self.task.clone();
+        let serve = move |writes| write_all(task.clone(), writes);
+        self.writes.send((), write, serve).await?
     }
 
-    async fn change(&self, key: &LockKey, change: Change) -> Result<Outcome, StoreError> {
-        let serve = |changes| self.apply(key, changes);
-        self.changes.send(key, change, serve).await
+    fn timeout(&self) -> Duration {
+        self.task.connector.request_timeout
     }
+}
 
-    /// Applies changes to a lock, and repeats that while others change it at the same time.
-    async fn apply(&self, key: &LockKey, changes: Vec<Change>) -> Result<Vec<Outcome>, StoreError> {
-        let begin = Instant::now();
-        let mut may_be_applied = false;
-        for tries in 1.. {
-            let (mut state, was) = self.load(key).await?;
-            let before = state.group.clone();
-            let outcomes: Vec<_> = changes.iter().map(|change| state.change(change)).collect();
-            if state.group == before {
-                if may_be_applied && outcomes.contains(&Outcome::NotHeld) {
-                    let why =
-                        "the connection broke during the request, which may have been applied";
-                    return Err(StoreError::transient(why));
-                }
-                return Ok(outcomes);
-            }
-            let entered = changes.iter().zip(&outcomes).filter_map(|one| match one {
-                (Change::Enter(claim, ..), Outcome::Member(_)) => Some(claim.hold),
-                _ => None,
-            });
-            let (written, repeated) = self.write(key, was, &state, entered.collect()).await?;
-            may_be_applied |= repeated;
-            match written {
-                Written::Done => return Ok(outcomes),
-                // No new grant is possible, but other changes are, so each is tried alone.
-                Written::Pinned if changes.len() > 1 => {
-                    let mut outcomes = Vec::new();
-                    for change in changes {
-                        outcomes.extend(Box::pin(self.apply(key, vec![change])).await?);
-                    }
-                    return Ok(outcomes);
-                }
-                Written::Pinned => {
-                    state.group = before;
-                    return Ok(changes.iter().map(|change| state.refusal(change)).collect());
-                }
-                Written::Changed if begin.elapsed() > self.connector.request_timeout => break,
-                // Without a pause: a request that has failed often must not fall behind new ones.
-                Written::Changed if tries > 3 => {}
-                Written::Changed => {
-                    let pause = Duration::from_millis(2) * tries;
-                    sleep(pause.mul_f64(fastrand::f64())).await;
-                }
-            }
+async fn load_all(
+    task: Arc<ConnectionTask>,
+    locks: Vec<(LockKey, Option<Focus>)>,
+) -> Answer<Vec<Answer<(LockState, Version)>>> {
+    let mut answers = Vec::with_capacity(locks.len());
+    for locks in locks.chunks(task.batch_limit) {
+        let rows = task.send(Load(locks.to_vec())).await?.rows;
+        if rows.len() != locks.len() {
+            return Err(StoreError::permanent("distlock_floor has no row"));
         }
-        let why = "other sessions lock or change the row of the lock all the time";
-        Err(StoreError::transient(why))
+        answers.extend(rows.iter().map(|row| row::read(row).map_err(store_error)));
+    }
+    Ok(answers)
+}
+
+async fn write_all(
+    task: Arc<ConnectionTask>,
+    mut writes: Vec<Write>,
+) -> Answer<Vec<Answer<(Written, bool)>>> {
+    let mut answers = Vec::with_capacity(writes.len());
+    while !writes.is_empty() {
+        let count = writes.len().min(task.batch_limit);
+        let statement = WriteAll {
+            process: task.connector.process,
+            writes: writes.drain(..count).collect(),
+        };
+        match task.send(statement).await {
+            Ok(found) => answers.extend(found.rows.iter().map(|row| {
+                let (written, wake) = row::written(row).map_err(store_error)?;
+                wake.into_iter().for_each(|hold| task.waiters.notify(hold));
+                Ok((written, found.repeated))
+            })),
+            Err(why) => answers.extend(vec![Err(why); count]),
+        }
+    }
+    Ok(answers)
+}
+
+impl PostgresLock {
+    fn ttl(&self, claim: &Claim) -> Ttl {
+        claim.ttl.max(self.connector.min_ttl)
     }
 
     /// One attempt in any mode, on a lock that others may share.
@@ -128,7 +128,7 @@ impl PostgresLock {
     ) -> Result<Result<Membership, Busy>, StoreError> {
         loop {
             let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
-            let has_queued = match self.change(&claim.key, enter).await? {
+            let has_queued = match self.groups.change(&claim.key, enter).await? {
                 Outcome::Member(membership) => {
                     self.waiters.remove(claim.hold);
                     return Ok(Ok(membership));
@@ -168,31 +168,11 @@ impl PostgresLock {
         claim: &Claim,
         mode: Mode,
     ) -> Result<SharedRenewal, StoreError> {
-        let renew = Change::Renew(claim.clone(), mode, self.ttl(claim));
-        Ok(match self.change(&claim.key, renew).await? {
-            Outcome::Member(membership) => SharedRenewal::Renewed(membership),
-            outcome => SharedRenewal::Gone {
-                taken_over: outcome == Outcome::Gone { taken_over: true },
-            },
-        })
-    }
-
-    /// Ends one hold in a group.
-    pub(crate) async fn leave(&self, claim: &Claim) -> Result<Release, StoreError> {
-        let leave = Change::Leave(claim.clone());
-        Ok(match self.change(&claim.key, leave).await? {
-            Outcome::Left(holds) => Release::Released { holds },
-            _ => Release::NotHeld,
-        })
-    }
-
-    pub(crate) async fn remove(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
-        let removed = self.change(key, Change::Remove(owner)).await?;
-        Ok(removed != Outcome::NotHeld)
+        self.groups.renew(claim, mode, self.ttl(claim)).await
     }
 
     pub(crate) async fn group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
-        Ok(self.load(key).await?.0.info())
+        Ok(self.groups.rows().load(key, None).await?.0.info())
     }
 
     pub(crate) async fn limit(
@@ -201,11 +181,22 @@ impl PostgresLock {
         limit: Option<NonZeroU32>,
     ) -> Result<(), StoreError> {
         self.task.send(SetLimit(key.clone(), limit)).await?;
-        let (state, was) = self.load(key).await?;
-        if state.group.is_some() && state.next().next().is_some() {
-            // Writes the same row again, which notifies the waiters that may enter. If another session changes
-            // it first, that notifies them.
-            self.write(key, was, &state, Vec::new()).await?;
+        self.notify_next(key).await
+    }
+
+    /// Notifies the waiters that may join the group of a lock, if it has one.
+    pub(crate) async fn notify_next(&self, key: &LockKey) -> Result<(), StoreError> {
+        let rows = self.groups.rows();
+        let (state, was) = rows.load(key, Some(Focus::default())).await?;
+        let before = state.group.as_ref();
+        if before.is_some_and(|group| group.is_shared()) && state.next().next().is_some() {
+            // Writing the same row again notifies them. If another session changes it first, that does.
+            let update = Update {
+                before,
+                state: &state,
+                entered: Vec::new(),
+            };
+            rows.store_if_unchanged(key, was, update).await?;
         }
         Ok(())
     }

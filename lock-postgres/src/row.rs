@@ -5,9 +5,12 @@ use std::{num::NonZeroU32, sync::Arc};
 use async_trait::async_trait;
 use lock_core::{
     HoldId, LockKey, Mode, Moment, OwnerId,
-    backend::{Group, GroupMember, GroupRecord, LockState, permits, shared_asker},
+    backend::{
+        FRONT, Focus, Group, GroupMember, GroupRecord, LockState, Written, permits, shared_asker,
+    },
 };
 use serde::Deserialize;
+use serde_json::json;
 use sqlx::{AssertSqlSafe, Row, postgres::PgRow};
 use uuid::Uuid;
 
@@ -19,38 +22,70 @@ use crate::{
     schema::Names,
 };
 
-/// Reads everything about a lock, with the same waiters as [`View`](crate::view::View).
-pub(crate) struct Load(pub(crate) LockKey);
+/// Reads locks, with the same waiters as [`View`](crate::view::View). There is a row for each, in this order.
+pub(crate) struct Load(pub(crate) Vec<(LockKey, Option<Focus>)>);
 
+/// `$1` keys, `$2` how many waiters to read from the front of each queue (NULL: all), `$3` the holds and `$4` the
+/// owners of further waiters to read.
 const LOAD: &str = "
     SELECT (extract(epoch FROM c.t) * 1000000)::bigint, greatest(l.token, f.token), l.version,
         l.token, l.owner, l.holds, l.label, l.host, l.pid,
         (extract(epoch FROM l.since) * 1000000)::bigint,
         (extract(epoch FROM l.expires) * 1000000)::bigint, l.revocation, l.members,
-        (SELECT permits FROM public.distlock_limit WHERE key = $1),
-        CASE WHEN l.waiters > 0 THEN (SELECT coalesce(json_agg(json_build_object('seq', q.place, 'owner', q.owner,
+        (SELECT permits FROM public.distlock_limit WHERE key = asked.key),
+        CASE WHEN l.waiters > 0 THEN (
+            WITH front AS (
+                SELECT q.* FROM public.distlock_queue q
+                WHERE q.key = l.key AND (
+                    (SELECT p.alive FROM public.distlock_process p WHERE p.id = q.process)
+                        > c.t - interval '2 s'
+                    OR c.t - interval '4 s' < greatest(
+                        pg_postmaster_start_time(), (SELECT alive FROM public.distlock_process
+                            WHERE id = '00000000-0000-0000-0000-000000000000')))
+                ORDER BY q.place LIMIT asked.front),
+            far AS (
+                SELECT q.* FROM public.distlock_queue q
+                WHERE l.waiters > asked.front AND q.key = l.key AND q.hold = ANY ($3)
+                UNION
+                SELECT q.* FROM public.distlock_queue q
+                WHERE l.waiters > asked.front AND cardinality($4::uuid[]) > 0
+                    AND q.key = l.key AND q.owner = ANY ($4))
+            SELECT coalesce(json_agg(json_build_object('seq', q.place, 'owner', q.owner,
                 'hold', q.hold, 'label', q.label, 'host', q.host, 'pid', q.pid,
                 'since', (extract(epoch FROM q.since) * 1000)::bigint,
                 'alive_until', (extract(epoch FROM c.t) * 1000)::bigint + 2000,
+                'position', q.position,
                 'permits', CASE WHEN q.permits IS NOT NULL
                     THEN json_build_array(q.permits, q.permit_limit) END) ORDER BY q.place), '[]')::text
-            FROM public.distlock_queue q
-            LEFT JOIN public.distlock_process p ON p.id = q.process
-            WHERE q.key = l.key
-                AND (p.alive > c.t - interval '2 s' OR c.t - interval '4 s' < greatest(
-                    pg_postmaster_start_time(), (SELECT alive FROM public.distlock_process
-                        WHERE id = '00000000-0000-0000-0000-000000000000')))) ELSE '[]' END
+            FROM (SELECT *, NULL::bigint AS position FROM front
+                UNION ALL
+                SELECT *, l.waiters - (SELECT count(*) FROM public.distlock_queue behind
+                    WHERE behind.key = l.key AND behind.place > far.place)
+                FROM far WHERE far.place > (SELECT max(place) FROM front)) q) ELSE '[]' END,
+        coalesce(l.waiters, 0)
     FROM (SELECT clock_timestamp() AS t OFFSET 0) c
     CROSS JOIN public.distlock_floor f
+    CROSS JOIN unnest($1::text[], $2::bigint[]) WITH ORDINALITY asked (key, front, n)
     LEFT JOIN LATERAL (SELECT *, ctid::text || xmin::text AS version FROM public.distlock_lock
-        WHERE key >= $1 AND key <= $1 ORDER BY key DESC LIMIT 1) l ON true
-    WHERE f.id";
+        WHERE key >= asked.key AND key <= asked.key ORDER BY key DESC LIMIT 1) l ON true
+    WHERE f.id
+    ORDER BY asked.n";
 
 #[async_trait]
 impl Statement for Load {
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
-        let query = sqlx::query(AssertSqlSafe(names.sql(LOAD)));
-        session.rows(query.bind(self.0.as_str())).await
+        let keys = self.0.iter().map(|(key, _)| key.as_str());
+        let focus = || self.0.iter().map(|(_, focus)| focus.as_ref());
+        let fronts = focus().map(|focus| focus.map(|_| FRONT as i64));
+        let holds = focus().flatten().flat_map(|focus| uuids(&focus.holds));
+        let owners = focus().flatten().flat_map(|focus| &focus.owners);
+        let owners = owners.map(|owner| Uuid::from_u128(owner.as_u128()));
+        let query = sqlx::query(AssertSqlSafe(names.sql(LOAD)))
+            .bind(keys.collect::<Vec<_>>())
+            .bind(fronts.collect::<Vec<_>>())
+            .bind(holds.collect::<Vec<_>>())
+            .bind(owners.collect::<Vec<_>>());
+        session.rows(query).await
     }
 }
 
@@ -71,6 +106,7 @@ pub(crate) fn read(row: &PgRow) -> Result<(LockState, Version), sqlx::Error> {
         token(Some(now.max(last + 1)))?,
         group,
         json(row.try_get(14)?)?,
+        row.try_get::<i32, _>(15)?.max(0) as u32,
         limit.and_then(NonZeroU32::new),
     );
     Ok((state, row.try_get(2)?))
@@ -111,9 +147,14 @@ fn micros(moment: Moment) -> i64 {
     (moment.as_nanos() / 1000) as i64
 }
 
+/// Writes locks. There is a row for each, in this order.
+pub(crate) struct WriteAll {
+    pub(crate) process: Uuid,
+    pub(crate) writes: Vec<Write>,
+}
+
 /// Writes the members of a lock and notifies waiters, unless the row has changed since it was read.
 pub(crate) struct Write {
-    pub(crate) process: Uuid,
     pub(crate) key: LockKey,
     pub(crate) was: Version,
     /// `None` for a free lock.
@@ -122,16 +163,6 @@ pub(crate) struct Write {
     pub(crate) entered: Vec<HoldId>,
     /// The waiters to notify.
     pub(crate) notified: Vec<HoldId>,
-}
-
-/// The result of a [`Write`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Written {
-    Done,
-    /// The row has changed, or is locked.
-    Changed,
-    /// A transaction relies on the lock, so that nobody else can get it.
-    Pinned,
 }
 
 /// Reads the answer: the result, and the waiters of this process that may enter.
@@ -146,12 +177,20 @@ pub(crate) fn written(row: &PgRow) -> Result<(Written, Vec<HoldId>), sqlx::Error
     Ok((written, wake.iter().flatten().map(hold_id).collect()))
 }
 
-const WRITE: &str = "
-    SELECT answer, wake FROM public.distlock_share_v3(
-        $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16)";
+/// Rows are written in the order of their keys, as in all batches, so that batches do not deadlock. A volatile
+/// function in the select list runs after the sort ("SELECT List" in Postgres' reference for `SELECT`).
+const WRITE: &str = r#"
+    SELECT (done.result).answer, (done.result).wake FROM (
+        SELECT w.n, public.distlock_share_v3($1, $2, w.key, w.was, w.token, w.owner, w.holds, w.members,
+            w.label, w.host, w.pid, w.since, w.expires, w.revocation, w.entered, w.notified) AS result
+        FROM json_to_recordset($3::text::json) AS w (n integer, key text, was text, token bigint, owner uuid,
+            holds uuid[], members text, label text, host text, pid bigint, since bigint, expires bigint,
+            revocation text, entered uuid[], notified uuid[])
+        ORDER BY w.key COLLATE "C" OFFSET 0) done
+    ORDER BY done.n"#;
 
 #[async_trait]
-impl Statement for Write {
+impl Statement for WriteAll {
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
         let sent = self.send_once(session, names, true).await;
         match &sent {
@@ -164,13 +203,28 @@ impl Statement for Write {
     }
 }
 
-impl Write {
+impl WriteAll {
     async fn send_once(
         &self,
         session: &mut Session,
         names: &Names,
         may_notify: bool,
     ) -> Result<Vec<PgRow>, sqlx::Error> {
+        let writes = self.writes.iter().enumerate();
+        let writes = writes.map(|(n, write)| write.to_json(n));
+        let writes: Result<serde_json::Value, _> = writes.collect();
+        let writes = writes.map_err(|why| sqlx::Error::Encode(why.into()))?;
+        let query = sqlx::query(AssertSqlSafe(names.sql(WRITE)))
+            .bind(self.process)
+            .bind(may_notify)
+            .bind(writes.to_string());
+        session.rows(query).await
+    }
+}
+
+impl Write {
+    /// The `n`-th record for [`WRITE`].
+    fn to_json(&self, n: usize) -> serde_json::Result<serde_json::Value> {
         let group = self.group.as_ref();
         let first = group.and_then(|group| group.members.first());
         let record = group.and_then(GroupRecord::of);
@@ -187,26 +241,23 @@ impl Write {
             }
         };
         let record = record.map(|record| serde_json::to_string(&record));
-        let record = record.transpose();
-        let record = record.map_err(|why| sqlx::Error::Encode(why.into()))?;
-        let query = sqlx::query(AssertSqlSafe(names.sql(WRITE)))
-            .bind(self.process)
-            .bind(may_notify)
-            .bind(self.key.as_str())
-            .bind(self.was.clone())
-            .bind(group.map(|group| group.token.as_u64() as i64))
-            .bind(owner)
-            .bind(holds)
-            .bind(record)
-            .bind(asker.as_ref().and_then(|asker| asker.label()))
-            .bind(asker.as_ref().map(|asker| asker.host()))
-            .bind(asker.as_ref().map(|asker| i64::from(asker.pid())))
-            .bind(group.map(|group| micros(group.since)))
-            .bind(group.map(|group| micros(group.expires())))
-            .bind(group.and_then(|group| group.revocation.as_deref()))
-            .bind(uuids(&self.entered))
-            .bind(uuids(&self.notified));
-        session.rows(query).await
+        Ok(json!({
+            "n": n,
+            "key": self.key,
+            "was": self.was,
+            "token": group.map(|group| group.token.as_u64() as i64),
+            "owner": owner,
+            "holds": holds,
+            "members": record.transpose()?,
+            "label": asker.as_ref().and_then(|asker| asker.label()),
+            "host": asker.as_ref().map(|asker| asker.host()),
+            "pid": asker.as_ref().map(|asker| asker.pid()),
+            "since": group.map(|group| micros(group.since)),
+            "expires": group.map(|group| micros(group.expires())),
+            "revocation": group.and_then(|group| group.revocation.as_deref()),
+            "entered": uuids(&self.entered),
+            "notified": uuids(&self.notified),
+        }))
     }
 }
 

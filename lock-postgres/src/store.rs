@@ -7,7 +7,7 @@ use lock_core::{
     Asker, Attempt, Busy, Capabilities, Claim, DistributedLock, Durability, Error, FencingToken,
     Finding, GroupInfo, HoldId, LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal,
     Result, SharedAttempt, SharedRenewal, Sharing, StoreError, StoreErrorKind, TokenSource, Ttl,
-    backend::{Change, LockBatches, Outcome, may_be_member},
+    backend::{RowEngine, may_be_member},
 };
 use sqlx::{AssertSqlSafe, PgPool, postgres::PgConnectOptions};
 use tokio::{select, time::sleep};
@@ -16,6 +16,7 @@ use crate::{
     config::{Listen, PostgresLockBuilder, SchemaMode},
     connection::Connector,
     error::store_error,
+    group::GroupRows,
     health,
     heartbeat::Background,
     primary::Server,
@@ -49,11 +50,10 @@ use crate::{
 pub struct PostgresLock {
     pub(crate) connector: Arc<Connector>,
     pub(crate) waiters: Arc<Waiters>,
-    pub(crate) task: ConnectionTask,
+    pub(crate) task: Arc<ConnectionTask>,
     capabilities: Capabilities,
     polls: bool,
-    /// Changes of shared locks, which are written in batches.
-    pub(crate) changes: LockBatches<Change, Outcome>,
+    pub(crate) groups: RowEngine<GroupRows>,
 }
 
 impl PostgresLock {
@@ -135,13 +135,14 @@ impl PostgresLock {
             Some(background),
         );
         task.start(session);
+        let task = Arc::new(task);
         Ok(Self {
             connector,
             waiters,
+            groups: GroupRows::engine(task.clone()),
             task,
             capabilities,
             polls,
-            changes: LockBatches::default(),
         })
     }
 
@@ -290,7 +291,7 @@ impl DistributedLock for PostgresLock {
 
     async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
         self.can_share()?;
-        match self.leave(claim).await? {
+        match self.groups.leave(claim).await? {
             Release::NotHeld => self.release(claim).await,
             left => Ok(left),
         }
@@ -303,7 +304,7 @@ impl DistributedLock for PostgresLock {
 
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         self.can_share()?;
-        self.remove(key, owner).await
+        self.groups.remove(key, owner).await
     }
 
     async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
@@ -315,7 +316,7 @@ impl DistributedLock for PostgresLock {
         let request = Request::new(Verb::Release, claim.clone());
         match self.task.request(request, Delay::None).await? {
             Answer::Release(Release::NotHeld) if self.may_be_member(claim) => {
-                self.leave(claim).await
+                self.groups.leave(claim).await
             }
             Answer::Release(release) => Ok(release),
             other => Err(unexpected_reply(&other)),
@@ -387,13 +388,14 @@ impl DistributedLock for PostgresLock {
     }
 
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
+        let task = Arc::new(self.task.another());
         Ok(Arc::new(Self {
             connector: self.connector.clone(),
             waiters: self.waiters.clone(),
-            task: self.task.another(),
+            groups: GroupRows::engine(task.clone()),
+            task,
             capabilities: self.capabilities.clone(),
             polls: self.polls,
-            changes: LockBatches::default(),
         }))
     }
 

@@ -6,13 +6,20 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, WeakShared},
+};
 use lock_core::{StoreError, backend::timeout};
 use sqlx::{
     ConnectOptions, Connection as _, Execute, Sqlite, SqliteConnection,
     query::Query,
     sqlite::{SqliteArguments, SqliteConnectOptions, SqliteRow, SqliteSynchronous},
 };
-use tokio::sync::Mutex;
+use tokio::{
+    sync::{Mutex, OwnedMutexGuard, oneshot},
+    task::unconstrained,
+};
 
 use crate::{
     error::{explain, is_busy, too_busy},
@@ -72,10 +79,15 @@ async fn prepare(connection: &mut SqliteConnection) -> Result<(), sqlx::Error> {
 ///
 /// sqlx runs every connection on a thread of its own: the statement of a dropped future is still
 /// executed, before all later ones.
-#[derive(Debug)]
+///
+/// No request depends on another caller being polled. One that finds the connection idle runs in its caller's
+/// future, which is fastest. One that has to wait runs in a task, and so does the rest of the request ahead.
+#[derive(Clone, Debug)]
 pub(crate) struct Connection {
     file: File,
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
+    /// The request that runs in its caller's future, until a task takes it over.
+    inline: Arc<parking_lot::Mutex<Option<WeakShared<BoxFuture<'static, ()>>>>>,
 }
 
 /// How often a request that finds the file locked is repeated without a pause. After the same number of
@@ -92,10 +104,19 @@ enum State {
 
 impl Connection {
     pub(crate) fn unopened(file: File) -> Self {
+        Self::new(file, State::Unopened)
+    }
+
+    fn new(file: File, state: State) -> Self {
         Self {
             file,
-            state: Mutex::new(State::Unopened),
+            state: Arc::new(Mutex::new(state)),
+            inline: Arc::default(),
         }
+    }
+
+    pub(crate) fn file(&self) -> &File {
+        &self.file
     }
 
     pub(crate) async fn open(
@@ -105,10 +126,7 @@ impl Connection {
         prepare(&mut connection)
             .await
             .map_err(|why| file.error(why))?;
-        Ok(Self {
-            file,
-            state: Mutex::new(State::Open(connection)),
-        })
+        Ok(Self::new(file, State::Open(connection)))
     }
 
     /// All rows of one request.
@@ -119,7 +137,9 @@ impl Connection {
         &self,
         query: Query<'static, Sqlite, SqliteArguments>,
     ) -> Result<Vec<SqliteRow>, StoreError> {
-        self.file.within_limit(self.rows_in_turn(query)).await
+        let file = self.file.clone();
+        let request = |state| async move { file.execute(state, query).await };
+        self.file.within_limit(self.in_turn(request)).await
     }
 
     pub(crate) async fn row(
@@ -129,17 +149,81 @@ impl Connection {
         Ok(self.rows(query).await?.into_iter().next())
     }
 
-    async fn rows_in_turn(
+    /// Closes the connection, after the requests in flight.
+    pub(crate) async fn close(&self) -> Result<(), StoreError> {
+        let take = |mut state: OwnedMutexGuard<State>| async move {
+            Ok(std::mem::replace(&mut *state, State::Closed))
+        };
+        let State::Open(connection) = self.in_turn(take).await? else {
+            return Ok(());
+        };
+        let closed = async { connection.close().await.map_err(|why| self.file.error(why)) };
+        self.file.within_limit(closed).await
+    }
+
+    /// Runs a request after all earlier ones. It is canceled with this future.
+    async fn in_turn<T, F>(
         &self,
+        request: impl FnOnce(OwnedMutexGuard<State>) -> F + Send + 'static,
+    ) -> Result<T, StoreError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, StoreError>> + Send + 'static,
+    {
+        let (mut reply, answer) = oneshot::channel();
+        // The first poll takes a place in the mutex's FIFO queue.
+        let mut turn = Box::pin(unconstrained(self.state.clone().lock_owned()));
+        let running = {
+            let mut inline = self.inline.lock();
+            let state = (&mut turn).now_or_never();
+            let is_idle = state.is_some();
+            let run = async move {
+                let work = async {
+                    match state {
+                        Some(state) => request(state).await,
+                        None => request(turn.await).await,
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    () = reply.closed() => {}
+                    done = work => drop(reply.send(done)),
+                }
+            };
+            let run = run.boxed().shared();
+            if is_idle {
+                *inline = run.downgrade();
+                Some(run)
+            } else {
+                let ahead = inline.take();
+                drop(inline);
+                if let Some(ahead) = ahead.and_then(|ahead| ahead.upgrade()) {
+                    tokio::spawn(ahead);
+                }
+                tokio::spawn(run);
+                None
+            }
+        };
+        if let Some(running) = running {
+            running.await;
+        }
+        let ended = || StoreError::transient("the runtime that sent this request has shut down");
+        answer.await.unwrap_or_else(|_| Err(ended()))
+    }
+}
+
+impl File {
+    async fn execute(
+        &self,
+        mut state: OwnedMutexGuard<State>,
         query: Query<'static, Sqlite, SqliteArguments>,
     ) -> Result<Vec<SqliteRow>, StoreError> {
-        let mut state = self.state.lock().await;
         if let State::Unopened = *state {
             let open = async {
-                let mut connection = self.file.options().connect().await?;
+                let mut connection = self.options().connect().await?;
                 prepare(&mut connection).await.map(|()| connection)
             };
-            *state = State::Open(open.await.map_err(|why| self.file.error(why))?);
+            *state = State::Open(open.await.map_err(|why| self.error(why))?);
         }
         let State::Open(connection) = &mut *state else {
             return Err(StoreError::closed());
@@ -148,7 +232,7 @@ impl Connection {
         if let Err(sqlx::Error::WorkerCrashed) = rows {
             *state = State::Unopened;
         }
-        rows.map_err(|why| self.file.error(why))
+        rows.map_err(|why| self.error(why))
     }
 
     /// SQLite itself would sleep for at least 1 ms, 20 times as long as another process needs to write.
@@ -159,7 +243,7 @@ impl Connection {
     ) -> Result<Vec<SqliteRow>, sqlx::Error> {
         let arguments = query.take_arguments().map_err(sqlx::Error::Encode)?;
         let (arguments, sql) = (arguments.unwrap_or_default(), query.sql());
-        let until = Instant::now() + self.file.busy_timeout;
+        let until = Instant::now() + self.busy_timeout;
         let mut tries = 0;
         loop {
             let query = sqlx::query_with(sql.clone(), arguments.clone());
@@ -172,15 +256,5 @@ impl Connection {
                 tokio::time::sleep(pause).await;
             }
         }
-    }
-
-    /// Closes the connection, after the requests in flight.
-    pub(crate) async fn close(&self) -> Result<(), StoreError> {
-        let state = std::mem::replace(&mut *self.state.lock().await, State::Closed);
-        let State::Open(connection) = state else {
-            return Ok(());
-        };
-        let closed = async { connection.close().await.map_err(|why| self.file.error(why)) };
-        self.file.within_limit(closed).await
     }
 }

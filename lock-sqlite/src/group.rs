@@ -5,11 +5,13 @@
 
 use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
+use async_trait::async_trait;
 use lock_core::{
     Asker, Busy, Claim, FencingToken, GroupInfo, HoldId, LockKey, Membership, Mode, Moment,
-    OwnerId, Release, SharedRenewal, StoreError,
+    OwnerId, SharedRenewal, StoreError,
     backend::{
-        Change, Group, GroupMember, GroupRecord, LockState, Outcome, may_be_member, shared_asker,
+        Change, FRONT, Focus, Group, GroupMember, GroupRecord, LockState, Outcome, Rows, Update,
+        Written, may_be_member, shared_asker,
     },
 };
 use serde::Deserialize;
@@ -18,12 +20,21 @@ use sqlx::{query, sqlite::SqliteRow};
 use crate::{
     SqliteLock,
     connection::Connection,
+    error::foreign_value,
+    queue::Waiters,
     rows::{self, Foreign, get},
     statements::{CLEAR_LIMIT, IN_GROUP, LOAD, SET_LIMIT, STORE},
 };
 
+/// Reads and writes the rows of shared locks.
+#[derive(Debug)]
+pub(crate) struct GroupRows {
+    pub(crate) writer: Connection,
+    pub(crate) waiters: Arc<Waiters>,
+}
+
 /// The columns of a row that must be unchanged when it is written.
-struct OldRow {
+pub(crate) struct OldRow {
     token: i64,
     owner: Option<String>,
     holds: String,
@@ -58,7 +69,8 @@ fn read(row: &SqliteRow) -> Result<(LockState, OldRow), Foreign> {
     };
     let waiters = json(&get::<String>(row, "waiters")?)?;
     let limit = NonZeroU32::new(get::<Option<u32>>(row, "permit_limit")?.unwrap_or(0));
-    let state = LockState::new(moment(now), next_token, group, waiters, limit);
+    let queued = get(row, "queued")?;
+    let state = LockState::new(moment(now), next_token, group, waiters, queued, limit);
     Ok((state, old))
 }
 
@@ -107,30 +119,43 @@ fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, Foreign> {
     serde_json::from_str(text).map_err(|why| Foreign(format!("the record of a group ({why})")))
 }
 
-impl SqliteLock {
+/// Loads a lock. `focus.owners` is not needed: each process notifies its own waiters.
+async fn load(
+    connection: &Connection,
+    key: &LockKey,
+    focus: Option<Focus>,
+) -> Result<(LockState, OldRow), StoreError> {
+    let front = if focus.is_some() { FRONT as i64 } else { -1 };
+    let holds = serde_json::json!(focus.unwrap_or_default().holds).to_string();
+    let statement = query(LOAD).bind(key.as_str().to_owned());
+    let row = connection.row(statement.bind(front).bind(holds)).await?;
+    let row = row.ok_or_else(|| StoreError::transient("the file has no clock"))?;
+    read(&row).map_err(|why| foreign_value(&connection.file().path, &why.0))
+}
+
+#[async_trait]
+impl Rows for GroupRows {
+    type Version = OldRow;
+
     async fn load(
         &self,
-        connection: &Connection,
         key: &LockKey,
+        focus: Option<Focus>,
     ) -> Result<(LockState, OldRow), StoreError> {
-        let row = connection
-            .row(query(LOAD).bind(key.as_str().to_owned()))
-            .await?;
-        let row = row.ok_or_else(|| StoreError::transient("the file has no clock"))?;
-        read(&row).map_err(|why| self.foreign(why))
+        load(&self.writer, key, focus).await
     }
 
-    /// Writes the holders of the lock; `false` if the row has changed since it was read.
-    async fn store(
+    async fn store_if_unchanged(
         &self,
         key: &LockKey,
-        state: &LockState,
-        old: &OldRow,
-    ) -> Result<bool, StoreError> {
+        old: OldRow,
+        Update { before, state, .. }: Update<'_>,
+    ) -> Result<(Written, bool), StoreError> {
+        let foreign = |why: Foreign| foreign_value(&self.writer.file().path, &why.0);
         let statement = query(STORE).bind(key.as_str().to_owned());
         let statement = match &state.group {
             Some(group) => {
-                let (owner, holds, asker) = columns(group).map_err(|why| self.foreign(why))?;
+                let (owner, holds, asker) = columns(group).map_err(foreign)?;
                 statement
                     .bind(group.token.as_u64() as i64)
                     .bind(Some(owner.to_string()))
@@ -155,36 +180,26 @@ impl SqliteLock {
         };
         let statement = statement
             .bind(old.token)
-            .bind(old.owner.clone())
-            .bind(old.holds.clone())
+            .bind(old.owner)
+            .bind(old.holds)
             .bind(old.expires)
-            .bind(old.revocation.clone());
-        Ok(self.writer.row(statement).await?.is_some())
-    }
-
-    async fn change(&self, key: &LockKey, change: Change) -> Result<Outcome, StoreError> {
-        let serve = |changes| self.apply(key, changes);
-        self.changes.send(key, change, serve).await
-    }
-
-    /// Changes the holders of a lock, and tries again if somebody else has changed them meanwhile.
-    async fn apply(&self, key: &LockKey, changes: Vec<Change>) -> Result<Vec<Outcome>, StoreError> {
-        loop {
-            let (mut state, old) = self.load(&self.writer, key).await?;
-            let before = state.group.clone();
-            let outcomes = changes.iter().map(|change| state.change(change)).collect();
-            if state.group != before && !self.store(key, &state, &old).await? {
-                continue;
-            }
-            let modes =
-                |group: &Option<Group>| -> Vec<_> { group.iter().flat_map(Group::modes).collect() };
-            if modes(&before) != modes(&state.group) {
-                self.waiters.request_check();
-            }
-            return Ok(outcomes);
+            .bind(old.revocation);
+        if self.writer.row(statement).await?.is_none() {
+            return Ok((Written::Changed, false));
         }
+        let after = state.group.iter().flat_map(Group::modes);
+        if after.ne(before.into_iter().flat_map(Group::modes)) {
+            self.waiters.request_check();
+        }
+        Ok((Written::Done, false))
     }
 
+    fn timeout(&self) -> Duration {
+        self.writer.file().busy_timeout
+    }
+}
+
+impl SqliteLock {
     /// One attempt in any mode, for a lock that may have a group.
     pub(crate) async fn enter(
         &self,
@@ -193,7 +208,7 @@ impl SqliteLock {
     ) -> Result<Result<Membership, Busy>, StoreError> {
         loop {
             let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
-            let busy = match self.change(&claim.key, enter).await? {
+            let busy = match self.groups.change(&claim.key, enter).await? {
                 Outcome::Member(membership) => {
                     if self.waiters.left(claim) {
                         self.leave_queue(claim).await;
@@ -208,7 +223,8 @@ impl SqliteLock {
                 return Ok(Err(busy));
             }
             self.enqueue(claim, mode).await?;
-            let (state, _) = self.load(&self.writer, &claim.key).await?;
+            let focus = Focus::on([claim].into_iter());
+            let (state, _) = load(&self.writer, &claim.key, Some(focus)).await?;
             // A member may have left before the claim was in the queue.
             if !state.admits(claim, mode) {
                 return Ok(Err(state.busy(claim, mode)));
@@ -222,22 +238,7 @@ impl SqliteLock {
         claim: &Claim,
         mode: Mode,
     ) -> Result<SharedRenewal, StoreError> {
-        let renew = Change::Renew(claim.clone(), mode, self.ttl(claim));
-        Ok(match self.change(&claim.key, renew).await? {
-            Outcome::Member(membership) => SharedRenewal::Renewed(membership),
-            outcome => SharedRenewal::Gone {
-                taken_over: outcome == Outcome::Gone { taken_over: true },
-            },
-        })
-    }
-
-    /// Ends one hold in a group.
-    pub(crate) async fn leave(&self, claim: &Claim) -> Result<Release, StoreError> {
-        let leave = Change::Leave(claim.clone());
-        Ok(match self.change(&claim.key, leave).await? {
-            Outcome::Left(holds) => Release::Released { holds },
-            _ => Release::NotHeld,
-        })
+        self.groups.renew(claim, mode, self.ttl(claim)).await
     }
 
     /// Whether an exclusive claim that was not found may be the hold of a member.
@@ -251,13 +252,8 @@ impl SqliteLock {
         Ok(self.reader.row(statement).await?.is_some())
     }
 
-    pub(crate) async fn remove(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
-        let removed = self.change(key, Change::Remove(owner)).await?;
-        Ok(removed != Outcome::NotHeld)
-    }
-
     pub(crate) async fn group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
-        Ok(self.load(&self.reader, key).await?.0.info())
+        Ok(load(&self.reader, key, None).await?.0.info())
     }
 
     pub(crate) async fn limit(
@@ -277,9 +273,12 @@ impl SqliteLock {
 
     /// Notifies the waiters of this process that may enter; returns how long until that may change.
     pub(crate) async fn notify_next(&self, key: &LockKey) -> Result<Option<Duration>, StoreError> {
-        let (state, _) = self.load(&self.reader, key).await?;
+        let (state, _) = load(&self.reader, key, Some(Focus::default())).await?;
         for queued in state.next() {
-            self.waiters.notify(key, queued.seq);
+            self.waiters.notify(queued.seq);
+        }
+        for member in state.group.iter().flat_map(|group| &group.members) {
+            self.waiters.notify_owner(key, member.owner, member.mode());
         }
         Ok(state.next_change())
     }

@@ -28,6 +28,7 @@
 //! The file must be on a local disk: SQLite's write-ahead log needs memory that all processes
 //! share, so a network file system or two machines on one file do not work.
 
+mod claims;
 mod config;
 mod connection;
 mod disk;

@@ -3,21 +3,21 @@
 //! The order of the queue is in the file. This is a plain structure behind one lock.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashSet,
     path::{Path, PathBuf},
     process,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
-use lock_core::{Claim, HoldId, LockKey, OwnerId};
+use lock_core::{Claim, LockKey, Mode, OwnerId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::inotify::{self, FileWatch};
+use crate::{
+    claims::{Claims, HandleId, QueuedClaim},
+    inotify::{self, FileWatch},
+};
 
 #[derive(Debug)]
 pub(crate) struct Waiters {
@@ -28,7 +28,7 @@ pub(crate) struct Waiters {
 
 #[derive(Debug, Default)]
 struct State {
-    claims: HashMap<LockKey, Vec<QueuedClaim>>,
+    claims: Claims,
     last_waiter: u64,
     leader: Option<Leader>,
     /// Whether the leader must check the file, even if its version is unchanged.
@@ -48,20 +48,6 @@ struct State {
     has_events: bool,
 }
 
-/// The number of a claim that may not be in the queue.
-const UNKNOWN: i64 = 0;
-
-/// A handle of this process on the file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct HandleId(u64);
-
-impl HandleId {
-    pub(crate) fn new() -> Self {
-        static HANDLES: AtomicU64 = AtomicU64::new(0);
-        Self(HANDLES.fetch_add(1, Ordering::Relaxed))
-    }
-}
-
 /// What a process has done with the file, maybe this one.
 #[derive(Debug, PartialEq, Eq)]
 #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "no events"))]
@@ -70,22 +56,6 @@ pub(crate) enum FileEvent {
     Write,
     /// It is the turn of the waiter with this number.
     Turn(i64),
-}
-
-/// A claim in the queue of the file.
-#[derive(Debug)]
-struct QueuedClaim {
-    /// Its number in the file.
-    seq: i64,
-    handle: HandleId,
-    hold: HoldId,
-    owner: OwnerId,
-    /// Whether it wants to share the lock.
-    shares: bool,
-    turn: Arc<Notify>,
-    /// When it was notified that it may try again.
-    notified_at: Option<Instant>,
-    is_waiting: bool,
 }
 
 /// The waiter that checks the file for all.
@@ -122,23 +92,11 @@ impl Waiters {
     }
 
     /// The claim is about to join the queue of the file. Even if that fails, it may be there.
-    pub(crate) fn joining(&self, handle: HandleId, claim: &Claim, shares: bool) {
+    pub(crate) fn joining(&self, handle: HandleId, claim: &Claim, mode: Mode) {
         let mut state = self.state.lock();
         let due = Instant::now() + self.heartbeat_interval();
         state.heartbeat_due = Some(state.heartbeat_due.map_or(due, |other| other.min(due)));
-        if state.find(claim).is_none() {
-            let claims = state.claims.entry(claim.key.clone()).or_default();
-            claims.push(QueuedClaim {
-                seq: UNKNOWN,
-                handle,
-                hold: claim.hold,
-                owner: claim.owner,
-                shares,
-                turn: Arc::new(Notify::new()),
-                notified_at: Some(Instant::now()),
-                is_waiting: false,
-            });
-        }
+        state.claims.insert(handle, claim, mode);
     }
 
     /// The claim is in the queue of the file, at `seq`.
@@ -148,8 +106,7 @@ impl Waiters {
             .unknown_turn
             .take_if(|called| *called == seq)
             .is_some();
-        if let Some(queued) = state.find(claim) {
-            queued.seq = seq;
+        if let Some(queued) = state.claims.set_seq(claim, seq) {
             queued.handle = handle;
             queued.notified_at = was_notified.then(Instant::now);
         }
@@ -158,72 +115,55 @@ impl Waiters {
     /// Whether other claims of this process wait for the lock, but not this one: it has to queue first.
     pub(crate) fn are_ahead(&self, claim: &Claim) -> bool {
         let mut state = self.state.lock();
-        state.claims.contains_key(&claim.key) && state.find(claim).is_none()
+        state.claims.has_key(&claim.key) && state.claims.get_mut(claim).is_none()
     }
 
     /// The claim is no longer in the queue. Returns whether it was.
     pub(crate) fn left(&self, claim: &Claim) -> bool {
-        let mut state = self.state.lock();
-        let Some(claims) = state.claims.get_mut(&claim.key) else {
-            return false;
-        };
-        // Not by the hold alone: a claim of another owner changes nothing.
-        let is_its =
-            |queued: &QueuedClaim| (queued.owner, queued.hold) == (claim.owner, claim.hold);
-        let Some(at) = claims.iter().position(is_its) else {
-            return false;
-        };
-        claims.swap_remove(at).turn.notify_one();
-        if claims.is_empty() {
-            state.claims.remove(&claim.key);
-        }
-        true
+        let left = self.state.lock().claims.remove(claim);
+        left.inspect(|queued| queued.turn.notify_one()).is_some()
     }
 
     /// Notifies the waiter with the number `seq`, in any process.
-    pub(crate) fn notify_next(&self, key: &LockKey, seq: i64) {
-        if !self.notify(key, seq) {
+    pub(crate) fn notify_next(&self, seq: i64) {
+        if !self.notify(seq) {
             self.state.lock().unknown_turn = Some(seq);
             inotify::notify(&self.path, seq);
         }
     }
 
     /// Notifies the waiter with the number `seq`, if it is in this process. Returns whether it is.
-    pub(crate) fn notify(&self, key: &LockKey, seq: i64) -> bool {
-        self.notify_where(key, |queued| queued.seq == seq)
+    pub(crate) fn notify(&self, seq: i64) -> bool {
+        let mut state = self.state.lock();
+        state
+            .claims
+            .with_seq(seq)
+            .map(QueuedClaim::notify)
+            .is_some()
     }
 
-    /// The owner holds the lock, so its other claims may enter.
-    pub(crate) fn notify_owner(&self, key: &LockKey, owner: OwnerId) {
-        self.notify_where(key, |queued| queued.owner == owner);
+    /// The owner holds the lock in this mode, so its claims that ask for no more may enter.
+    pub(crate) fn notify_owner(&self, key: &LockKey, owner: OwnerId, mode: Mode) {
+        let mut state = self.state.lock();
+        let claims = state.claims.of_owner(key, owner);
+        claims
+            .filter(|queued| mode.covers(queued.mode))
+            .for_each(QueuedClaim::notify);
     }
 
     /// Notifies all waiters for the lock: the file has no row for it.
     pub(crate) fn notify_all(&self, key: &LockKey) {
-        self.notify_where(key, |_| true);
-    }
-
-    fn notify_where(&self, key: &LockKey, which: impl Fn(&QueuedClaim) -> bool) -> bool {
         let mut state = self.state.lock();
-        let claims = state.claims.get_mut(key).into_iter().flatten();
-        let mut found = false;
-        for queued in claims.filter(|queued| which(queued)) {
-            found = true;
-            queued.notify();
-        }
-        found
+        state.claims.of_key(key).for_each(QueuedClaim::notify);
     }
 
     fn on_event(&self, event: FileEvent) {
         let mut state = self.state.lock();
         match event {
-            FileEvent::Turn(seq) => {
-                let mut claims = state.claims.values_mut().flatten();
-                match claims.find(|queued| queued.seq == seq) {
-                    Some(queued) => queued.notify(),
-                    None => state.unknown_turn = Some(seq),
-                }
-            }
+            FileEvent::Turn(seq) => match state.claims.with_seq(seq) {
+                Some(queued) => queued.notify(),
+                None => state.unknown_turn = Some(seq),
+            },
             FileEvent::Write => {
                 state.awaits_write = false;
                 state.has_events = true;
@@ -263,9 +203,7 @@ impl Waiters {
 
     /// Whether a waiter of this process wants to share the lock.
     pub(crate) fn wants_to_share(&self, key: &LockKey) -> bool {
-        let state = self.state.lock();
-        let claims = state.claims.get(key);
-        claims.is_some_and(|claims| claims.iter().any(|queued| queued.shares))
+        self.state.lock().claims.has_shared(key)
     }
 
     /// Makes the leader check the file.
@@ -275,14 +213,11 @@ impl Waiters {
 
     /// The handle is closed: its waiters get no more heartbeats.
     pub(crate) fn forget(&self, handle: HandleId) {
-        self.state.lock().claims.retain(|_, claims| {
-            claims.retain(|queued| {
-                if queued.handle == handle {
-                    queued.turn.notify_one();
-                }
-                queued.handle != handle
-            });
-            !claims.is_empty()
+        self.state.lock().claims.retain(|queued| {
+            if queued.handle == handle {
+                queued.turn.notify_one();
+            }
+            queued.handle != handle
         });
     }
 
@@ -305,11 +240,7 @@ impl Waiters {
 
     /// The locks that this process waits for.
     pub(crate) fn keys(&self) -> Vec<LockKey> {
-        let state = self.state.lock();
-        let waiting =
-            |claims: &Vec<QueuedClaim>| claims.iter().any(|queued| queued.notified_at.is_none());
-        let keys = state.claims.iter().filter(|(_, claims)| waiting(claims));
-        keys.map(|(key, _)| key.clone()).collect()
+        self.state.lock().claims.awaited_keys()
     }
 
     /// The claims whose heartbeat is due. Forgets those that were notified and have not tried again.
@@ -318,16 +249,11 @@ impl Waiters {
         if state.heartbeat_due.is_none_or(|due| due > now) {
             return None;
         }
-        state.claims.retain(|_, claims| {
-            claims.retain(|queued| {
-                let late =
-                    |notified_at| now.saturating_duration_since(notified_at) > self.claim_window;
-                queued.is_waiting || !queued.notified_at.is_some_and(late)
-            });
-            !claims.is_empty()
-        });
+        let late = |notified_at| now.saturating_duration_since(notified_at) > self.claim_window;
+        let is_alive = |it: &QueuedClaim| it.is_waiting || !it.notified_at.is_some_and(late);
+        state.claims.retain(is_alive);
         state.heartbeat_due = Some(now + self.heartbeat_interval());
-        let waiting = state.claims.values().flatten();
+        let waiting = state.claims.iter();
         let waiting = waiting.filter(|queued| queued.notified_at.is_none());
         Some(waiting.map(|queued| queued.seq).collect())
     }
@@ -335,13 +261,9 @@ impl Waiters {
     /// A heartbeat was sent for `asked`: those that are not among `there` are no longer in the queue.
     pub(crate) fn heartbeat_sent(&self, asked: &[i64], there: &[i64]) {
         let there: HashSet<_> = there.iter().collect();
-        let lost: HashSet<_> = asked.iter().filter(|seq| !there.contains(seq)).collect();
-        if lost.is_empty() {
-            return;
-        }
         let mut state = self.state.lock();
-        for queued in state.claims.values_mut().flatten() {
-            if lost.contains(&queued.seq) {
+        for lost in asked.iter().filter(|seq| !there.contains(seq)) {
+            if let Some(queued) = state.claims.with_seq(*lost) {
                 queued.notified_at = Some(Instant::now());
                 queued.turn.notify_one();
             }
@@ -356,7 +278,7 @@ impl Waiters {
         let mut state = self.state.lock();
         state.last_waiter += 1;
         let id = state.last_waiter;
-        let queued = state.find(claim)?;
+        let queued = state.claims.get_mut(claim)?;
         queued.is_waiting = true;
         let turn = queued.turn.clone();
         // The leader may not check this lock yet, and the lock may have been released before.
@@ -378,26 +300,12 @@ impl Waiters {
     }
 }
 
-impl QueuedClaim {
-    fn notify(&mut self) {
-        if self.notified_at.is_none() {
-            self.notified_at = Some(Instant::now());
-            self.turn.notify_one();
-        }
-    }
-}
-
 impl State {
     fn request_check(&mut self) {
         self.check = true;
         if let Some(leader) = &self.leader {
             leader.turn.notify_one();
         }
-    }
-
-    fn find(&mut self, claim: &Claim) -> Option<&mut QueuedClaim> {
-        let claims = self.claims.get_mut(&claim.key)?;
-        claims.iter_mut().find(|queued| queued.hold == claim.hold)
     }
 }
 
@@ -414,7 +322,8 @@ impl ActiveWaiter<'_> {
     pub(crate) fn role(&self) -> Role {
         let mut state = self.waiters.state.lock();
         if state
-            .find(self.claim)
+            .claims
+            .get_mut(self.claim)
             .is_none_or(|p| p.notified_at.is_some())
         {
             return Role::Done;
@@ -440,15 +349,13 @@ impl ActiveWaiter<'_> {
 impl Drop for ActiveWaiter<'_> {
     fn drop(&mut self) {
         let mut state = self.waiters.state.lock();
-        if let Some(queued) = state.find(self.claim) {
+        if let Some(queued) = state.claims.get_mut(self.claim) {
             queued.is_waiting = false;
         }
         if state.leader.as_ref().is_some_and(|l| l.waiter == self.id) {
             state.leader = None;
-            let mut others = state.claims.values().flatten();
-            if let Some(next) =
-                others.find(|queued| queued.is_waiting && queued.notified_at.is_none())
-            {
+            let can_lead = |it: &&QueuedClaim| it.is_waiting && it.notified_at.is_none();
+            if let Some(next) = state.claims.iter().find(can_lead) {
                 next.turn.notify_one();
             }
         }

@@ -48,11 +48,11 @@ macro_rules! why_busy {
         "
     SELECT now, l.token, l.owner, length(l.holds) / 33 AS holds, l.label, l.host, l.pid, l.since,
            l.expires, l.revocation, first.hold AS first_hold, first.alive_until AS first_until,
-           (SELECT count(*) FROM live_waiters AS w WHERE w.key = +?1) AS queued,
-           (SELECT count(*) FROM live_waiters AS w WHERE w.key = +?1 AND w.seq <= own.seq)
-             AS position
+           queue.queued, queue.position
     FROM clock CROSS JOIN locks AS l
-    LEFT JOIN waiters AS own ON own.key = +?1 AND own.hold = +?3
+    CROSS JOIN (SELECT count(*) AS queued, count(*) FILTER (WHERE seq <=
+                    (SELECT seq FROM waiters WHERE key = +?1 AND hold = +?3)) AS position
+                FROM live_waiters WHERE key = +?1) AS queue
     LEFT JOIN waiters AS first ON first.seq =
       (SELECT seq FROM live_waiters WHERE key = +?1 ORDER BY seq LIMIT 1)
     WHERE l.key = +?1"
@@ -84,16 +84,31 @@ pub(crate) const ENQUEUE_SHARED: &str = "
     ON CONFLICT (key, hold) DO UPDATE SET alive_until = excluded.alive_until
     RETURNING seq";
 
-/// `?1` key. The whole state of a lock that may be shared, in one row.
+/// `?1` key, `?2` how many waiters to read from the front (-1: all), `?3` a JSON array of the holds of further
+/// waiters to read. The state of a lock that may be shared, in one row. The queue is counted only for such holds.
 pub(crate) const LOAD: &str = "
+    WITH front AS MATERIALIZED (SELECT * FROM live_waiters WHERE key = +?1 ORDER BY seq LIMIT +?2),
+    far AS MATERIALIZED (
+      SELECT w.* FROM json_each(?3) AS asked
+      CROSS JOIN live_waiters AS w ON w.key = +?1 AND w.hold = asked.value
+      WHERE w.seq > (SELECT max(seq) FROM front)),
+    size AS MATERIALIZED (
+      SELECT iif((SELECT count(*) FROM front) = +?2 AND json_array_length(?3) > 0,
+                 (SELECT count(*) FROM live_waiters WHERE key = +?1), 0) AS queued)
     SELECT now, l.token, l.owner, l.holds, l.label, l.host, l.pid, l.since, l.expires, l.revocation,
            max(ifnull(l.token, 0), (SELECT token FROM swept)) AS last_token,
            (SELECT permits FROM limits WHERE key = ?1) AS permit_limit,
+           (SELECT queued FROM size) AS queued,
            (SELECT json_group_array(json_object(
                      'seq', seq, 'owner', owner, 'hold', hold, 'label', label, 'host', host,
-                     'pid', pid, 'since', since, 'alive_until', alive_until, 'permits',
+                     'pid', pid, 'since', since, 'alive_until', alive_until, 'position', position,
+                     'permits',
                      json(iif(permits IS NULL, 'null', json_array(permits, permit_limit)))))
-              FROM (SELECT * FROM live_waiters WHERE key = +?1 ORDER BY seq)) AS waiters
+              FROM (SELECT *, NULL AS position FROM front
+                    UNION ALL
+                    SELECT *, (SELECT queued FROM size) - (SELECT count(*) FROM live_waiters
+                      WHERE key = +?1 AND seq > far.seq) FROM far
+                    ORDER BY seq)) AS waiters
     FROM clock LEFT JOIN locks AS l ON l.key = +?1";
 
 /// `?1` key, `?2` to `?10` the new row; `?11` to `?15` the old one. No row: it has changed.

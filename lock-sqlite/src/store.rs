@@ -11,11 +11,12 @@ use std::{
 };
 
 use async_trait::async_trait;
+use futures_util::future::join_all;
 use lock_core::{
     Attempt, Busy, Capabilities, Claim, DistributedLock, Durability, FencingToken, Finding, Grant,
     GroupInfo, LockInfo, LockKey, LockPage, Membership, Mode, OwnerId, Page, Release, Renewal,
     SharedAttempt, SharedRenewal, Sharing, StoreError, TokenSource, Ttl,
-    backend::{Change, LockBatches, Outcome, may_be_member, permits},
+    backend::{KeyBatcher, RowEngine, may_be_member, permits},
 };
 use metrics::counter;
 use sqlx::{
@@ -23,16 +24,17 @@ use sqlx::{
     query::Query,
     sqlite::{SqliteArguments, SqliteRow},
 };
-use tokio::sync::OnceCell;
 
 use crate::{
     SqliteLockBuilder,
+    claims::HandleId,
     config::Settings,
     connection::{Connection, File},
     disk,
     error::foreign_value,
+    group::GroupRows,
     health,
-    queue::{HandleId, Waiters, waiters_of},
+    queue::{Waiters, waiters_of},
     rows::{self, Foreign, get},
     schema,
     statements::*,
@@ -51,10 +53,11 @@ pub struct SqliteLock {
     pub(crate) writer: Connection,
     pub(crate) reader: Connection,
     pub(crate) waiters: Arc<Waiters>,
-    /// Changes of shared locks.
-    pub(crate) changes: LockBatches<Change, Outcome>,
+    pub(crate) groups: RowEngine<GroupRows>,
     /// Set when the file has the tables for shared locks.
-    can_share: OnceCell<()>,
+    can_share: AtomicBool,
+    /// Adds these tables once for concurrent requests.
+    migration: KeyBatcher<(), (), ()>,
     handle: HandleId,
     file: File,
     capabilities: Capabilities,
@@ -166,8 +169,7 @@ impl SqliteLock {
                 .bind(limit.get()),
             None => with_asker(ENQUEUE, claim, window),
         };
-        self.waiters
-            .joining(self.handle, claim, !mode.is_exclusive());
+        self.waiters.joining(self.handle, claim, mode);
         let rows = self.writer.rows(statement).await?;
         let (queued, busy) = match rows.as_slice() {
             [queued, busy] => (queued, Some(busy)),
@@ -196,12 +198,20 @@ impl SqliteLock {
         if self.is_closed() {
             return Err(StoreError::closed());
         }
-        let add = async || {
-            self.file
-                .within_limit(schema::add_sharing(&self.file))
-                .await
+        if self.can_share.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let file = self.file.clone();
+        let add = move |requests: Vec<()>| {
+            let file = file.clone();
+            async move {
+                file.within_limit(schema::add_sharing(&file)).await?;
+                Ok(requests)
+            }
         };
-        self.can_share.get_or_try_init(add).await.copied()
+        self.migration.send((), (), add).await?;
+        self.can_share.store(true, Ordering::Release);
+        Ok(())
     }
 
     /// Deletes locks that have long been unused, a part of the file at a time.
@@ -287,14 +297,20 @@ pub(crate) async fn open(path: PathBuf, settings: Settings) -> Result<SqliteLock
         tracing::warn!(file = %file.path.display(), "{warning}");
         capabilities.warnings.push(warning);
     }
+    let writer = Connection::open(file.clone(), connection).await?;
+    let waiters = waiters_of(&file.path, settings.claim_window);
     Ok(SqliteLock {
         capabilities,
         settings,
-        writer: Connection::open(file.clone(), connection).await?,
+        groups: RowEngine::new(GroupRows {
+            writer: writer.clone(),
+            waiters: waiters.clone(),
+        }),
+        writer,
         reader: Connection::unopened(file.clone()),
-        waiters: waiters_of(&file.path, settings.claim_window),
-        changes: LockBatches::default(),
-        can_share: OnceCell::new(),
+        waiters,
+        can_share: AtomicBool::new(false),
+        migration: KeyBatcher::default(),
         handle: HandleId::new(),
         file,
         closed: AtomicBool::new(false),
@@ -368,19 +384,17 @@ impl DistributedLock for SqliteLock {
         &self,
         claims: &[(Claim, Mode)],
     ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let mut answers = Vec::with_capacity(claims.len());
-        for (claim, mode) in claims {
-            answers.push(match self.can_share().await {
-                Ok(()) => self.renew_member(claim, *mode).await,
-                Err(why) => Err(why),
-            });
+        if let Err(why) = self.can_share().await {
+            return vec![Err(why); claims.len()];
         }
-        answers
+        // Concurrent renewals of one lock share a read and a write.
+        let renewals = claims.iter();
+        join_all(renewals.map(|(claim, mode)| self.renew_member(claim, *mode))).await
     }
 
     async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
         self.can_share().await?;
-        match self.leave(claim).await? {
+        match self.groups.leave(claim).await? {
             Release::NotHeld => self.release(claim).await,
             left => Ok(left),
         }
@@ -393,7 +407,7 @@ impl DistributedLock for SqliteLock {
 
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         self.can_share().await?;
-        self.remove(key, owner).await
+        self.groups.remove(key, owner).await
     }
 
     async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
@@ -413,7 +427,7 @@ impl DistributedLock for SqliteLock {
             let holds = get(&row, "holds").map_err(|why| self.foreign(why))?;
             let next: Option<i64> = get(&row, "next").map_err(|why| self.foreign(why))?;
             if let (0, Some(next)) = (holds, next) {
-                self.waiters.notify_next(&claim.key, next);
+                self.waiters.notify_next(next);
             }
             answer = Release::Released { holds };
         }
@@ -429,7 +443,7 @@ impl DistributedLock for SqliteLock {
             }
         }
         if answer == Release::NotHeld && self.is_in_group(claim).await? {
-            answer = self.leave(claim).await?;
+            answer = self.groups.leave(claim).await?;
         }
         if claim.hold.as_u128().is_multiple_of(SWEEP_EVERY)
             && let Err(error) = self.sweep().await
@@ -505,7 +519,7 @@ impl DistributedLock for SqliteLock {
         };
         let next: Option<i64> = get(&row, "next").map_err(|why| self.foreign(why))?;
         if let Some(next) = next {
-            self.waiters.notify_next(key, next);
+            self.waiters.notify_next(next);
         }
         Ok(true)
     }

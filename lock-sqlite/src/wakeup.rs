@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_core::{Claim, LockKey, OwnerId, StoreError};
+use lock_core::{Claim, LockKey, Mode, OwnerId, StoreError};
 use sqlx::{query, sqlite::SqliteRow};
 
 use crate::{
@@ -160,14 +160,14 @@ impl SqliteLock {
             && expires > now
         {
             if let Ok(owner) = owner.parse::<OwnerId>() {
-                self.waiters.notify_owner(&key, owner);
+                self.waiters.notify_owner(&key, owner, Mode::Exclusive);
             }
             return Ok(Some(in_millis(expires)));
         }
         let (Some(seq), Some(alive_until)) = (get(row, "seq")?, get(row, "alive_until")?) else {
             return Ok(None);
         };
-        if self.waiters.notify(&key, seq) {
+        if self.waiters.notify(seq) {
             return Ok(None);
         }
         Ok(Some(in_millis(alive_until)))

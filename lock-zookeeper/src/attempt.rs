@@ -1,38 +1,29 @@
 //! One attempt: it creates the claim's node, and its queue position decides.
 
-use futures_util::future::join;
-use lock_core::{
-    Busy, Claim, FencingToken, Membership, Mode, OwnerId, Result, StoreError, backend::permits,
-};
-use zookeeper_client::{Client, CreateMode, Error, MultiWriteResult};
+use std::sync::Arc;
+
+use futures_util::future::{OptionFuture, join};
+use lock_core::{Busy, Claim, Membership, Mode, Result, StoreError, backend::permits};
+use zookeeper_client::{Client, CreateMode, Error};
 
 use crate::{
     claims::{ClaimNode, WaitFor},
+    entry::{Entered, Entering},
     error::store_error,
     queue::{Queue, read},
     record::{Data, Entries, Node, claim_path, lock_path, node_path, to_bytes},
     store::Shared,
-    view::{holder, read_data, token},
+    view::{holder_from, read_data, token},
 };
+
+/// How many members of a group are read to describe it in a refusal.
+const MEMBERS_READ: usize = 8;
 
 /// A claim's own node.
 pub(crate) enum OwnNode {
     /// It was created now, so its session is alive; with the queue as it was then.
     Created(ClaimNode, Option<Queue>),
     Existing(ClaimNode),
-}
-
-/// A lock that was granted to a claim.
-pub(crate) struct Entered {
-    token: FencingToken,
-    /// The owner that was granted the token.
-    founder: OwnerId,
-    holds: u32,
-    /// The data of its node, and their version.
-    pub(crate) data: Data,
-    pub(crate) version: i32,
-    /// As [`ClaimNode::version_if_alone`].
-    version_if_alone: Option<i32>,
 }
 
 impl Shared {
@@ -46,24 +37,21 @@ impl Shared {
         let id = claim_path(&lock, claim);
         loop {
             let (claim_node, is_new, queue) = match self.own_node(claim, mode, &id, &lock).await? {
-                OwnNode::Created(claim_node, queue) => (claim_node, true, queue),
-                OwnNode::Existing(claim_node) => (claim_node, false, None),
-            };
-            let queue = match queue {
-                Some(queue) => queue,
-                None => {
-                    let queue = read(&claim_node.session, &lock)
-                        .await
-                        .map_err(store_error)?;
-                    if queue.is_held_by(claim_node.name()) {
-                        queue
-                    } else {
-                        // The member may be behind, and show claims as waiting that have just entered.
-                        claim_node.session.sync("/").await.map_err(store_error)?;
-                        read(&claim_node.session, &lock)
-                            .await
-                            .map_err(store_error)?
+                OwnNode::Created(claim_node, Some(queue)) => (claim_node, true, Arc::new(queue)),
+                // Its session has just created the node, so it is up to date.
+                OwnNode::Created(claim_node, None) => {
+                    let queue = self.read_queue(&claim_node.session, &lock).await?;
+                    (claim_node, true, queue)
+                }
+                OwnNode::Existing(claim_node) => {
+                    if claim_node.is_still_far_back().await.map_err(store_error)?
+                        && let Some(busy) = claim_node.busy.clone()
+                        && self.claims.update(&id, |_| ())
+                    {
+                        return Ok(Err(busy));
                     }
+                    let queue = self.current_queue(&claim_node, &lock).await?;
+                    (claim_node, false, queue)
                 }
             };
             let is_there = queue.has(claim_node.name());
@@ -77,8 +65,9 @@ impl Shared {
                 }
                 self.confirm(claim, &claim_node, &queue, is_new).await?
             } else if is_there && queue.admits(claim, mode) {
-                let data = self.renewed(claim, &claim_node.data);
-                enter(&claim_node, &lock, &queue, mode, data).await?
+                self.notify_next(&lock, &queue);
+                let entering = self.entering(claim, mode, claim_node, queue);
+                self.enter(&lock, entering).await?
             } else if let Some(busy) = self.busy(claim, &claim_node, &lock, &queue).await? {
                 return Ok(Err(busy));
             } else {
@@ -102,6 +91,36 @@ impl Shared {
                 // Something has changed meanwhile: try again.
                 None => {}
             }
+        }
+    }
+
+    async fn current_queue(
+        &self,
+        claim_node: &ClaimNode,
+        lock: &str,
+    ) -> Result<Arc<Queue>, StoreError> {
+        let queue = self.read_queue(&claim_node.session, lock).await?;
+        if queue.is_held_by(claim_node.name()) {
+            return Ok(queue);
+        }
+        // The member may be behind, and show claims as waiting that have just entered.
+        claim_node.session.sync("/").await.map_err(store_error)?;
+        self.read_queue(&claim_node.session, lock).await
+    }
+
+    pub(crate) fn entering(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        node: ClaimNode,
+        queue: Arc<Queue>,
+    ) -> Entering {
+        Entering {
+            claim: claim.clone(),
+            mode,
+            data: self.renewed(claim, &node.data),
+            node,
+            queue,
         }
     }
 
@@ -144,10 +163,12 @@ impl Shared {
         };
         let options = CreateMode::EphemeralSequential.with_acls(self.sessions.acls());
         let (path, bytes) = (node_path(id, mode), to_bytes(&data));
+        // Claims of this process that may enter together share a later read instead.
+        let lists = mode.is_exclusive() || !self.claims.has_others(lock, id);
         let (created, others) = loop {
             // Both are sent at the same time, and executed in this order.
             let created = session.create(&path, &bytes, &options);
-            let others = session.get_children(lock);
+            let others = OptionFuture::from(lists.then(|| session.get_children(lock)));
             match join(created, others).await {
                 (Err(Error::NoNode), _) => self.create_lock(&session, lock).await?,
                 (created, others) => break (created.map_err(store_error)?, others),
@@ -158,11 +179,9 @@ impl Shared {
         claim_node.may_have_two_nodes = may_have_two_nodes;
         self.claims
             .put(id, claim_node.clone(), self.sessions.runtime());
-        let (names, lock) = others.map_err(store_error)?;
-        let queue = match lock.data_length {
-            0 => Some(Queue::new(names, &Entries::default(), &lock)),
-            _ => None,
-        };
+        let others = others.transpose().map_err(store_error)?;
+        let others = others.filter(|(_, lock)| lock.data_length == 0);
+        let queue = others.map(|(names, lock)| Queue::new(names, &Entries::default(), &lock));
         Ok(OwnNode::Created(claim_node, queue))
     }
 
@@ -217,10 +236,11 @@ impl Shared {
         let Some((position, before)) = queue.position(claim) else {
             return Ok(None);
         };
-        let Some(holder) = holder(&claim_node.session, lock, queue).await? else {
+        let Some(holder) = holder_from(&claim_node.session, lock, queue, MEMBERS_READ).await?
+        else {
             return Ok(None);
         };
-        let leaves = !claim.queue && !claim_node.has_queued;
+        let leaves = !claim.queue && claim_node.busy.is_none();
         if leaves {
             match claim_node.session.delete(&claim_node.path, None).await {
                 Ok(()) | Err(Error::NoNode) => drop(self.claims.remove(&id)),
@@ -239,85 +259,19 @@ impl Shared {
             None if !ahead.is_empty() && !wants_alone => WaitFor::Changed(path(before)),
             None => WaitFor::Gone(path(before)),
         };
-        self.claims.update(&id, |claim_node| {
-            claim_node.has_queued = true;
-            claim_node.wait_for = Some(wait_for);
-            claim_node.seen = (queue.version, queue.children);
-        });
-        let others = queue.waiters().len() as u32;
-        Ok(Some(Busy {
+        let busy = Busy {
             remaining: holder.remaining,
             holder: Some(holder),
             position: (!leaves).then_some(position),
-            queued: others - u32::from(leaves),
-        }))
+            queued: queue.waiters().len() as u32 - u32::from(leaves),
+        };
+        self.claims.update(&id, |claim_node| {
+            claim_node.busy = Some(busy.clone());
+            claim_node.wait_for = Some(wait_for);
+            claim_node.seen = (queue.version, queue.children);
+        });
+        Ok(Some(busy))
     }
-}
-
-/// Enters a lock that its owner holds, or others share: adds the claim's node to the list of those that have it.
-/// `None` when something has changed meanwhile.
-pub(crate) async fn enter(
-    claim_node: &ClaimNode,
-    lock: &str,
-    queue: &Queue,
-    mode: Mode,
-    data: Data,
-) -> Result<Option<Entered>, StoreError> {
-    let (session, holders) = (&claim_node.session, queue.holders());
-    let Some((own, first)) = Node::read(claim_node.name().to_owned()).zip(holders.first()) else {
-        return Ok(None);
-    };
-    let first_path = format!("{lock}/{}", first.name);
-    let Some((theirs, stat)) = read_data(session, &first_path).await? else {
-        return Ok(None);
-    };
-    // Former members must not write beside the exclusive owner, with the same token.
-    let is_new = mode.is_exclusive() && queue.is_shared();
-    let (created, founder, revocation) = match is_new {
-        true => (claim_node.created, own.owner, None),
-        false => (
-            queue.token.unwrap_or(stat.czxid),
-            queue.founder().unwrap_or(first.owner),
-            theirs.revocation,
-        ),
-    };
-    let names = holders.iter().map(|node| node.name.as_str());
-    let entries = Entries {
-        token: created,
-        founder: Some(founder),
-        nodes: names
-            .chain([claim_node.name()])
-            .map(str::to_owned)
-            .collect(),
-        modes: queue.modes.clone(),
-    };
-    let data = Data { revocation, ..data };
-    let mut change = session.new_multi_writer();
-    let changed = change
-        .add_check_version(&first_path, -1)
-        .and_then(|()| change.add_set_data(lock, &to_bytes(&entries), Some(queue.version)))
-        .and_then(|()| change.add_set_data(&claim_node.path, &to_bytes(&data), None));
-    changed.map_err(store_error)?;
-    let done = match change.commit().await.map_err(Error::from) {
-        Ok(mut done) => done.pop(),
-        Err(Error::NoNode | Error::BadVersion | Error::RuntimeInconsistent) => return Ok(None),
-        Err(why) => return Err(store_error(why)),
-    };
-    let Some(MultiWriteResult::SetData { stat }) = done else {
-        return Ok(None);
-    };
-    // Two nodes of the same claim, from two processes, are one hold.
-    let is_another = !holders
-        .iter()
-        .any(|node| claim_node.name().starts_with(node.claim()));
-    Ok(Some(Entered {
-        token: token(created)?,
-        founder,
-        holds: queue.holds(own.owner) + u32::from(is_another),
-        data,
-        version: stat.version,
-        version_if_alone: None,
-    }))
 }
 
 /// Downgrades a hold if the claim asks for a smaller mode; `false` when something has changed meanwhile.

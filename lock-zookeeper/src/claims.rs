@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::backend::CLAIM_WINDOW;
+use lock_core::{Busy, backend::CLAIM_WINDOW};
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
@@ -45,8 +45,10 @@ pub(crate) struct ClaimNode {
     pub(crate) is_held: bool,
     /// The version of the lock's own data, if only this claim has the lock; it changes when another one enters.
     pub(crate) version_if_alone: Option<i32>,
-    /// Whether it stays in the queue while somebody else has the lock.
-    pub(crate) has_queued: bool,
+    /// Its last refusal, if it stays in the queue while another owner has the lock.
+    pub(crate) busy: Option<Busy>,
+    /// Notified when this process has seen that the claim may enter.
+    pub(crate) turn: Arc<Notify>,
     /// Whether the claim may have another node, because the node was requested twice.
     pub(crate) may_have_two_nodes: bool,
     /// What must happen before another attempt is worthwhile.
@@ -90,7 +92,8 @@ impl ClaimNode {
             created: stat.czxid,
             is_held: false,
             version_if_alone: None,
-            has_queued: false,
+            busy: None,
+            turn: Arc::default(),
             may_have_two_nodes: false,
             wait_for: None,
             seen: Versions::default(),
@@ -143,6 +146,21 @@ impl Claims {
                 Some(ClaimNode::clone(claim_node))
             }
             _ => None,
+        }
+    }
+
+    /// Whether this process has claims on a lock besides `id`.
+    pub(crate) fn has_others(&self, lock: &str, id: &str) -> bool {
+        let (all, prefix) = (self.0.lock(), format!("{lock}/"));
+        let ids = all.range(prefix.clone()..).map(|(other, _)| other);
+        ids.take_while(|other| other.starts_with(&prefix))
+            .any(|other| other != id)
+    }
+
+    /// Notifies a claim that it may enter, if it is waiting in this process.
+    pub(crate) fn notify(&self, id: &str) {
+        if let Some(Entry::Exists(claim_node)) = self.0.lock().get(id) {
+            claim_node.turn.notify_waiters();
         }
     }
 

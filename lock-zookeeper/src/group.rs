@@ -36,7 +36,7 @@ impl Shared {
             let Some(own) = self.claims.get(&id) else {
                 continue;
             };
-            let queue = read(&own.session, &lock).await.map_err(store_error)?;
+            let queue = self.read_queue(&own.session, &lock).await?;
             if !downgrade(&own.session, &lock, &queue, claim, mode).await? {
                 continue;
             }

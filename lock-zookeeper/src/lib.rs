@@ -23,6 +23,7 @@
 mod attempt;
 mod claims;
 mod config;
+mod entry;
 mod error;
 mod group;
 mod health;
@@ -35,6 +36,7 @@ mod store;
 #[cfg(feature = "tls")]
 mod tls;
 mod view;
+mod wait;
 
 pub use config::ZooKeeperLockBuilder;
 pub use store::ZooKeeperLock;

@@ -3,20 +3,24 @@
 use std::{
     collections::{BTreeMap, HashSet},
     num::NonZeroU32,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use lock_core::{
-    Asker, Claim, FencingToken, HoldId, Mode, Moment, OwnerId,
+    Asker, Claim, FencingToken, HoldId, Mode, Moment, OwnerId, StoreError,
     backend::{Group, GroupMember, LockState, Queued, fits, permits},
 };
 use zookeeper_client::{Client, Error, Stat};
 
-use crate::record::{Entries, LIMIT, Node};
+use crate::{
+    error::store_error,
+    record::{Entries, LIMIT, Node},
+    store::Shared,
+};
 
 /// The claims on a lock, as they were read at one moment.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Queue {
     /// In the order of arrival.
     nodes: Vec<Node>,
@@ -36,6 +40,8 @@ pub(crate) struct Queue {
     pub(crate) version: i32,
     /// The version of the list of its nodes.
     pub(crate) children: i32,
+    /// The same queue for the rules that all stores share, without the data of its nodes.
+    rules: OnceLock<LockState>,
 }
 
 impl Queue {
@@ -52,9 +58,10 @@ impl Queue {
             }
         }
         nodes.sort_by(Node::order);
-        let has_entered = |node: &Node| entries.nodes.contains(&node.name);
+        let list: HashSet<_> = entries.nodes.iter().collect();
+        let has_entered = |node: &Node| list.contains(&node.name);
         // The sort is stable: the waiters stay in order.
-        nodes.sort_by_key(|node| !has_entered(node));
+        nodes.sort_by_cached_key(|node| !has_entered(node));
         let entered = nodes.iter().filter(|node| has_entered(node)).count();
         let mut seen = HashSet::new();
         let (nodes, doubles): (Vec<_>, _) = nodes.into_iter().partition(|node| {
@@ -71,6 +78,7 @@ impl Queue {
             doubles,
             version: lock.version,
             children: lock.cversion,
+            rules: OnceLock::new(),
         }
     }
 
@@ -138,8 +146,24 @@ impl Queue {
 
     /// Whether a claim may enter now, next to the holders and the waiters ahead of it.
     pub(crate) fn admits(&self, claim: &Claim, mode: Mode) -> bool {
-        let data = |_: &Node| (claim.asker.clone(), Duration::ZERO, Duration::from_secs(1));
-        self.state(data).admits(claim, mode)
+        self.rules().admits(claim, mode)
+    }
+
+    /// The waiters that may enter now.
+    pub(crate) fn next(&self) -> impl Iterator<Item = &Queued> {
+        let has_waiters = !self.waiters().is_empty();
+        has_waiters
+            .then(|| self.rules().next())
+            .into_iter()
+            .flatten()
+    }
+
+    fn rules(&self) -> &LockState {
+        self.rules.get_or_init(|| {
+            let asker = Asker::new(None, "unknown".to_owned(), 0);
+            let asker = Arc::new(asker.unwrap_or_else(|_| unreachable!("the name is valid")));
+            self.state(|_| (asker.clone(), Duration::ZERO, Duration::from_secs(1)))
+        })
     }
 
     /// The queue in the form in which all stores decide. `data` returns for each node who asks, since how long, and
@@ -150,26 +174,18 @@ impl Queue {
     ) -> LockState {
         const NOW: Moment = Moment::from_nanos(1 << 62);
         const NO_TOKEN: FencingToken = FencingToken::new(1).expect("it is not 0");
-        let mut group: Option<Group> = None;
-        for node in self.holders() {
-            let founder = self.founder().unwrap_or(node.owner);
-            let group = group.get_or_insert_with(|| Group::new(NO_TOKEN, founder, NOW));
-            let mut parts = group.members.iter_mut();
-            if let Some(part) = parts.find(|part| part.owner == node.owner) {
-                if part.holds.iter().all(|(hold, _)| *hold != node.hold) {
-                    part.holds.push((node.hold, node.mode));
-                }
-                continue;
-            }
+        let members = self.holders().iter().map(|node| {
             let (asker, held, left) = data(node);
-            group.members.push(GroupMember {
+            GroupMember {
                 owner: node.owner,
                 holds: vec![(node.hold, node.mode)],
                 asker,
                 since: NOW - held,
                 expires: NOW + left.max(Duration::from_millis(1)),
-            });
-        }
+            }
+        });
+        let group = |founder| Group::new(NO_TOKEN, founder, NOW).with_members(members);
+        let group = self.founder().map(group);
         let waiters = self.waiters().iter().map(|node| {
             let (asker, waited, _) = data(node);
             let since = NOW - waited;
@@ -181,9 +197,10 @@ impl Queue {
                 asker,
                 since: (since.as_nanos() / 1_000_000) as i64,
                 alive_until: i64::MAX,
+                position: None,
             }
         });
-        LockState::new(NOW, NO_TOKEN, group, waiters.collect(), self.limit)
+        LockState::new(NOW, NO_TOKEN, group, waiters.collect(), 0, self.limit)
     }
 
     /// How many holds the owner has besides that of a claim.
@@ -201,6 +218,26 @@ fn count<'a>(nodes: impl Iterator<Item = &'a Node>) -> u32 {
     holds.sort_unstable_by_key(HoldId::as_u128);
     holds.dedup();
     holds.len() as u32
+}
+
+impl Shared {
+    /// As [`read`], but concurrent calls share a read: the next one that starts.
+    pub(crate) async fn read_queue(
+        &self,
+        session: &Client,
+        lock: &str,
+    ) -> Result<Arc<Queue>, StoreError> {
+        let (session, lock) = (session.clone(), lock.to_owned());
+        let key = (session.session_id().0, lock.clone());
+        let serve = move |calls: Vec<()>| {
+            let (session, lock) = (session.clone(), lock.clone());
+            async move {
+                let queue = read(&session, &lock).await.map_err(store_error)?;
+                Ok(vec![Arc::new(queue); calls.len()])
+            }
+        };
+        self.reads.send(key, (), serve).await
+    }
 }
 
 /// Reads the queue of a lock as it was at one moment: the list of nodes that have entered again is in the data of the

@@ -38,7 +38,12 @@ pub(crate) fn lock_of(name: &str) -> Option<LockKey> {
 
 /// The path of a claim's node, without its mode and its number.
 pub(crate) fn claim_path(lock: &str, claim: &Claim) -> String {
-    format!("{lock}/{}-{}-", claim.owner, claim.hold)
+    node_id(lock, claim.owner, claim.hold)
+}
+
+/// As [`claim_path`].
+pub(crate) fn node_id(lock: &str, owner: OwnerId, hold: HoldId) -> String {
+    format!("{lock}/{owner}-{hold}-")
 }
 
 /// The path of the node that a claim creates, without its number.
@@ -84,11 +89,6 @@ impl Node {
             mode,
             sequence,
         })
-    }
-
-    /// The part of the name that all nodes of one claim have.
-    pub(crate) fn claim(&self) -> &str {
-        self.name.get(..65).unwrap_or_default()
     }
 
     pub(crate) fn is_of(&self, claim: &Claim) -> bool {

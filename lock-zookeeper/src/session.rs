@@ -2,11 +2,16 @@
 
 use std::{
     collections::BTreeMap,
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
-use lock_core::{StoreError, backend::timeout};
+use lock_core::{
+    StoreError,
+    backend::{KeyBatcher, timeout},
+};
+use parking_lot::Mutex;
 use tokio::{
     runtime::{Builder, Handle},
     sync::oneshot,
@@ -31,7 +36,9 @@ pub(crate) struct Sessions {
     tick: Duration,
     /// The longest lease that a session outlives.
     pub(crate) longest: Duration,
-    open: tokio::sync::Mutex<BTreeMap<Duration, Client>>,
+    /// By their length.
+    open: Mutex<BTreeMap<Duration, Client>>,
+    opening: KeyBatcher<Duration, (), Client>,
 }
 
 impl Sessions {
@@ -42,7 +49,8 @@ impl Sessions {
             thread: Thread::start()?,
             tick: Duration::ZERO,
             longest: Duration::ZERO,
-            open: tokio::sync::Mutex::default(),
+            open: Mutex::default(),
+            opening: KeyBatcher::default(),
         };
         let (shortest, longest) = tokio::join!(sessions.connect(SHORT), sessions.connect(LONG));
         let shortest = shortest?;
@@ -115,19 +123,33 @@ impl Sessions {
     /// # Errors
     ///
     /// When no member can be reached.
-    pub(crate) async fn for_lease(&self, lease: Duration) -> Result<Client, StoreError> {
+    pub(crate) async fn for_lease(self: &Arc<Self>, lease: Duration) -> Result<Client, StoreError> {
         let ticks = (lease + self.tick)
             .as_nanos()
             .div_ceil(self.tick.as_nanos().max(1));
         let length = self.tick * u32::try_from(ticks.max(2)).unwrap_or(u32::MAX);
         let length = length.min(self.longest + self.tick);
-        let mut open = self.open.lock().await;
-        if let Some(session) = open.get(&length).filter(|it| !it.state().is_terminated()) {
-            return Ok(session.clone());
+        if let Some(session) = self.alive(length) {
+            return Ok(session);
         }
-        let session = self.connect(length).await?;
-        open.insert(length, session.clone());
-        Ok(session)
+        let sessions = self.clone();
+        let open = move |calls: Vec<()>| {
+            let sessions = sessions.clone();
+            async move {
+                let session = match sessions.alive(length) {
+                    Some(session) => session,
+                    None => sessions.connect(length).await?,
+                };
+                sessions.open.lock().insert(length, session.clone());
+                Ok(vec![session; calls.len()])
+            }
+        };
+        self.opening.send(length, (), open).await
+    }
+
+    fn alive(&self, length: Duration) -> Option<Client> {
+        let session = self.open.lock().get(&length).cloned();
+        session.filter(|session| !session.state().is_terminated())
     }
 
     /// Whether a session outlives a lease, or is the longest that there is.
@@ -136,12 +158,12 @@ impl Sessions {
     }
 
     /// Any session, for requests that no lease depends on.
-    pub(crate) async fn any(&self) -> Result<Client, StoreError> {
+    pub(crate) async fn any(self: &Arc<Self>) -> Result<Client, StoreError> {
         self.for_lease(Duration::ZERO).await
     }
 
     /// Any session, to read the latest state: its member may be behind the others, and catches up first (`sync`).
-    pub(crate) async fn latest(&self) -> Result<Client, StoreError> {
+    pub(crate) async fn latest(self: &Arc<Self>) -> Result<Client, StoreError> {
         let session = self.any().await?;
         session.sync("/").await.map_err(store_error)?;
         Ok(session)

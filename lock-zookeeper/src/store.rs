@@ -2,7 +2,6 @@
 
 use std::{
     num::NonZeroU32,
-    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -11,21 +10,23 @@ use std::{
 };
 
 use async_trait::async_trait;
-use futures_util::future::{join, join_all, pending, select};
+use futures_util::future::{join, join_all};
 use lock_core::{
     Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
     LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
-    SharedRenewal, StoreError, Ttl, backend::timeout,
+    SharedRenewal, StoreError, Ttl,
+    backend::{KeyBatcher, timeout},
 };
 use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Error, Permission};
 
 use crate::{
-    attempt::{OwnNode, enter},
-    claims::{ClaimNode, Claims, Versions, WaitFor},
+    attempt::OwnNode,
+    claims::{ClaimNode, Claims},
     config::ZooKeeperLockBuilder,
+    entry::{Entered, Entering, enter_one},
     error::store_error,
     health,
-    queue::read,
+    queue::{Queue, read},
     record::{Data, Node, claim_path, lock_path, to_bytes},
     session::Sessions,
     view::read_data,
@@ -41,9 +42,13 @@ pub struct ZooKeeperLock {
 /// The part that all handles of a store share: its sessions keep its locks.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    pub(crate) sessions: Sessions,
+    pub(crate) sessions: Arc<Sessions>,
     pub(crate) claims: Arc<Claims>,
     pub(crate) root: String,
+    /// Reads of queues, by session id and lock.
+    pub(crate) reads: KeyBatcher<(i64, String), (), Arc<Queue>>,
+    /// Claims that join a group, by session id and lock.
+    pub(crate) entries: KeyBatcher<(i64, String), Entering, Option<Entered>>,
     capabilities: Capabilities,
 }
 
@@ -75,7 +80,7 @@ impl ZooKeeperLock {
 
     pub(crate) async fn open(options: ZooKeeperLockBuilder) -> Result<Self, StoreError> {
         let root = options.root();
-        let sessions = Sessions::open(options).await?;
+        let sessions = Arc::new(Sessions::open(options).await?);
         let session = sessions.any().await?;
         // The scheme `digest` accepts any password: a wrong one fails only at existing locks.
         if sessions.has_user()
@@ -97,6 +102,8 @@ impl ZooKeeperLock {
                 sessions,
                 claims: Arc::default(),
                 root,
+                reads: KeyBatcher::default(),
+                entries: KeyBatcher::default(),
                 capabilities,
             }),
             closed: AtomicBool::new(false),
@@ -183,35 +190,7 @@ impl DistributedLock for ZooKeeperLock {
     }
 
     async fn wait(&self, claim: &Claim, _busy: &Busy) {
-        let id = claim_path(&lock_path(&self.shared.root, &claim.key), claim);
-        let Some(claim_node) = self.shared.claims.get(&id) else {
-            return;
-        };
-        let _kept = self.shared.claims.keep_position(&id);
-        let session = &claim_node.session;
-        let (lock, _) = claim_node.path.rsplit_once('/').unwrap_or_default();
-        let watcher = match &claim_node.wait_for {
-            // The node has no children, so this only reports its end.
-            Some(WaitFor::Gone(node)) => match session.list_and_watch_children(node).await {
-                Ok((_, watcher)) => Some(watcher),
-                Err(Error::NoNode) => return,
-                Err(_) => None,
-            },
-            Some(WaitFor::Changed(node)) => match session.check_and_watch_stat(node).await {
-                Ok((Some(_), watcher)) => match session.check_stat(lock).await {
-                    Ok(Some(now)) if (now.version, now.cversion) != claim_node.seen => return,
-                    _ => Some(watcher),
-                },
-                Ok((None, _)) => return,
-                Err(_) => None,
-            },
-            Some(WaitFor::Lock) => return changed_since(session, lock, claim_node.seen).await,
-            None => return,
-        };
-        match watcher {
-            Some(watcher) => drop(watcher.changed().await),
-            None => pending().await,
-        }
+        self.shared.wait(claim).await;
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
@@ -384,13 +363,13 @@ impl Shared {
                 self.own_node(claim, mode, id, lock).await?;
             // This session has created the node, after everything that the other one has read.
             knows = session.clone();
-            let queue = read(&session, lock).await.map_err(store_error)?;
-            let data = self.renewed(claim, &claim_node.data);
-            let Some(entered) = enter(&claim_node, lock, &queue, mode, data).await? else {
+            let queue = self.read_queue(&session, lock).await?;
+            let entering = self.entering(claim, mode, claim_node, queue);
+            let Some(entered) = enter_one(lock, &entering).await? else {
                 continue;
             };
-            let mut others = queue.nodes_of(claim);
-            others.retain(|node| node.name != claim_node.name());
+            let mut others = entering.queue.nodes_of(claim);
+            others.retain(|node| node.name != entering.node.name());
             remove(&session, lock, &others).await?;
             let revocation = entered.data.revocation.clone();
             if self.claims.hold(id, entered.data, entered.version) {
@@ -456,7 +435,7 @@ impl Shared {
         lock: &str,
     ) -> Result<Release, StoreError> {
         let session = self.session_of(id).await?;
-        let queue = read(&session, lock).await.map_err(store_error)?;
+        let queue = self.read_queue(&session, lock).await?;
         let own = queue.nodes_of(claim);
         let was_held = own.iter().any(|node| queue.is_held_by(&node.name));
         remove(&session, lock, &own).await?;
@@ -483,25 +462,9 @@ impl Shared {
 
     /// Removes what is left of a claim, and returns how many other holds its owner has.
     async fn leave(&self, session: &Client, claim: &Claim, lock: &str) -> Result<u32, StoreError> {
-        let queue = read(session, lock).await.map_err(store_error)?;
+        let queue = self.read_queue(session, lock).await?;
         remove(session, lock, &queue.nodes_of(claim)).await?;
         Ok(queue.other_holds(claim))
-    }
-}
-
-/// Returns when the nodes of a lock or its own data have changed since they were `seen`.
-async fn changed_since(session: &Client, lock: &str, seen: Versions) {
-    // They are executed in this order.
-    let nodes = session.list_and_watch_children(lock);
-    let data = session.check_and_watch_stat(lock);
-    match join(nodes, data).await {
-        (Ok((_, nodes)), Ok((Some(now), data))) => {
-            if (now.version, now.cversion) == seen {
-                select(pin!(nodes.changed()), pin!(data.changed())).await;
-            }
-        }
-        (Err(Error::NoNode), _) => {}
-        _ => pending().await,
     }
 }
 
@@ -511,6 +474,9 @@ pub(crate) async fn remove(
     lock: &str,
     nodes: &[&Node],
 ) -> Result<(), StoreError> {
+    if nodes.is_empty() {
+        return Ok(());
+    }
     let paths = nodes.iter().map(|node| format!("{lock}/{}", node.name));
     let paths: Vec<_> = paths.collect();
     let mut all = session.new_multi_writer();

@@ -142,7 +142,17 @@ pub(crate) async fn holder(
     lock: &str,
     queue: &Queue,
 ) -> Result<Option<Holder>, StoreError> {
-    let nodes = queue.holders().iter();
+    holder_from(session, lock, queue, usize::MAX).await
+}
+
+/// As [`holder`], from the first `count` holders. If there are more, any of them may have a full lease left.
+pub(crate) async fn holder_from(
+    session: &Client,
+    lock: &str,
+    queue: &Queue,
+    count: usize,
+) -> Result<Option<Holder>, StoreError> {
+    let nodes = queue.holders().iter().take(count);
     let nodes =
         nodes.map(|node| async move { read_data(session, &format!("{lock}/{}", node.name)).await });
     let nodes = join_all(nodes)
@@ -150,7 +160,11 @@ pub(crate) async fn holder(
         .into_iter()
         .collect::<Result<Vec<_>, _>>()?;
     let left = |(data, stat): &(Data, Stat)| {
-        Duration::from_millis(data.ttl).saturating_sub(record::since(stat.mtime))
+        let ttl = Duration::from_millis(data.ttl);
+        if queue.holders().len() > count {
+            return ttl;
+        }
+        ttl.saturating_sub(record::since(stat.mtime))
     };
     let remaining = nodes.iter().flatten().map(left).max();
     let (Some(owner), Some((first, stat))) = (queue.owner(), nodes.iter().flatten().next()) else {

@@ -1,7 +1,7 @@
 //! The holders of a lock: one owner alone, or several together. Plain state for stores that decide in this
 //! process; callers pass the time.
 
-use std::{iter, num::NonZeroU32, sync::Arc, time::Duration};
+use std::{collections::HashMap, iter, num::NonZeroU32, sync::Arc, time::Duration};
 
 use smallvec::SmallVec;
 
@@ -44,6 +44,24 @@ impl Group {
             revocation: None,
             members: SmallVec::new(),
         }
+    }
+
+    /// Sets the members of a store that has a record for each hold. Records of one owner are merged.
+    pub fn with_members(mut self, records: impl IntoIterator<Item = GroupMember>) -> Self {
+        let mut index_of = HashMap::new();
+        for record in records {
+            let index = *index_of.entry(record.owner).or_insert(self.members.len());
+            let Some(member) = self.members.get_mut(index) else {
+                self.members.push(record);
+                continue;
+            };
+            for hold in record.holds {
+                if member.holds.iter().all(|(other, _)| *other != hold.0) {
+                    member.holds.push(hold);
+                }
+            }
+        }
+        self
     }
 
     /// The mode of each member.
@@ -233,7 +251,7 @@ pub fn larger(one: Mode, other: Mode) -> Mode {
 
 impl GroupMember {
     /// The largest mode of its holds.
-    fn mode(&self) -> Mode {
+    pub fn mode(&self) -> Mode {
         let modes = self.holds.iter().map(|(_, mode)| *mode);
         modes.reduce(larger).unwrap_or(Mode::READ)
     }
@@ -277,11 +295,13 @@ pub fn next(
 
 /// Whether a claim fits next to others that hold the lock or wait ahead of it.
 pub fn fits(
-    before: impl Iterator<Item = Mode> + Clone,
+    mut before: impl Iterator<Item = Mode> + Clone,
     mode: Mode,
     limit: Option<NonZeroU32>,
 ) -> bool {
-    admitted(before.clone().chain([mode]), limit) > before.count()
+    // This reads no further than the first claim that does not fit.
+    let count = admitted(before.clone().chain([mode]), limit);
+    before.nth(count.saturating_sub(1)).is_none()
 }
 
 /// The asker that is shown for a group: "shared", with the host and the process of its first member.

@@ -3,7 +3,8 @@
 
 mod batcher;
 mod group;
-mod lock_batches;
+mod key_batcher;
+mod rows;
 mod setting;
 mod state;
 mod text;
@@ -11,11 +12,12 @@ mod time;
 
 pub use batcher::{Batcher, QueuedRequest, Transport};
 pub use group::{Group, GroupMember, fits, larger, next, shared_asker};
-pub use lock_batches::LockBatches;
+pub use key_batcher::KeyBatcher;
+pub use rows::{FRONT, Focus, RowEngine, Rows, Update, Written};
 pub use setting::Setting;
 pub use state::{Change, GroupRecord, LockState, Outcome, Permits, Queued, may_be_member, permits};
 pub use text::{end_of_prefix, version_numbers};
-pub use time::{backoff, timeout};
+pub use time::{backoff, jitter, timeout};
 
 /// A future that is compiled only in the crate that creates it. An `async fn` is compiled again in each crate
 /// that awaits it, with everything that it awaits.

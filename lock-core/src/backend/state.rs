@@ -2,11 +2,16 @@
 //!
 //! This module decides who may enter. The store writes the result if its row has not changed meanwhile.
 
-use std::{num::NonZeroU32, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    num::NonZeroU32,
+    sync::Arc,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Group, GroupMember, fits, next};
+use super::{FRONT, Group, GroupMember, fits, next};
 use crate::{
     Asker, Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, Membership, Mode, Moment,
     OwnerId, Ttl, Waiter,
@@ -21,8 +26,12 @@ pub struct LockState {
     pub next_token: FencingToken,
     /// The holders; at least one member.
     pub group: Option<Group>,
-    /// The live waiters, in the order of the queue.
-    pub waiters: Vec<Queued>,
+    /// The live waiters in the order of the queue, or only its front; without claims that hold the lock.
+    waiters: Vec<Queued>,
+    /// How many waiters are behind those.
+    unread: u32,
+    /// The ones among them that were read.
+    far_back: Vec<Queued>,
     /// The limit that replaces those of the claims.
     pub limit: Option<NonZeroU32>,
 }
@@ -81,6 +90,9 @@ pub struct Queued {
     pub since: i64,
     /// When it counts as dead, unless it reports again before.
     pub alive_until: i64,
+    /// Its queue position, if the waiters ahead of it were not all read.
+    #[serde(default)]
+    pub position: Option<u32>,
 }
 
 /// Permits and limit; none for a hold that is exclusive.
@@ -183,33 +195,44 @@ impl Queued {
 
 impl LockState {
     /// The lock as it was read, without the members whose lease has ended.
+    ///
+    /// `waiters` may be just the [`FRONT`] of a queue of `queue_length`, and others with their positions.
     pub fn new(
         now: Moment,
         next_token: FencingToken,
         group: Option<Group>,
         waiters: Vec<Queued>,
+        queue_length: u32,
         limit: Option<NonZeroU32>,
     ) -> Self {
         let group = group.and_then(|mut group| {
             group.expire(now);
             (!group.members.is_empty()).then_some(group)
         });
+        let (mut waiters, far_back): (Vec<_>, _) =
+            waiters.into_iter().partition(|it| it.position.is_none());
+        let unread = match waiters.len() {
+            ..FRONT => 0,
+            read => queue_length.saturating_sub(read as u32),
+        };
+        if let Some(group) = group.as_ref().filter(|_| !waiters.is_empty()) {
+            let holds = group.members.iter().flat_map(|member| &member.holds);
+            let holds: HashSet<_> = holds.map(|(hold, _)| hold).collect();
+            waiters.retain(|queued| !holds.contains(&queued.hold));
+        }
         Self {
             now,
             next_token,
             group,
             waiters,
+            unread,
+            far_back,
             limit,
         }
     }
 
-    /// The queue, without claims that hold the lock already.
     fn queue(&self) -> impl Iterator<Item = &Queued> + Clone {
-        let members = || self.group.iter().flat_map(|group| &group.members);
-        let is_in =
-            move |hold| members().any(|part| part.holds.iter().any(|(its, _)| *its == hold));
-        let queue = self.waiters.iter();
-        queue.filter(move |queued| !is_in(queued.hold))
+        self.waiters.iter()
     }
 
     /// Makes a change, if it can be made.
@@ -245,13 +268,18 @@ impl LockState {
     /// Whether a claim is in the queue, in this mode.
     fn has_queued(&self, claim: &Claim, mode: Mode) -> bool {
         let its = (claim.owner, claim.hold, mode);
-        self.waiters.iter().any(|queued| queued.claim() == its)
+        let mut all = self.queue().chain(&self.far_back);
+        all.any(|queued| queued.claim() == its)
     }
 
     /// Whether a claim may enter now.
     pub fn admits(&self, claim: &Claim, mode: Mode) -> bool {
-        let ahead = self.queue().take_while(|queued| queued.hold != claim.hold);
-        let ahead = ahead.map(|queued| queued.claim().2);
+        // Waiters that were not read may be writers.
+        let unread = (self.unread > 0).then_some((None, Mode::Exclusive));
+        let all = self.queue().map(|it| (Some(it.hold), it.claim().2));
+        let ahead = all.chain(unread);
+        let ahead = ahead.take_while(|(hold, _)| *hold != Some(claim.hold));
+        let ahead = ahead.map(|(_, mode)| mode);
         match &self.group {
             Some(group) => group.admits((claim.owner, claim.hold, mode), ahead, self.limit),
             None => fits(ahead, mode, self.limit),
@@ -262,6 +290,7 @@ impl LockState {
         if !self.admits(claim, mode) {
             return None;
         }
+        self.waiters.retain(|queued| queued.hold != claim.hold);
         let (token, now) = (self.next_token, self.now + MILLISECOND);
         let group = self
             .group
@@ -285,7 +314,14 @@ impl LockState {
         let now = self.now + MILLISECOND;
         let group = self.group.as_ref();
         let first = self.queue().next();
-        let position = self.queue().position(|queued| queued.hold == claim.hold);
+        let is_own = |queued: &Queued| queued.hold == claim.hold;
+        let position = match self.queue().position(is_own) {
+            Some(index) => Some(index as u32 + 1),
+            None => self
+                .far_back
+                .iter()
+                .find_map(|it| it.position.filter(|_| is_own(it))),
+        };
         Busy {
             holder: group.and_then(|group| group.holder(now)),
             remaining: match (group, first) {
@@ -293,8 +329,8 @@ impl LockState {
                 (None, Some(first)) => moment(first.alive_until).since(self.now),
                 (None, None) => Duration::ZERO,
             },
-            position: position.map(|place| place as u32 + 1),
-            queued: self.queue().count() as u32,
+            position,
+            queued: self.waiters.len() as u32 + self.unread,
         }
     }
 
@@ -305,14 +341,14 @@ impl LockState {
             self.queue().map(Queued::claim),
             self.limit,
         );
-        let has_it = |queued: &Queued| {
+        let members = self.group.iter().flat_map(|group| &group.members);
+        let members = members.filter(|_| !self.waiters.is_empty());
+        let modes: HashMap<_, _> = members.map(|it| (it.owner, it.mode())).collect();
+        let has_it = move |queued: &Queued| {
             let (owner, _, mode) = queued.claim();
-            let group = self.group.as_ref();
-            group
-                .and_then(|group| group.mode_of(owner))
-                .is_some_and(|had| had.covers(mode))
+            modes.get(&owner).is_some_and(|had| had.covers(mode))
         };
-        let queue = self.queue().enumerate();
+        let queue = self.queue().chain(&self.far_back).enumerate();
         queue
             .filter(move |(place, queued)| *place < next || has_it(queued))
             .map(|(_, queued)| queued)

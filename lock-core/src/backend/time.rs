@@ -36,6 +36,11 @@ pub fn backoff(failures: u32, first: Duration, most: Duration) -> Duration {
     doubled.min(most).mul_f64(0.5 + fastrand::f64() / 2.0)
 }
 
+/// A random time between a tenth of `max` and `max`.
+pub fn jitter(max: Duration) -> Duration {
+    max.mul_f64(0.1 + 0.9 * fastrand::f64())
+}
+
 #[cfg(test)]
 mod tests {
     use std::{future::pending, thread};

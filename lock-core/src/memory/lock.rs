@@ -1,12 +1,13 @@
 //! One lock in memory: its holders, its queue, and whose turn it is. Plain state; callers pass the time.
 
-use std::{collections::VecDeque, num::NonZeroU32, sync::Arc};
+use std::{num::NonZeroU32, sync::Arc};
 
 use tokio::sync::Notify;
 
+use super::queue::{Queue, Queued};
 use crate::{
-    Asker, Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey,
-    Membership, Mode, Moment, OwnerId, Release, Ttl, Waiter,
+    Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey, Membership, Mode,
+    Moment, OwnerId, Release, Ttl,
     backend::{CLAIM_WINDOW, Group, fits, next},
 };
 
@@ -15,23 +16,11 @@ use crate::{
 pub(super) struct Lock {
     /// Never without members.
     group: Option<Group>,
-    queue: VecDeque<Queued>,
+    queue: Queue,
     /// While the lock is free and the queue is not empty: until when the first may claim it.
     reserved_until: Moment,
     /// Replaces the limits of the claims.
     pub(super) limit: Option<NonZeroU32>,
-}
-
-#[derive(Debug)]
-struct Queued {
-    owner: OwnerId,
-    hold: HoldId,
-    mode: Mode,
-    asker: Arc<Asker>,
-    since: Moment,
-    /// When it last tried or stopped waiting. While it waits, it has a clone of `turn`.
-    seen: Moment,
-    turn: Arc<Notify>,
 }
 
 impl Lock {
@@ -88,8 +77,9 @@ impl Lock {
     }
 
     fn admits(&self, claim: (OwnerId, HoldId, Mode)) -> bool {
-        let (_, hold, mode) = claim;
-        let ahead = self.queue.iter().take_while(|queued| queued.hold != hold);
+        let (owner, hold, mode) = claim;
+        let ahead = self.queue.index(owner, hold).unwrap_or(usize::MAX);
+        let ahead = self.queue.iter().take(ahead);
         let ahead = ahead.map(|queued| queued.mode);
         match &self.group {
             Some(group) => group.admits(claim, ahead, self.limit),
@@ -118,12 +108,11 @@ impl Lock {
     ) -> Result<Membership, Busy> {
         if !self.admits((claim.owner, claim.hold, mode)) {
             if claim.queue {
-                self.enqueue(claim, mode, now);
+                self.queue.join(claim, mode, now);
             }
             return Err(self.busy(claim, mode, now));
         }
-        let were_waiting = self.queue.len();
-        self.queue.retain(|queued| queued.hold != claim.hold);
+        let was_queued = self.queue.remove(claim).is_some();
         let group = self
             .group
             .get_or_insert_with(|| Group::new(token, claim.owner, now));
@@ -132,29 +121,13 @@ impl Lock {
         if had.is_some() && had != group.mode_of(claim.owner) {
             self.notify_next();
         }
-        if were_waiting > self.queue.len() {
+        if was_queued {
             // The owner's other claims in the queue may enter at once.
-            for queued in self.queue.iter().filter(|q| q.owner == claim.owner) {
+            for queued in self.queue.of_owner(claim.owner) {
                 queued.turn.notify_one();
             }
         }
         Ok(membership)
-    }
-
-    fn enqueue(&mut self, claim: &Claim, mode: Mode, now: Moment) {
-        if let Some(queued) = self.queue.iter_mut().find(|q| q.hold == claim.hold) {
-            queued.seen = now;
-            return;
-        }
-        self.queue.push_back(Queued {
-            owner: claim.owner,
-            hold: claim.hold,
-            mode,
-            asker: claim.asker.clone(),
-            since: now,
-            seen: now,
-            turn: Arc::new(Notify::new()),
-        });
     }
 
     /// Extends the lease of a live hold. The error says whether another owner has the lock.
@@ -179,11 +152,9 @@ impl Lock {
             self.left(now);
             return Release::Released { holds };
         }
-        let is_it = |q: &Queued| q.hold == claim.hold && q.owner == claim.owner;
-        let Some(place) = self.queue.iter().position(is_it) else {
+        let Some(place) = self.queue.remove(claim) else {
             return Release::NotHeld;
         };
-        self.queue.remove(place);
         if place == 0 && self.group.is_none() {
             self.hand_over(now);
         } else {
@@ -223,20 +194,19 @@ impl Lock {
     }
 
     /// Notifies a waiter of its turn.
-    pub(super) fn turn(&self, hold: HoldId) -> Option<Arc<Notify>> {
-        let queued = self.queue.iter().find(|queued| queued.hold == hold)?;
-        Some(queued.turn.clone())
+    pub(super) fn turn(&mut self, claim: &Claim) -> Option<Arc<Notify>> {
+        Some(self.queue.get_mut(claim)?.turn.clone())
     }
 
     /// A waiter no longer waits for its turn, maybe to try again.
-    pub(super) fn stopped_waiting(&mut self, hold: HoldId, now: Moment) {
-        if let Some(queued) = self.queue.iter_mut().find(|queued| queued.hold == hold) {
+    pub(super) fn stopped_waiting(&mut self, claim: &Claim, now: Moment) {
+        if let Some(queued) = self.queue.get_mut(claim) {
             queued.seen = now;
         }
     }
 
     fn busy(&self, claim: &Claim, mode: Mode, now: Moment) -> Busy {
-        let position = self.queue.iter().position(|q| q.hold == claim.hold);
+        let position = self.queue.index(claim.owner, claim.hold);
         let group = self.group.as_ref();
         Busy {
             holder: group.and_then(|group| group.holder(now)),
@@ -278,24 +248,5 @@ impl Lock {
     /// Whether it has no state that must be kept.
     pub(super) fn can_be_removed(&self) -> bool {
         self.is_idle() && self.limit.is_none()
-    }
-}
-
-impl Queued {
-    fn claim(&self) -> (OwnerId, HoldId, Mode) {
-        (self.owner, self.hold, self.mode)
-    }
-
-    /// Whether it does not wait, and has not tried for as long as the claim window.
-    fn is_dead(&self, now: Moment) -> bool {
-        Arc::strong_count(&self.turn) == 1 && self.seen + CLAIM_WINDOW <= now
-    }
-
-    fn info(&self, now: Moment) -> Waiter {
-        Waiter {
-            owner: self.owner,
-            asker: self.asker.clone(),
-            waiting_for: now.since(self.since),
-        }
     }
 }

@@ -1,6 +1,7 @@
 //! The store in memory: one process, the complete contract; the reference model of the others.
 
 mod lock;
+mod queue;
 
 use std::{
     collections::BTreeMap,
@@ -170,7 +171,7 @@ impl Drop for Waiting<'_> {
         if let Ok((mut state, now)) = store.state()
             && let Some(lock) = state.locks.get_mut(&claim.key)
         {
-            lock.stopped_waiting(claim.hold, now);
+            lock.stopped_waiting(claim, now);
         }
     }
 }
@@ -214,7 +215,7 @@ impl DistributedLock for MemoryLock {
     }
 
     async fn wait(&self, claim: &Claim, _busy: &Busy) {
-        let turn = self.with_lock(&claim.key, |lock, _| lock?.turn(claim.hold));
+        let turn = self.with_lock(&claim.key, |lock, _| lock?.turn(claim));
         if let Ok(Some(turn)) = turn {
             let _waiting = Waiting(self, claim);
             turn.notified().await;

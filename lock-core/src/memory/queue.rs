@@ -1,0 +1,122 @@
+//! The queue of one lock in memory, with an index, so that no operation searches it.
+
+use std::{
+    collections::{BTreeMap, VecDeque, vec_deque},
+    sync::Arc,
+};
+
+use tokio::sync::Notify;
+
+use crate::{Asker, Claim, HoldId, Mode, Moment, OwnerId, Waiter, backend::CLAIM_WINDOW};
+
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    /// Sorted by `number`.
+    waiters: VecDeque<Queued>,
+    numbers: BTreeMap<(OwnerId, HoldId), u64>,
+}
+
+#[derive(Debug)]
+pub(super) struct Queued {
+    number: u64,
+    owner: OwnerId,
+    hold: HoldId,
+    pub(super) mode: Mode,
+    asker: Arc<Asker>,
+    since: Moment,
+    /// When it last tried or stopped waiting. While it waits, it has a clone of `turn`.
+    pub(super) seen: Moment,
+    pub(super) turn: Arc<Notify>,
+}
+
+impl Queue {
+    pub(super) fn len(&self) -> usize {
+        self.waiters.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiters.is_empty()
+    }
+
+    pub(super) fn iter(&self) -> vec_deque::Iter<'_, Queued> {
+        self.waiters.iter()
+    }
+
+    pub(super) fn front(&self) -> Option<&Queued> {
+        self.waiters.front()
+    }
+
+    pub(super) fn pop_front(&mut self) {
+        if let Some(first) = self.waiters.pop_front() {
+            self.numbers.remove(&(first.owner, first.hold));
+        }
+    }
+
+    /// How many waiters are ahead of this one, if it is in the queue.
+    pub(super) fn index(&self, owner: OwnerId, hold: HoldId) -> Option<usize> {
+        self.index_of(*self.numbers.get(&(owner, hold))?)
+    }
+
+    fn index_of(&self, number: u64) -> Option<usize> {
+        let found = self.waiters.binary_search_by_key(&number, |it| it.number);
+        found.ok()
+    }
+
+    pub(super) fn get_mut(&mut self, claim: &Claim) -> Option<&mut Queued> {
+        let index = self.index(claim.owner, claim.hold)?;
+        self.waiters.get_mut(index)
+    }
+
+    pub(super) fn of_owner(&self, owner: OwnerId) -> impl Iterator<Item = &Queued> {
+        let holds = (owner, HoldId::from_u128(0))..=(owner, HoldId::from_u128(u128::MAX));
+        let numbers = self.numbers.range(holds);
+        numbers.filter_map(|(_, number)| self.waiters.get(self.index_of(*number)?))
+    }
+
+    /// Adds a claim at the end, unless it is in the queue.
+    pub(super) fn join(&mut self, claim: &Claim, mode: Mode, now: Moment) {
+        if let Some(queued) = self.get_mut(claim) {
+            queued.seen = now;
+            return;
+        }
+        let number = self.waiters.back().map_or(0, |last| last.number + 1);
+        self.numbers.insert((claim.owner, claim.hold), number);
+        self.waiters.push_back(Queued {
+            number,
+            owner: claim.owner,
+            hold: claim.hold,
+            mode,
+            asker: claim.asker.clone(),
+            since: now,
+            seen: now,
+            turn: Arc::default(),
+        });
+    }
+
+    /// Removes a claim. Returns its index, if it was in the queue.
+    pub(super) fn remove(&mut self, claim: &Claim) -> Option<usize> {
+        let number = self.numbers.remove(&(claim.owner, claim.hold))?;
+        let index = self.index_of(number)?;
+        self.waiters.remove(index);
+        Some(index)
+    }
+}
+
+impl Queued {
+    pub(super) fn claim(&self) -> (OwnerId, HoldId, Mode) {
+        (self.owner, self.hold, self.mode)
+    }
+
+    /// Whether it does not wait, and has not tried for as long as the claim window.
+    pub(super) fn is_dead(&self, now: Moment) -> bool {
+        Arc::strong_count(&self.turn) == 1 && self.seen + CLAIM_WINDOW <= now
+    }
+
+    pub(super) fn info(&self, now: Moment) -> Waiter {
+        Waiter {
+            owner: self.owner,
+            asker: self.asker.clone(),
+            waiting_for: now.since(self.since),
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Waiting for a turn: each waiter watches one node.
+
+use std::pin::pin;
+
+use futures_util::future::{join, pending, select};
+use lock_core::Claim;
+use zookeeper_client::{Client, Error};
+
+use crate::{
+    claims::{ClaimNode, Versions, WaitFor},
+    queue::Queue,
+    record::{claim_path, lock_path, node_id},
+    store::Shared,
+};
+
+/// From this position on, a waiter looks only at the node before it. Anything else means listing all nodes.
+const FAR_BACK: u32 = 32;
+
+impl Shared {
+    /// Returns when another attempt of a queued claim is worthwhile.
+    pub(crate) async fn wait(&self, claim: &Claim) {
+        let lock = lock_path(&self.root, &claim.key);
+        let id = claim_path(&lock, claim);
+        let Some(claim_node) = self.claims.get(&id) else {
+            return;
+        };
+        let _kept = self.claims.keep_position(&id);
+        let notified = claim_node.turn.notified();
+        select(pin!(notified), pin!(watch(&claim_node, &lock))).await;
+    }
+
+    /// Notifies all waiters of this process that may enter now, so that they do so in one batch instead of each
+    /// after the one before it.
+    pub(crate) fn notify_next(&self, lock: &str, queue: &Queue) {
+        for next in queue.next() {
+            self.claims.notify(&node_id(lock, next.owner, next.hold));
+        }
+    }
+}
+
+impl ClaimNode {
+    fn is_far_back(&self) -> bool {
+        let position = self.busy.as_ref().and_then(|busy| busy.position);
+        !self.is_held && position.is_some_and(|position| position > FAR_BACK)
+    }
+
+    /// Whether a waiter far back in the queue still has its node, and the one before it still waits. A node is
+    /// written when its claim gets the lock after a wait.
+    pub(crate) async fn is_still_far_back(&self) -> Result<bool, Error> {
+        let Some(WaitFor::Gone(before) | WaitFor::Changed(before)) = &self.wait_for else {
+            return Ok(false);
+        };
+        if !self.is_far_back() {
+            return Ok(false);
+        }
+        let session = &self.session;
+        let (own, before) = join(session.check_stat(&self.path), session.check_stat(before)).await;
+        Ok(own?.is_some() && before?.is_some_and(|before| before.version == 0))
+    }
+}
+
+async fn watch(claim_node: &ClaimNode, lock: &str) {
+    let session = &claim_node.session;
+    let watcher = match &claim_node.wait_for {
+        // The node has no children, so this only reports its end.
+        Some(WaitFor::Gone(node)) => match session.list_and_watch_children(node).await {
+            Ok((_, watcher)) => Some(watcher),
+            Err(Error::NoNode) => return,
+            Err(_) => None,
+        },
+        Some(WaitFor::Changed(node)) => match session.check_and_watch_stat(node).await {
+            Ok((Some(stat), watcher)) if stat.version == 0 && claim_node.is_far_back() => {
+                Some(watcher)
+            }
+            Ok((Some(_), watcher)) => match session.check_stat(lock).await {
+                Ok(Some(now)) if (now.version, now.cversion) != claim_node.seen => return,
+                _ => Some(watcher),
+            },
+            Ok((None, _)) => return,
+            Err(_) => None,
+        },
+        Some(WaitFor::Lock) => return changed_since(session, lock, claim_node.seen).await,
+        None => return,
+    };
+    match watcher {
+        Some(watcher) => drop(watcher.changed().await),
+        None => pending().await,
+    }
+}
+
+/// Returns when the nodes of a lock or its own data have changed since they were `seen`.
+async fn changed_since(session: &Client, lock: &str, seen: Versions) {
+    // They are executed in this order.
+    let nodes = session.list_and_watch_children(lock);
+    let data = session.check_and_watch_stat(lock);
+    match join(nodes, data).await {
+        (Ok((_, nodes)), Ok((Some(now), data))) => {
+            if (now.version, now.cversion) == seen {
+                select(pin!(nodes.changed()), pin!(data.changed())).await;
+            }
+        }
+        (Err(Error::NoNode), _) => {}
+        _ => pending().await,
+    }
+}
