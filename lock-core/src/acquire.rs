@@ -1,17 +1,10 @@
 //! The options of an acquisition.
 
-use std::{
-    num::NonZeroU32,
-    pin::{Pin, pin},
-    sync::Arc,
-    time::Duration,
-};
-
-use tracing::Instrument;
+use std::{num::NonZeroU32, pin::Pin, time::Duration};
 
 use crate::{
-    Asker, Error, LockClient, LockGuard, LockKey, Mode, OwnerId, Result, RunError, Ttl, Wait,
-    compete::Acquisition, ttl,
+    Error, LockClient, LockGuard, LockKey, Mode, OwnerId, Result, RunError, Wait,
+    options::AcquireOptions,
 };
 
 /// The options of an acquisition; `.await` or [`acquire`](Acquire::acquire) starts it.
@@ -25,29 +18,16 @@ pub struct Acquire {
     permits: u32,
     /// How many permits there are, if the lock is shared.
     limit: Option<u32>,
-    ttl: Duration,
-    wait: Wait,
-    max_hold: Option<Duration>,
-    min_hold: Option<Duration>,
-    label: Option<String>,
-    owner: Option<OwnerId>,
-    manual: bool,
+    pub(crate) options: AcquireOptions,
 }
 
 impl Acquire {
     pub(crate) fn new(client: LockClient, key: Result<LockKey>) -> Self {
-        let options = &client.inner.options;
         Self {
             key,
             permits: 1,
             limit: None,
-            ttl: options.ttl,
-            wait: options.wait,
-            max_hold: options.max_hold,
-            min_hold: None,
-            label: None,
-            owner: None,
-            manual: false,
+            options: AcquireOptions::of(&client.inner),
             client,
         }
     }
@@ -72,38 +52,38 @@ impl Acquire {
         self
     }
 
-    /// The length of the lease, above zero and at most [`Ttl::MAX`].
+    /// The length of the lease, above zero and at most [`Ttl::MAX`](crate::Ttl::MAX).
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = ttl;
+        self.options.ttl = ttl;
         self
     }
 
     /// How long to wait while the lock is busy; a [`Duration`] is a limit.
     pub fn wait(mut self, wait: impl Into<Wait>) -> Self {
-        self.wait = wait.into();
+        self.options.wait = wait.into();
         self
     }
 
     /// The longest time that the lock may be held in all, above zero, however often it is renewed.
     pub fn max_hold(mut self, limit: Duration) -> Self {
-        self.max_hold = Some(limit);
+        self.options.max_hold = Some(limit);
         self
     }
 
-    /// The shortest time that the lock stays held after its grant, at most [`Ttl::MAX`]. If the guard is
+    /// The shortest time that the lock stays held after its grant, at most [`Ttl::MAX`](crate::Ttl::MAX). If the guard is
     /// released or dropped earlier, the watchdog releases the lock when the time is over.
     ///
     /// The lease is at least as long, so the lock stays held even if the process ends, and then for up
     /// to a ttl more. A forced release ends it at any time. On re-entry, the value of the first
     /// acquisition applies.
     pub fn min_hold(mut self, time: Duration) -> Self {
-        self.min_hold = Some(time);
+        self.options.min_hold = Some(time);
         self
     }
 
     /// A name for people who inspect the lock, instead of the client's label.
     pub fn label(mut self, label: impl Into<String>) -> Self {
-        self.label = Some(label.into());
+        self.options.label = Some(label.into());
         self
     }
 
@@ -111,13 +91,13 @@ impl Acquire {
     ///
     /// Without this, every acquisition has an owner of its own.
     pub fn owner(mut self, owner: impl Into<OwnerId>) -> Self {
-        self.owner = Some(owner.into());
+        self.options.owner = Some(owner.into());
         self
     }
 
     /// The watchdog does not renew this lock; [`LockGuard::renew`] does.
     pub fn manual_renewal(mut self) -> Self {
-        self.manual = true;
+        self.options.manual = true;
         self
     }
 
@@ -126,71 +106,23 @@ impl Acquire {
     /// # Errors
     ///
     /// * [`Error::InvalidKey`], [`Error::InvalidConfig`], [`Error::Closed`]: nothing was sent.
-    /// * [`Error::Busy`] when the caller does not wait, [`Error::Timeout`] when the wait is over.
+    /// * [`Error::Busy`] when the caller does not wait, or the lock already has the client's
+    ///   [`max_waiters`](crate::LockClientBuilder::max_waiters); [`Error::Timeout`] when the wait is over.
     /// * [`Error::TooManyHolds`] or [`Error::Lost`] on re-entry.
     /// * [`Error::Store`]: a permanent failure at once, a transient one when the wait is over. The
     ///   claim is taken back in the background for as long as it might still be granted.
     ///
-    /// It returns within the wait plus the client's operation time-out.
+    /// It returns at most 100 ms after the wait has ended. A wait below 1 s still gets one full attempt,
+    /// which may take the client's operation timeout.
     ///
     /// # Cancel safety
     ///
     /// The future may be dropped at any await point: the claim is then taken back in the
     /// background, and so is a grant that comes late.
     pub async fn acquire(self) -> Result<LockGuard> {
-        let wait = match self.wait {
-            Wait::AtMost(limit) => limit.into(), // `Wait::No` if it is zero
-            wait => wait,
-        };
-        let inner = &self.client.inner;
-        inner.check_open()?;
-        if self.max_hold.is_some_and(|max| max.is_zero()) {
-            return Err(Error::InvalidConfig {
-                what: "max_hold is zero; it must be longer".into(),
-            });
-        }
-        let mut ttl = ttl::checked(self.ttl)?;
-        if let Some(min) = self.min_hold {
-            let longest = Ttl::MAX.as_duration();
-            let longest = self.max_hold.unwrap_or(longest).min(longest);
-            if min.is_zero() || min > longest {
-                return Err(Error::InvalidConfig {
-                    what: format!(
-                        "min_hold is {min:?}; it must be above zero and at most {longest:?}, \
-                         the longest time that the lock may be held"
-                    ),
-                });
-            }
-            ttl = ttl.max(Ttl::new(min)?);
-        }
-        inner.check_ttl(ttl)?;
         let mode = self.mode()?;
-        let asker = match &self.label {
-            Some(label) => Arc::new(Asker::this_process(Some(label))?),
-            None => inner.asker.clone(),
-        };
-        let key = self.key?;
-        inner.check_mode(&key, mode)?;
-        let metrics = inner.metrics.of(&key);
-        let acquiring = metrics.acquiring(&key);
-        let acquisition = Acquisition {
-            inner,
-            key,
-            mode,
-            metrics,
-            ttl,
-            asker,
-            wait,
-            max_hold: self.max_hold,
-            min_hold: self.min_hold.unwrap_or_default(),
-            manual: self.manual,
-            owner: self.owner,
-            started: inner.clock.now(),
-        };
-        let mut acquired = pin!(acquisition.acquire());
-        let acquired = acquired.as_mut().instrument(acquiring.span()).await;
-        acquiring.finished(&acquired);
-        acquired
+        let acquisition = self.options.start(&self.client.inner, self.key?, mode)?;
+        acquisition.acquire(None).await
     }
 
     fn mode(&self) -> Result<Mode> {

@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{Asker, Clock, DistributedLock, Error, LockClient, Result, SystemClock, Wait, ttl};
+use crate::{
+    Asker, Clock, DistributedLock, Error, LockClient, Result, SystemClock, Wait, admission::Limits,
+    ttl,
+};
 
 /// The options of a client; an acquisition can replace some of them.
 #[derive(Debug)]
@@ -13,6 +16,7 @@ pub(crate) struct Options {
     pub(crate) renew_every: Option<Duration>,
     pub(crate) operation_timeout: Duration,
     pub(crate) max_holds: u32,
+    pub(crate) limits: Limits,
     pub(crate) key_label: bool,
 }
 
@@ -25,6 +29,7 @@ impl Default for Options {
             renew_every: None,
             operation_timeout: Duration::from_secs(5),
             max_holds: 1000,
+            limits: Limits::default(),
             key_label: false,
         }
     }
@@ -93,6 +98,42 @@ impl LockClientBuilder {
     /// How often an owner may enter one lock, at least 1; 1000 by default.
     pub fn max_holds(mut self, limit: u32) -> Self {
         self.options.max_holds = limit;
+        self
+    }
+
+    /// Sends every waiter to the store's queue at once; off by default.
+    ///
+    /// By default a client paces large bursts of waiters for one lock. In overload, when they keep giving
+    /// up, it lets only a few reach the store, and prefers those with the most time left. Strict FIFO keeps
+    /// the order of arrival even then, but an overloaded lock may serve nobody: set
+    /// [`max_waiters`](Self::max_waiters) as well.
+    pub fn strict_fifo(mut self, on: bool) -> Self {
+        self.options.limits.strict_fifo = on;
+        self
+    }
+
+    /// How many calls of this client may be waiting for one lock, at least 1; no limit by default.
+    ///
+    /// A further call fails at once with [`Error::Busy`] and sends nothing. Calls that do not wait are not
+    /// limited, nor are reentrant calls and upgrades of a known holder.
+    ///
+    /// ```
+    /// use std::sync::Arc;
+    /// use lock_core::{Error, LockClient, MemoryLock};
+    ///
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// let locks = LockClient::builder(Arc::new(MemoryLock::new())).max_waiters(1).build()?;
+    /// let holder = locks.acquire("stock").await?;
+    /// tokio::select! {
+    ///     biased;
+    ///     _ = locks.acquire("stock") => unreachable!("the first call waits"),
+    ///     second = locks.acquire("stock") => assert!(matches!(second, Err(Error::Busy { .. }))),
+    /// }
+    /// # Ok::<(), lock_core::Error>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn max_waiters(mut self, limit: u32) -> Self {
+        self.options.limits.max_waiters = Some(limit);
         self
     }
 
@@ -166,6 +207,7 @@ impl LockClientBuilder {
             ),
             ("operation_timeout", options.operation_timeout.is_zero()),
             ("max_holds", options.max_holds == 0),
+            ("max_waiters", options.limits.max_waiters == Some(0)),
         ];
         if let Some((name, _)) = zero.into_iter().find(|(_, is_zero)| *is_zero) {
             return Err(Error::InvalidConfig {

@@ -20,8 +20,8 @@ use tokio::sync::Notify;
 use crate::{
     Acquire, Asker, Capabilities, Clock, DistributedLock, Error, FencingToken, LockClientBuilder,
     LockGuard, LockInfo, LockKey, LockPage, LostReason, Mode, Owner, OwnerId, Page, Release,
-    Result, RunError, StoreError, SystemClock, Ttl, backend::timeout, builder::Options, held::Held,
-    key::check_text, local_queue::LocalQueue, metrics::Metrics, random_ids::RandomIds,
+    Result, RunError, StoreError, SystemClock, Ttl, admission::Admission, backend::timeout,
+    builder::Options, held::Held, key::check_text, metrics::Metrics, random_ids::RandomIds,
     reentry::ReentryTable, store::cannot_share, verbs, watchdog::Watchdog,
 };
 
@@ -59,8 +59,9 @@ pub(crate) struct Inner {
     pub(crate) asker: Arc<Asker>,
     pub(crate) watchdog: Watchdog,
     pub(crate) reentry: ReentryTable,
-    /// `None` for a store that does not serve requests in order.
-    pub(crate) queue: Option<LocalQueue>,
+    pub(crate) admission: Arc<Admission>,
+    /// Whether the store serves requests in the order in which they were sent.
+    in_order: bool,
     pub(crate) random_ids: RandomIds,
     pub(crate) metrics: Arc<Metrics>,
     /// The store's longest lease.
@@ -149,9 +150,10 @@ impl Inner {
     pub(crate) async fn release(&self, held: &Held) -> Result<Release, StoreError> {
         let mode = held.mode();
         let release = verbs::release(&*self.store, &held.claim, mode);
-        let sent = || match &self.queue {
-            Some(queue) if mode.is_exclusive() => queue.released(&held.claim.key),
-            _ => {}
+        let sent = || {
+            if self.in_order && mode.is_exclusive() {
+                self.admission.released(&held.claim.key);
+            }
         };
         let limit = self.options.operation_timeout;
         let answer = self.send_within(limit, release, sent).await;
@@ -191,12 +193,15 @@ impl LockClient {
             asker.label(),
             options.key_label,
         ));
+        let admission = Admission::new(options.limits, clock.clone(), metrics.clone());
+        let admission = Arc::new(admission);
         Self {
             inner: Arc::new(Inner {
                 watchdog: Watchdog::new(
                     store.clone(),
                     clock.clone(),
                     metrics.clone(),
+                    admission.clone(),
                     options.operation_timeout,
                 ),
                 metrics,
@@ -205,7 +210,8 @@ impl LockClient {
                 options,
                 asker: Arc::new(asker),
                 reentry: ReentryTable::default(),
-                queue: capabilities.in_order.then(LocalQueue::default),
+                admission,
+                in_order: capabilities.in_order,
                 random_ids: RandomIds::default(),
                 max_ttl: capabilities.max_ttl,
                 closed: AtomicBool::new(false),

@@ -1,17 +1,30 @@
 //! Competing for a lock: attempts, and waiting between them.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{future::Future, pin::pin, sync::Arc, time::Duration};
+
+use tracing::Instrument;
 
 use crate::{
     Asker, Busy, Claim, Error, HoldId, LockGuard, LockKey, Membership, Mode, Moment, OwnerId,
     Result, SharedAttempt, StoreError, Ttl, Wait,
-    backend::CLAIM_WINDOW,
+    admission::{Call, Pass},
+    backend::{CLAIM_WINDOW, jitter},
     client::Inner,
     held::{GrantInfo, Held, LeaseStart, Terms},
     metrics::Metrics,
     pending::Pending,
     reentry::Entry,
 };
+
+/// How long after its deadline a call waits for a request in flight, or for its withdrawal. With a healthy
+/// store it then uses a grant that was on its way, and has left the queue when it returns.
+const GRACE: Duration = Duration::from_millis(100);
+
+/// A shorter wait does not cut off the first attempt: on a slow link, it could never get a free lock.
+const SHORT_WAIT: Duration = Duration::from_secs(1);
+
+/// Why an attempt was not granted: the lock is busy, or the store has a transient failure.
+type Refusal = Result<Busy, StoreError>;
 
 /// An acquisition that has begun, with its options.
 #[derive(Debug)]
@@ -28,24 +41,80 @@ pub(crate) struct Acquisition<'a> {
     pub(crate) manual: bool,
     /// An owner that may hold the lock already; `None` for a new one.
     pub(crate) owner: Option<OwnerId>,
+    pub(crate) is_upgrade: bool,
     pub(crate) started: Moment,
 }
 
-impl Acquisition<'_> {
-    pub(crate) async fn acquire(&self) -> Result<LockGuard> {
-        match self.owner {
-            None => {
-                let owner = OwnerId::from_u128(self.inner.random_ids.next());
-                self.compete(owner, self.started).await
+impl<'a> Acquisition<'a> {
+    /// Acquires the lock. `pass` is the call's admission, if it has waited for that already.
+    pub(crate) async fn acquire(&self, pass: Option<Pass<'a>>) -> Result<LockGuard> {
+        let acquiring = self.metrics.acquiring(&self.key);
+        let acquired = pin!(async {
+            match self.owner {
+                None => {
+                    let owner = OwnerId::from_u128(self.inner.random_ids.next());
+                    self.compete(owner, self.started, pass).await
+                }
+                // Boxed, like everything that a free lock does not need: this future is moved several
+                // times, and should stay small.
+                Some(owner) => Box::pin(self.enter(owner, pass)).await,
             }
-            // Boxed, like everything that a free lock does not need: this future is moved several
-            // times, and should stay small.
-            Some(owner) => Box::pin(self.enter(owner)).await,
+        });
+        let acquired = acquired.instrument(acquiring.span()).await;
+        acquiring.finished(&acquired);
+        acquired
+    }
+
+    /// The same acquisition, starting now with what is left of its wait.
+    pub(crate) fn resume(mut self) -> Self {
+        let now = self.inner.clock.now();
+        if let Wait::AtMost(_) = self.wait {
+            self.wait = Wait::AtMost(self.deadline().since(now));
         }
+        self.started = now;
+        self
+    }
+
+    /// Waits for admission ahead of the acquisition, if the lock is congested.
+    pub(crate) async fn pass_if_congested(&self) -> Result<Option<Pass<'a>>> {
+        if !self.inner.admission.is_congested(&self.key, self.started) {
+            return Ok(None);
+        }
+        let mut pass = self.arrive()?;
+        if let Some(pass) = &mut pass {
+            self.wait_for_admission(pass).await?;
+        }
+        Ok(pass)
+    }
+
+    /// Registers the call with admission control, unless it does not wait.
+    fn arrive(&self) -> Result<Option<Pass<'a>>> {
+        if self.wait == Wait::No {
+            return Ok(None);
+        }
+        let call = Call {
+            started: self.started,
+            deadline: self.deadline(),
+            mode: self.mode,
+            owner: self.owner,
+            is_holder: self.is_upgrade,
+        };
+        let pass = self.inner.admission.arrive(&self.key, call);
+        pass.map(Some).map_err(|busy| {
+            let key = self.key.clone();
+            Error::Busy { key, busy }
+        })
+    }
+
+    async fn wait_for_admission(&self, pass: &mut Pass<'_>) -> Result<()> {
+        if !pass.is_held_back() || self.within_wait(pass.admitted()).await {
+            return Ok(());
+        }
+        Err(self.refused(pass.last_refusal()))
     }
 
     /// Enters a lock that the owner holds in this process, or competes for it.
-    async fn enter(&self, owner: OwnerId) -> Result<LockGuard> {
+    async fn enter(&self, owner: OwnerId, pass: Option<Pass<'a>>) -> Result<LockGuard> {
         let inner = self.inner;
         let mut now = self.started;
         loop {
@@ -54,18 +123,21 @@ impl Acquisition<'_> {
                 .enter(owner, &self.key, self.mode, inner, now)?
             {
                 Entry::Reentered(held) => {
+                    if let Some(pass) = pass {
+                        pass.granted(now);
+                    }
                     let waited = now.since(self.started);
                     return Ok(LockGuard::new(inner.clone(), held, self.wait, waited, 0));
                 }
                 Entry::First(permit) => {
-                    let guard = self.compete(owner, now).await?;
+                    let guard = self.compete(owner, now, pass).await?;
                     permit.complete(guard.held());
                     return Ok(guard);
                 }
                 // Another task of the same owner is acquiring the lock; then this one can enter it.
                 Entry::Wait(decided) => {
                     if !self.within_wait(decided).await {
-                        return Err(self.refused(Ok(Busy::default())));
+                        return Err(self.refused(Some(Ok(Busy::default()))));
                     }
                     now = inner.clock.now();
                 }
@@ -73,83 +145,143 @@ impl Acquisition<'_> {
         }
     }
 
-    /// Tries, and waits for its turn, until the lock is granted or the wait is over.
-    async fn compete(&self, owner: OwnerId, now: Moment) -> Result<LockGuard> {
-        let failed = |why| Error::store("acquire", &self.key, why);
+    /// Waits for admission, then tries and waits for its turn until the lock is granted or the wait is over.
+    async fn compete(
+        &self,
+        owner: OwnerId,
+        mut now: Moment,
+        mut pass: Option<Pass<'a>>,
+    ) -> Result<LockGuard> {
         // Before the first request, so that every grant is renewed.
-        self.inner.watchdog.start().map_err(failed)?;
-        let mut pending = Pending::new(self.inner, self.claim(owner), self.mode);
-        let (mut failures, mut idle_wakes) = (0, 0);
-        let mut asked_for_full_lease = false;
-        let mut first_sent = Some(now);
+        self.inner
+            .watchdog
+            .start()
+            .map_err(|why| self.failed(why))?;
+        if pass.is_none() {
+            pass = self.arrive()?;
+        }
+        let mut is_full = matches!(self.wait, Wait::AtMost(wait) if wait < SHORT_WAIT);
+        if let Some(pass) = &mut pass
+            && pass.is_held_back()
+        {
+            Box::pin(self.wait_for_admission(pass)).await?;
+            (now, is_full) = (self.inner.clock.now(), false);
+        }
+        let mut pending = Pending::new(self.inner, self.claim(owner), self.mode, pass);
+        let mut retry = Retry::default();
         loop {
-            let sent = first_sent.take().unwrap_or_else(|| self.inner.clock.now());
+            let refusal = match self.attempt(&mut pending, now, is_full).await? {
+                Ok(guard) => return Ok(guard),
+                Err(refusal) => refusal,
+            };
+            if !Box::pin(self.wait_to_retry(&mut pending, refusal, &mut retry)).await? {
+                let last = retry.last.or_else(|| pending.pass()?.last_refusal());
+                Box::pin(pending.give_up(self.limit(self.inner.clock.now()))).await;
+                return Err(self.refused(last));
+            }
+            (now, is_full) = (self.inner.clock.now(), false);
+        }
+    }
+
+    /// One attempt, sent at `sent`. With `is_full`, the deadline does not cut it off.
+    async fn attempt(
+        &self,
+        pending: &mut Pending<'_>,
+        mut sent: Moment,
+        is_full: bool,
+    ) -> Result<Result<LockGuard, Refusal>> {
+        let mut asked_for_full_lease = false;
+        loop {
+            let limit = if is_full {
+                self.inner.options.operation_timeout
+            } else {
+                self.limit(sent)
+            };
             self.metrics.attempt();
-            let refusal = match pending.attempt(self.limit(sent)).await {
-                // A hand-over may grant a short lease: the same claim again gets the full lease,
+            return match pending.attempt(limit).await {
+                // A handover may grant a short lease: the same claim again gets the full lease,
                 // before there is a guard.
                 Ok(SharedAttempt::Admitted(grant))
                     if grant.ttl < self.ttl && !asked_for_full_lease =>
                 {
-                    asked_for_full_lease = true;
+                    (sent, asked_for_full_lease) = (self.inner.clock.now(), true);
                     continue;
                 }
                 Ok(SharedAttempt::Admitted(grant)) => {
-                    match self.granted(&mut pending, sent, grant)? {
-                        Some(guard) => return Ok(guard),
-                        None => Err(StoreError::transient(
-                            "the answer came after the lease had ended",
-                        )),
-                    }
+                    let late = || StoreError::transient("the reply came after the lease had ended");
+                    let guard = self.granted(pending, sent, grant)?;
+                    Ok(guard.ok_or_else(|| Err(late())))
                 }
-                Ok(SharedAttempt::Busy(busy)) => {
-                    if pending.attempts() == 1 {
-                        self.metrics.busy(&busy);
-                    }
-                    if Box::pin(self.is_deadlocked(owner, &busy)).await {
-                        Box::pin(pending.give_up()).await;
-                        let key = self.key.clone();
-                        return Err(Error::Deadlock { key });
-                    }
-                    Ok(busy)
-                }
-                Err(why) if why.is_transient() => Err(why),
-                Err(why) => return Err(failed(why)),
+                Ok(SharedAttempt::Busy(busy)) => Ok(Err(Ok(busy))),
+                Err(why) if why.is_transient() => Ok(Err(Err(why))),
+                Err(why) => Err(self.failed(why)),
             };
-            let time_is_left = match &refusal {
-                Ok(busy) => {
-                    failures = 0;
-                    asked_for_full_lease = false;
-                    let turn = self.turn(pending.claim(), busy, &mut idle_wakes);
-                    Box::pin(self.within_wait(turn)).await
-                }
-                Err(why) => {
-                    failures += 1;
-                    tracing::debug!(key = %self.key, %why, failures, "attempt failed");
-                    // An idle connection may have died unnoticed, and is replaced only after a
-                    // request on it has failed.
-                    let once_more = self.wait == Wait::No
-                        && failures == 1
-                        && !self.limit(self.inner.clock.now()).is_zero();
-                    let pause = self.inner.sleep(backoff(failures));
-                    once_more || Box::pin(self.within_wait(pause)).await
-                }
-            };
-            if !time_is_left {
-                Box::pin(pending.give_up()).await;
-                return Err(self.refused(refusal));
-            }
         }
     }
 
-    /// How long an attempt that is sent at `now` may take. With [`Wait::No`], all attempts together
-    /// have one operation time-out.
-    fn limit(&self, now: Moment) -> Duration {
-        let limit = self.inner.options.operation_timeout;
+    /// Waits after a refusal until another attempt is worthwhile; `false` when the wait is over.
+    async fn wait_to_retry(
+        &self,
+        pending: &mut Pending<'_>,
+        refusal: Refusal,
+        retry: &mut Retry,
+    ) -> Result<bool> {
+        let now = || self.inner.clock.now();
+        let is_due = match &refusal {
+            Ok(busy) => {
+                if pending.attempts() == 1 {
+                    self.metrics.busy(busy);
+                }
+                if self.is_deadlocked(pending.claim().owner, busy).await {
+                    pending.give_up(self.limit(now())).await;
+                    let key = self.key.clone();
+                    return Err(Error::Deadlock { key });
+                }
+                retry.failures = 0;
+                let turn = self.turn(pending, busy, &mut retry.idle_wakes);
+                self.within_wait(turn).await
+            }
+            // The deadline has cut the attempt off, which says nothing about the store.
+            Err(_) if self.was_cut_off(pending, now()) => return Ok(false),
+            Err(why) => {
+                retry.failures += 1;
+                tracing::debug!(key = %self.key, %why, failures = retry.failures, "attempt failed");
+                if let Some(pass) = pending.pass() {
+                    pass.failed(why);
+                }
+                // An idle connection may have died unnoticed, and is replaced only after a
+                // request on it has failed.
+                let once_more = self.wait == Wait::No && retry.failures == 1;
+                let pause = self.inner.sleep(backoff(retry.failures));
+                once_more || self.within_wait(pause).await
+            }
+        };
+        retry.last = Some(refusal);
+        Ok(is_due && now() < self.deadline())
+    }
+
+    fn was_cut_off(&self, pending: &Pending<'_>, now: Moment) -> bool {
+        let was_full = pending.last_limit() == self.inner.options.operation_timeout;
+        self.wait != Wait::No && !was_full && self.limit(now).is_zero()
+    }
+
+    /// After this moment no attempt starts. With [`Wait::No`], all attempts together have one operation
+    /// timeout.
+    fn deadline(&self) -> Moment {
         match self.wait {
-            Wait::No => (self.started + limit).since(now),
-            _ => limit,
+            Wait::No => self.started + self.inner.options.operation_timeout,
+            Wait::AtMost(limit) => self.started + limit,
+            Wait::Forever => Moment::NEVER,
         }
+    }
+
+    /// How long a request that is sent at `now` may take.
+    fn limit(&self, now: Moment) -> Duration {
+        let end = match self.wait {
+            Wait::No => self.deadline(),
+            _ => self.deadline() + GRACE,
+        };
+        end.since(now).min(self.inner.options.operation_timeout)
     }
 
     fn claim(&self, owner: OwnerId) -> Claim {
@@ -212,7 +344,7 @@ impl Acquisition<'_> {
             inner.watchdog.forget(id);
             return Err(closed);
         }
-        pending.settle();
+        pending.granted(now);
         let waited = now.since(self.started);
         tracing::debug!(key = %self.key, token = %grant.token, owner = %held.claim.owner, ?waited, "lock acquired");
         Ok(Some(LockGuard::new(
@@ -234,7 +366,8 @@ impl Acquisition<'_> {
             return false;
         }
         let group = self.inner.store.inspect_group(&self.key);
-        let Ok(group) = self.inner.send(group).await else {
+        let limit = self.limit(self.inner.clock.now());
+        let Ok(group) = self.inner.send_within(limit, group, || ()).await else {
             return false;
         };
         let mut ahead = group.waiters.iter().take(ahead as usize);
@@ -244,17 +377,18 @@ impl Acquisition<'_> {
 
     /// Returns when another attempt is worthwhile: on a notification, or when the lock may have
     /// become free without one.
-    async fn turn(&self, claim: &Claim, busy: &Busy, idle_wakes: &mut u32) {
-        let is_next = async {
-            match &self.inner.queue {
-                Some(queue) => queue.is_next(claim).await,
-                None => std::future::pending().await,
+    async fn turn(&self, pending: &Pending<'_>, busy: &Busy, idle_wakes: &mut u32) {
+        let Some(pass) = pending.pass() else { return };
+        let timer = async {
+            if let Some(delay) = extra_delay(busy) {
+                pass.is_first_within(delay).await;
             }
+            self.inner.sleep(safety_retry(busy)).await;
         };
         let notified = tokio::select! {
-            () = is_next => return,
-            () = self.inner.store.wait(claim, busy) => true,
-            () = self.inner.sleep(safety_retry(busy)) => false,
+            () = pass.is_next() => return,
+            () = self.inner.store.wait(pending.claim(), busy) => true,
+            () = timer => false,
         };
         if notified {
             // Notifications without a grant are rare; a store that sends many must not cause a
@@ -272,25 +406,25 @@ impl Acquisition<'_> {
 
     /// Awaits `future` while the wait lasts and the client is open; `false` when it is over.
     async fn within_wait(&self, future: impl Future<Output = ()>) -> bool {
-        let limit = match self.wait {
-            Wait::No => return false,
-            Wait::AtMost(limit) => self.started + limit,
-            Wait::Forever => Moment::NEVER,
-        };
+        if self.wait == Wait::No {
+            return false;
+        }
         tokio::select! {
             biased;
             () = self.inner.closed() => false,
             () = future => true,
-            () = self.inner.clock.sleep_until(limit) => false,
+            () = self.inner.clock.sleep_until(self.deadline()) => false,
         }
     }
 
-    fn refused(&self, why: Result<Busy, StoreError>) -> Error {
+    /// The error of a call whose wait is over, from the last refusal that is known.
+    fn refused(&self, last: Option<Refusal>) -> Error {
         if let Err(closed) = self.inner.check_open() {
             return closed;
         }
         let key = self.key.clone();
-        match why {
+        let no_reply = || StoreError::transient("no reply before the wait ended");
+        match last.unwrap_or_else(|| Err(no_reply())) {
             Ok(busy) if self.wait == Wait::No => Error::Busy {
                 key,
                 busy: Box::new(busy),
@@ -307,9 +441,30 @@ impl Acquisition<'_> {
                     busy: Some(Box::new(busy)),
                 }
             }
-            Err(why) => Error::store("acquire", &self.key, why),
+            Err(why) => self.failed(why),
         }
     }
+
+    fn failed(&self, why: StoreError) -> Error {
+        Error::store("acquire", &self.key, why)
+    }
+}
+
+/// What an acquisition remembers between attempts.
+#[derive(Default)]
+struct Retry {
+    last: Option<Refusal>,
+    /// Consecutive transient failures.
+    failures: u32,
+    /// Consecutive notifications without a grant.
+    idle_wakes: u32,
+}
+
+/// What a waiter far back in the queue adds to [`safety_retry`], unless it is the first of its client. If
+/// all retried every 10 s, requests would grow with the queue, and their cost with its square.
+fn extra_delay(busy: &Busy) -> Option<Duration> {
+    let beyond = busy.position?.checked_sub(500)?;
+    Some((Duration::from_millis(20) * beyond).min(Duration::from_secs(30)))
 }
 
 /// How long a waiter sleeps without a notification: until the lease and the claim windows of those
@@ -329,10 +484,6 @@ fn safety_retry(busy: &Busy) -> Duration {
 fn backoff(failures: u32) -> Duration {
     let step = Duration::from_millis(25) * 2_u32.saturating_pow(failures.min(8));
     jitter(step.min(Duration::from_secs(2)))
-}
-
-fn jitter(most: Duration) -> Duration {
-    most.mul_f64(0.1 + 0.9 * fastrand::f64())
 }
 
 #[cfg(test)]

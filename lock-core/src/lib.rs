@@ -10,6 +10,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod acquire;
+mod admission;
 mod answer;
 #[doc(hidden)]
 pub mod backend;
@@ -32,7 +33,6 @@ mod id;
 mod info;
 mod key;
 mod lease;
-mod local_queue;
 mod lost;
 mod majority;
 mod memory;
@@ -40,6 +40,7 @@ mod metrics;
 mod millis;
 mod mode;
 mod once;
+mod options;
 mod owner;
 mod pending;
 mod random_ids;

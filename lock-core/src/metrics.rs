@@ -28,6 +28,8 @@ pub(crate) struct Metrics {
     acquires: [Counter; Outcome::ALL.len()],
     wait: Histogram,
     queue: Histogram,
+    local_waiters: Gauge,
+    shed: [Counter; Shed::ALL.len()],
     held: Gauge,
     hold: Histogram,
     renewals: [Counter; RENEWALS.len()],
@@ -57,6 +59,18 @@ impl Outcome {
         "failed",
         "cancelled",
     ];
+}
+
+/// Why a call ended without a request to the store.
+#[derive(Clone, Copy)]
+pub(crate) enum Shed {
+    /// It gave up as a local waiter.
+    Overload,
+    MaxWaiters,
+}
+
+impl Shed {
+    const ALL: [&'static str; 2] = ["overload", "max_waiters"];
 }
 
 const RENEWALS: [&str; 3] = ["renewed", "gone", "failed"];
@@ -99,6 +113,8 @@ impl Metrics {
             acquires: Outcome::ALL.map(|it| each("distlock_acquires_total", "outcome", it)),
             wait: histogram!("distlock_wait_seconds", labels.clone()),
             queue: histogram!("distlock_queue_length", labels.clone()),
+            local_waiters: gauge!("distlock_local_waiters", labels.clone()),
+            shed: Shed::ALL.map(|it| each("distlock_shed_total", "reason", it)),
             held: gauge!("distlock_held", labels.clone()),
             hold: histogram!("distlock_hold_seconds", labels.clone()),
             renewals: RENEWALS.map(|it| each("distlock_renewals_total", "outcome", it)),
@@ -119,6 +135,14 @@ impl Metrics {
     /// A first attempt found the lock busy.
     pub(crate) fn busy(&self, busy: &Busy) {
         self.queue.record(f64::from(busy.queued));
+    }
+
+    pub(crate) fn add_local_waiters(&self, count: f64) {
+        self.local_waiters.increment(count);
+    }
+
+    pub(crate) fn shed(&self, reason: Shed) {
+        self.shed[reason as usize].increment(1);
     }
 
     /// Starts to measure an acquisition; dropped before `finished`, it counts as cancelled.
@@ -257,6 +281,14 @@ fn describe() {
     describe_histogram!(
         "distlock_queue_length",
         "How many claims were in the queue when a lock was found busy."
+    );
+    describe_gauge!(
+        "distlock_local_waiters",
+        "Calls that wait in the client for admission to the store's queue."
+    );
+    describe_counter!(
+        "distlock_shed_total",
+        "Calls that ended without a request to the store, by reason."
     );
     describe_gauge!("distlock_held", "Locks held now.");
     describe_histogram!(

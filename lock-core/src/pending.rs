@@ -3,7 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    Claim, HoldId, Mode, SharedAttempt, StoreError, client::Inner, verbs, watchdog::Withdrawal,
+    Claim, HoldId, Mode, Moment, SharedAttempt, StoreError, admission::Pass, client::Inner, verbs,
+    watchdog::Withdrawal,
 };
 
 /// A claim without a guard. Dropping it takes back what the store may have of it.
@@ -16,8 +17,10 @@ pub(crate) struct Pending<'a> {
     attempts: u32,
     /// Whether an attempt that was given up may still be applied.
     attempt_in_flight: bool,
-    /// Whether it is in the client's own queue.
-    queued: bool,
+    /// How long the last attempt was allowed to take.
+    last_limit: Duration,
+    /// `None` for a claim that does not wait.
+    pass: Option<Pass<'a>>,
 }
 
 /// What the store has of a claim.
@@ -32,7 +35,12 @@ enum State {
 }
 
 impl<'a> Pending<'a> {
-    pub(crate) fn new(inner: &'a Arc<Inner>, claim: Claim, mode: Mode) -> Self {
+    pub(crate) fn new(
+        inner: &'a Arc<Inner>,
+        claim: Claim,
+        mode: Mode,
+        pass: Option<Pass<'a>>,
+    ) -> Self {
         Self {
             inner,
             claim,
@@ -40,12 +48,21 @@ impl<'a> Pending<'a> {
             state: State::Over,
             attempts: 0,
             attempt_in_flight: false,
-            queued: false,
+            last_limit: Duration::ZERO,
+            pass,
         }
     }
 
     pub(crate) fn claim(&self) -> &Claim {
         &self.claim
+    }
+
+    pub(crate) fn pass(&self) -> Option<&Pass<'a>> {
+        self.pass.as_ref()
+    }
+
+    pub(crate) fn last_limit(&self) -> Duration {
+        self.last_limit
     }
 
     pub(crate) fn attempts(&self) -> u32 {
@@ -60,6 +77,7 @@ impl<'a> Pending<'a> {
     pub(crate) async fn attempt(&mut self, limit: Duration) -> Result<SharedAttempt, StoreError> {
         let before = self.state;
         self.attempts += 1;
+        self.last_limit = limit;
         self.state = State::Unknown;
         let answer = self
             .inner
@@ -69,7 +87,9 @@ impl<'a> Pending<'a> {
                 || (),
             )
             .await;
-        self.update_queue(&answer);
+        if let (Ok(SharedAttempt::Busy(busy)), Some(pass)) = (&answer, &mut self.pass) {
+            pass.refused(busy);
+        }
         match &answer {
             Ok(SharedAttempt::Admitted(_)) => self.state = State::Known,
             Ok(SharedAttempt::Busy(_)) if self.claim.queue => self.state = State::Known,
@@ -80,31 +100,6 @@ impl<'a> Pending<'a> {
         answer
     }
 
-    /// Records what an answer says about the position in the queue.
-    fn update_queue(&mut self, answer: &Result<SharedAttempt, StoreError>) {
-        let Some(queue) = &self.inner.queue else {
-            return;
-        };
-        match answer {
-            Ok(SharedAttempt::Busy(busy)) => {
-                if let Some(position) = busy.position {
-                    queue.queued(&self.claim, position);
-                    self.queued = true;
-                }
-            }
-            Ok(SharedAttempt::Admitted(_)) => self.leave_queue(true),
-            Err(_) => {}
-        }
-    }
-
-    fn leave_queue(&mut self, granted: bool) {
-        if let Some(queue) = &self.inner.queue
-            && std::mem::take(&mut self.queued)
-        {
-            queue.left(&self.claim, granted);
-        }
-    }
-
     /// Takes the claim back in the background, and continues with a new one.
     pub(crate) fn start_over(&mut self) {
         self.withdraw();
@@ -112,18 +107,27 @@ impl<'a> Pending<'a> {
         self.claim.hold = HoldId::random();
     }
 
-    /// Takes the claim back now if one release is enough. Otherwise the watchdog does it, on drop.
-    pub(crate) async fn give_up(&mut self) {
-        if self.state == State::Known && !self.attempt_in_flight {
+    /// Withdraws the claim now if one release within `limit` is enough. Otherwise the watchdog does it, on
+    /// drop.
+    pub(crate) async fn give_up(&mut self, limit: Duration) {
+        self.pass = None;
+        if self.state == State::Known && !self.attempt_in_flight && !limit.is_zero() {
             let release = verbs::release(&*self.inner.store, &self.claim, self.mode);
-            if self.inner.send(release).await.is_ok() {
+            if self.inner.send_within(limit, release, || ()).await.is_ok() {
                 self.state = State::Over;
             }
         }
     }
 
     /// A guard is responsible for the claim from now on, also for an attempt in flight.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn granted(&mut self, now: Moment) {
+        if let Some(pass) = self.pass.take() {
+            pass.granted(now);
+        }
+        self.settle();
+    }
+
+    fn settle(&mut self) {
         self.state = State::Over;
         self.attempt_in_flight = false;
     }
@@ -153,7 +157,6 @@ impl<'a> Pending<'a> {
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
-        self.leave_queue(false);
         self.withdraw();
     }
 }

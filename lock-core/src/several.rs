@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use futures_util::future::{join_all, select_all};
 
-use crate::{Error, LockClient, LockGuard, LockKey, LostReason, Result, RunError, Wait};
+use crate::{
+    Error, LockClient, LockGuard, LockKey, LostReason, Mode, Result, RunError, Wait,
+    options::AcquireOptions,
+};
 
 /// The options of an acquisition of several locks; [`acquire`](AcquireAll::acquire) starts it.
 ///
@@ -14,10 +17,9 @@ use crate::{Error, LockClient, LockGuard, LockKey, LostReason, Result, RunError,
 #[must_use = "nothing is acquired before `acquire`, `try_acquire` or `run` is called"]
 pub struct AcquireAll {
     client: LockClient,
-    /// Whether each lock is shared with other readers; or why a key is invalid.
-    keys: Result<BTreeMap<LockKey, bool>>,
-    ttl: Duration,
-    wait: Wait,
+    /// The mode of each lock, or why a key is invalid.
+    keys: Result<BTreeMap<LockKey, Mode>>,
+    options: AcquireOptions,
 }
 
 impl LockClient {
@@ -39,12 +41,11 @@ impl LockClient {
         K: TryInto<LockKey>,
         Error: From<K::Error>,
     {
-        let options = &self.inner.options;
-        let keys = keys.into_iter().map(|key| Ok((key.try_into()?, false)));
+        let keys = keys.into_iter();
+        let keys = keys.map(|key| Ok((key.try_into()?, Mode::Exclusive)));
         AcquireAll {
             keys: keys.collect(),
-            ttl: options.ttl,
-            wait: options.wait,
+            options: AcquireOptions::of(&self.inner),
             client: self.clone(),
         }
     }
@@ -60,7 +61,7 @@ impl AcquireAll {
     {
         if let Ok(keys) = &mut self.keys {
             match key.try_into() {
-                Ok(key) => drop(keys.entry(key).or_insert(true)),
+                Ok(key) => drop(keys.entry(key).or_insert(Mode::READ)),
                 Err(why) => self.keys = Err(why.into()),
             }
         }
@@ -69,13 +70,13 @@ impl AcquireAll {
 
     /// The length of each lease, as [`Acquire::ttl`](crate::Acquire::ttl).
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = ttl;
+        self.options.ttl = ttl;
         self
     }
 
     /// How long to wait for all of them together; a [`Duration`] is a limit.
     pub fn wait(mut self, wait: impl Into<Wait>) -> Self {
-        self.wait = wait.into();
+        self.options.wait = wait.into();
         self
     }
 
@@ -90,21 +91,18 @@ impl AcquireAll {
     ///
     /// When dropped, everything is released in the background.
     pub async fn acquire(self) -> Result<GuardSet> {
-        let clock = self.client.inner.clock.clone();
-        let started = clock.now();
-        let mut set = GuardSet(Vec::new());
-        for (key, is_shared) in self.keys? {
-            let wait = match self.wait {
-                // Never zero, which means `Wait::No`: the error would be `Busy`, not `Timeout`.
-                Wait::AtMost(limit) if !limit.is_zero() => {
-                    let left = (started + limit).since(clock.now());
-                    Wait::AtMost(left.max(Duration::from_millis(1)))
-                }
-                wait => wait,
-            };
-            let one = self.client.lock(key).ttl(self.ttl).wait(wait);
-            let one = if is_shared { one.shared() } else { one };
-            set.0.push(one.acquire().await?);
+        let inner = &self.client.inner;
+        let start = |(key, mode)| self.options.start(inner, key, mode);
+        let all: Vec<_> = self.keys?.into_iter().map(start).collect::<Result<_>>()?;
+        // Wait for admission to congested locks before acquiring any. Otherwise every arrival would
+        // acquire and release the locks that come before a congested one.
+        let mut passes = Vec::with_capacity(all.len());
+        for one in &all {
+            passes.push(one.pass_if_congested().await?);
+        }
+        let mut set = GuardSet(Vec::with_capacity(all.len()));
+        for (one, pass) in all.into_iter().zip(passes) {
+            set.0.push(one.resume().acquire(pass).await?);
         }
         match set.lost_one() {
             Some(why) => Err(why),

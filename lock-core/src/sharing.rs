@@ -206,6 +206,7 @@ impl LockGuard {
             .lock(claim.key)
             .owner(claim.owner)
             .ttl(claim.ttl.as_duration());
+        acquire.options.is_upgrade = true;
         if held.max_hold_end != Moment::NEVER {
             acquire = acquire.max_hold(held.max_hold_end.since(inner.clock.now()));
         }

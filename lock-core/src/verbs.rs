@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures_util::future::join;
 
 use crate::{
-    Attempt, Claim, DistributedLock, Membership, Mode, Release, Renewal, SharedAttempt, StoreError,
-    held::Held,
+    Attempt, Claim, DistributedLock, LockKey, Membership, Mode, OwnerId, Release, Renewal,
+    SharedAttempt, Sharing, StoreError, held::Held,
 };
 
 pub(crate) async fn acquire(
@@ -38,6 +38,20 @@ pub(crate) async fn release(
     } else {
         store.release_shared(claim).await
     }
+}
+
+/// The owners that hold a lock, in any mode.
+pub(crate) async fn holders(
+    store: &dyn DistributedLock,
+    key: &LockKey,
+) -> Result<Vec<OwnerId>, StoreError> {
+    let holder = store.inspect(key).await?.and_then(|info| info.holder);
+    let owner = holder.map(|holder| holder.owner);
+    if owner != Some(OwnerId::GROUP) || store.capabilities().sharing == Sharing::None {
+        return Ok(owner.into_iter().collect());
+    }
+    let members = store.inspect_group(key).await?.members;
+    Ok(members.iter().map(|member| member.owner).collect())
 }
 
 /// Renews one lock with a claim of its own.

@@ -7,7 +7,9 @@ mod common;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::{Fault, Faulty, MS};
-use lock_core::{DistributedLock, Error, LockClient, LockClientBuilder, LostReason, MemoryLock};
+use lock_core::{
+    DistributedLock, Error, LockClient, LockClientBuilder, LostReason, ManualClock, MemoryLock,
+};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 
 fn client(
@@ -127,6 +129,29 @@ async fn a_scripted_scenario_is_counted_exactly() {
         ("releases_total{outcome=released}", 1.0),
     ]);
     assert_eq!(counts, exact);
+}
+
+#[tokio::test]
+async fn local_waiters_and_shed_calls_are_counted() {
+    let store = Arc::new(MemoryLock::new());
+    // A clock that stands still admits no paced waiter.
+    let (client, snapshotter) = client(store, |options| {
+        options.clock(Arc::new(ManualClock::new())).max_waiters(70)
+    });
+    let _held = client.acquire("a").await.unwrap();
+    let mut waiters = Vec::new();
+    for _ in 0..73 {
+        let mut waiter = client.lock("a").into_future();
+        if futures_util::poll!(&mut waiter).is_pending() {
+            waiters.push(waiter);
+        }
+    }
+    waiters.truncate(68);
+    let counts = seen(&snapshotter);
+    assert_eq!(counts["distlock_attempts_total{}"], 1.0 + 64.0);
+    assert_eq!(counts["distlock_local_waiters{}"], 4.0);
+    assert_eq!(counts["distlock_shed_total{reason=overload}"], 2.0);
+    assert_eq!(counts["distlock_shed_total{reason=max_waiters}"], 3.0);
 }
 
 /// Every failure and every loss once.

@@ -125,6 +125,8 @@ fn values(config: &LockConfig) -> Vec<(&'static str, Value)> {
         ("operation_timeout", Time(config.operation_timeout)),
         ("max_holds", Count(config.max_holds.into())),
     ];
+    let max_waiters = config.max_waiters.map(|max| Count(max.into()));
+    values.extend(max_waiters.map(|max| ("max_waiters", max)));
     let wait = match config.wait {
         Wait::AtMost(limit) => Some(limit),
         Wait::No | Wait::Forever => None,

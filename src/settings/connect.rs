@@ -18,7 +18,11 @@ impl LockConfig {
             .wait(self.wait)
             .operation_timeout(self.operation_timeout)
             .max_holds(self.max_holds)
+            .strict_fifo(self.strict_fifo)
             .metrics_by_key(self.metrics_by_key);
+        if let Some(limit) = self.max_waiters {
+            client = client.max_waiters(limit);
+        }
         if let Some(limit) = self.max_hold {
             client = client.max_hold(limit);
         }

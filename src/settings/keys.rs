@@ -210,6 +210,18 @@ pub(super) const KEYS: &[Key] = &[
         "Maximum hold count of a reentrant lock.",
     ),
     key(
+        "max_waiters",
+        Range::Count(1, u32::MAX as u64),
+        "",
+        "Maximum number of waiters per client and lock; further calls fail with `Busy`.",
+    ),
+    key(
+        "strict_fifo",
+        FLAG,
+        "false",
+        "Keeps FIFO order even in overload, at the cost of throughput.",
+    ),
+    key(
         "label",
         Range::Text("1 to 255 bytes without control characters"),
         "",

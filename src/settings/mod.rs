@@ -107,6 +107,10 @@ pub struct LockConfig {
     pub operation_timeout: Duration,
     /// How often an owner may enter one lock.
     pub max_holds: u32,
+    /// How many calls of one client may be waiting for one lock; `None` for no limit.
+    pub max_waiters: Option<u32>,
+    /// Whether every waiter joins the store's queue at once, even in overload.
+    pub strict_fifo: bool,
     /// A name that others see when they inspect a lock, and the label `client` of metrics.
     pub label: Option<String>,
     /// Whether every metric has the lock's key as a label.
@@ -141,6 +145,8 @@ impl Default for LockConfig {
             renewal: None,
             operation_timeout: Duration::from_secs(5),
             max_holds: 1000,
+            max_waiters: None,
+            strict_fifo: false,
             label: None,
             metrics_by_key: false,
             tls: None,

@@ -40,7 +40,7 @@ fn the_dashboard_shows(exported: &BTreeSet<Series>) {
     }
     let exported: BTreeSet<_> = exported.iter().map(|(name, _)| name.clone()).collect();
     assert_eq!(shown, exported);
-    assert_eq!(shown.len(), 14, "{shown:?}");
+    assert_eq!(shown.len(), 16, "{shown:?}");
 }
 
 /// docs/metrics.md has a row for every metric, which names its labels.

@@ -233,7 +233,7 @@ pub async fn a_client_takes_over_when_a_lease_ends(subject: &dyn Subject) {
     guard.release().await.expect("it was held");
 }
 
-/// Twenty waiters that give up leave the queue at once, and do not delay the next one. Clauses 8 and 12.
+/// Twenty waiters that give up leave the queue, and do not delay the next one. Clauses 8 and 12.
 pub async fn clients_that_give_up_leave_no_trace(subject: &dyn Subject) {
     let key = key("given-up");
     let holder = Actor::open(subject, &key, "holder").await;
@@ -246,7 +246,9 @@ pub async fn clients_that_give_up_leave_no_trace(subject: &dyn Subject) {
     for refused in refusals.await {
         assert!(matches!(refused, Err(Error::Timeout { .. })), "{refused:?}");
     }
-    assert_eq!(holder.sees().await.waiters, []);
+    // A call does not wait for a slow withdrawal.
+    let is_empty = async || holder.sees().await.waiters.is_empty();
+    until("all have left the queue", is_empty).await;
     holder.leaves().await;
     holder.rival("next").enters().await;
 }

@@ -46,6 +46,7 @@
 //! | 6 | the client's monotonic clock ends trust | [`guard`] |
 //! | 7 | only owner and hold | [`ownership`] |
 //! | 8, 9, 11 | first come, first served; notifications are hints; no connection per waiter | [`queue`], [`client`] |
+//! | 8, 11, 12 | overload and large groups | [`overload`] |
 //! | 10 | names are exact | [`names`] |
 //! | 12 | drop anything, any time | [`cancel`], [`guard`] |
 //! | 13 | errors keep their kinds | [`errors`] |
@@ -64,6 +65,7 @@ pub mod lease;
 pub mod limits;
 pub mod names;
 pub mod operator;
+pub mod overload;
 pub mod ownership;
 pub mod queue;
 pub mod reentry;
@@ -155,6 +157,14 @@ macro_rules! __with_behaviours {
             queue::a_waiter_gets_a_lock_whose_lease_ends,
             queue::a_waiter_may_wait_longer_than_its_ttl,
             queue::many_locks_and_waiters_share_one_handle,
+
+            overload::waiters_that_give_up_cost_few_requests,
+            overload::sets_that_give_up_cost_few_requests,
+            overload::a_paced_burst_keeps_its_order,
+            overload::overload_shuts_out_neither_patient_waiters_nor_holders,
+            overload::strict_fifo_queues_all_waiters_up_to_their_limit,
+            overload::a_future_that_is_not_polled_stalls_no_other_lock,
+            overload::a_large_group_enters_renews_and_leaves,
 
             names::different_names_are_different_locks,
             names::long_names_differ_in_their_last_byte,

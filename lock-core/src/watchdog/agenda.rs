@@ -1,7 +1,7 @@
 //! What the watchdog has to do, and when: plain state without I/O, clocks or tasks.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     mem,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -24,7 +24,9 @@ pub(crate) struct Agenda {
     connect_at: Option<Moment>,
     /// Whether a renewal was answered before.
     connected: bool,
-    withdrawals: Vec<Withdrawal>,
+    /// By their time, then in the order in which they were planned.
+    withdrawals: BTreeMap<(Moment, u64), Withdrawal>,
+    last_withdrawal: u64,
     /// How many withdrawals are in flight.
     withdrawing: usize,
     /// Until when the watchdog sleeps.
@@ -142,6 +144,10 @@ impl Withdrawal {
     /// Whether this is the release of a guard that was dropped, before any repetition.
     pub(crate) fn is_first_for_guard(&self) -> bool {
         self.of_guard && self.tries == 0
+    }
+
+    pub(crate) fn is_of_waiter(&self) -> bool {
+        self.queued_until.is_some()
     }
 
     /// When it is given up.
@@ -266,14 +272,16 @@ impl Agenda {
     }
 
     pub(crate) fn withdraw(&mut self, withdrawal: Withdrawal) {
-        self.withdrawals.push(withdrawal);
+        self.last_withdrawal += 1;
+        let key = (withdrawal.at, self.last_withdrawal);
+        self.withdrawals.insert(key, withdrawal);
     }
 
     /// The client is gone: finish soon. Uncertain withdrawals are repeated for two more seconds.
     pub(crate) fn close(&mut self, now: Moment) {
         self.closing = true;
-        self.withdrawals.retain(|w| !w.delayed || w.at <= now);
-        for withdrawal in &mut self.withdrawals {
+        self.withdrawals.retain(|_, w| !w.delayed || w.at <= now);
+        for withdrawal in self.withdrawals.values_mut() {
             withdrawal.hurry(now);
         }
     }
@@ -284,7 +292,7 @@ impl Agenda {
         self.withdrawing == 0
             && self
                 .withdrawals
-                .iter()
+                .values()
                 .all(|w| w.confirmed || w.delayed && w.tries == 0)
     }
 
@@ -295,17 +303,16 @@ impl Agenda {
         if !renew.is_empty() {
             self.take_early(now, &mut renew);
         }
-        let (withdraw, later) = mem::take(&mut self.withdrawals)
-            .into_iter()
-            .partition::<Vec<_>, _>(|w| w.at <= now);
-        self.withdrawals = later;
+        let later = self.withdrawals.split_off(&(now, u64::MAX));
+        let due = mem::replace(&mut self.withdrawals, later);
+        let withdraw: Vec<_> = due.into_values().collect();
         self.withdrawing += withdraw.len();
         if self.watched.is_empty() || !renew.is_empty() {
             self.connect_at = None;
         }
         let connect = self.connect_at.take_if(|at| *at <= now);
 
-        let next_withdrawal = self.withdrawals.iter().map(|w| w.at);
+        let next_withdrawal = self.withdrawals.keys().next().map(|(at, _)| *at);
         let next = self
             .due
             .first()
@@ -429,7 +436,7 @@ impl Agenda {
             withdrawal.hurry(now);
         }
         if !done && withdrawal.at <= withdrawal.end() {
-            self.withdrawals.push(withdrawal);
+            self.withdraw(withdrawal);
         } else if let Err(why) = answer {
             tracing::warn!(%key, %why, "a claim could not be withdrawn; its lease will end by itself");
         }

@@ -20,6 +20,7 @@ use crate::{
     Asker, Attempt, Busy, Capabilities, Claim, Clock, DistributedLock, Durability, FencingToken,
     HoldId, LockInfo, LockKey, LockPage, LostReason, Mode, Moment, OwnerId, Page, Release, Renewal,
     StoreError, TokenSource, Ttl,
+    admission::{Admission, Limits},
     held::{GrantInfo, Held, LeaseStart, Terms},
     metrics::Metrics,
 };
@@ -156,6 +157,11 @@ impl Stage {
                 Arc::new(store.clone()),
                 Arc::new(Still),
                 metrics.clone(),
+                Arc::new(Admission::new(
+                    Limits::default(),
+                    Arc::new(Still),
+                    metrics.clone(),
+                )),
                 limit,
             ),
             store,

@@ -26,6 +26,7 @@ pub(crate) use agenda::Withdrawal;
 
 use crate::{
     Clock, DistributedLock, StoreError,
+    admission::Admission,
     held::{Held, LeaseStart},
     metrics::Metrics,
 };
@@ -44,6 +45,7 @@ struct Shared {
     store: Arc<dyn DistributedLock>,
     clock: Arc<dyn Clock>,
     metrics: Arc<Metrics>,
+    admission: Arc<Admission>,
     operation_timeout: Duration,
     agenda: Mutex<Agenda>,
     /// Wakes the thread.
@@ -59,6 +61,7 @@ impl Watchdog {
         store: Arc<dyn DistributedLock>,
         clock: Arc<dyn Clock>,
         metrics: Arc<Metrics>,
+        admission: Arc<Admission>,
         operation_timeout: Duration,
     ) -> Self {
         Self {
@@ -66,6 +69,7 @@ impl Watchdog {
                 store,
                 clock,
                 metrics,
+                admission,
                 operation_timeout,
                 agenda: Mutex::default(),
                 wake: Notify::new(),

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::timeout};
 
 use super::{Shared, Withdrawal};
-use crate::{DistributedLock, Moment, Renewal, StoreError, held::Held, verbs};
+use crate::{DistributedLock, LockKey, Moment, Renewal, StoreError, held::Held, verbs};
 
 /// Runs until the client is gone and nothing is left to do.
 pub(super) fn run(shared: &Shared) {
@@ -29,10 +29,14 @@ pub(super) fn run(shared: &Shared) {
 /// and be repeated, for ever.
 const MOST_IN_FLIGHT: usize = 2_500;
 
+/// How many waiters are withdrawn at once. Renewals and releases must not queue behind thousands of them.
+const MAX_WITHDRAWING: usize = 256;
+
 pub(super) async fn rounds(shared: &Shared) {
     let handle = Handle::default();
     let mut jobs = FuturesUnordered::<BoxFuture<'_, ()>>::new();
     let mut server_changed = server_changed(shared);
+    let mut tick = pin!(shared.admission.tick_is_due());
     loop {
         let round = shared.agenda.lock().round(shared.clock.now());
         if let Some(held) = round.connect {
@@ -51,6 +55,12 @@ pub(super) async fn rounds(shared: &Shared) {
         tokio::select! {
             () = shared.wake.notified() => {}
             () = shared.clock.sleep_until(round.next) => {}
+            () = &mut tick => {
+                for key in shared.admission.tick() {
+                    jobs.push(look_up_holders(shared, &handle, key).boxed());
+                }
+                tick.set(shared.admission.tick_is_due());
+            }
             () = &mut server_changed => {
                 let locks = shared.agenda.lock().renew_all(shared.clock.now());
                 tracing::warn!(locks, "the store is another server now; every lock is renewed");
@@ -90,6 +100,8 @@ struct Handle {
     attempts: Mutex<Vec<Opening>>,
     /// A permit for each lock that may be renewed now.
     in_flight: Semaphore,
+    /// A permit for each waiter that may be withdrawn now.
+    withdrawing: Semaphore,
 }
 
 impl Default for Handle {
@@ -98,6 +110,7 @@ impl Default for Handle {
             store: Mutex::default(),
             attempts: Mutex::default(),
             in_flight: Semaphore::new(MOST_IN_FLIGHT),
+            withdrawing: Semaphore::new(MAX_WITHDRAWING),
         }
     }
 }
@@ -243,15 +256,22 @@ async fn send(store: &dyn DistributedLock, locks: &[Arc<Held>], limit: Duration)
     all
 }
 
-async fn withdraw(shared: &Shared, handle: &Handle, withdrawal: Withdrawal) {
-    let (claim, mode) = (withdrawal.claim(), withdrawal.mode());
+/// Sends one request on the watchdog's handle, within the operation timeout.
+async fn request<T, F>(
+    shared: &Shared,
+    handle: &Handle,
+    send: impl FnOnce(Arc<dyn DistributedLock>) -> F,
+) -> Result<T, StoreError>
+where
+    F: Future<Output = Result<T, StoreError>>,
+{
     let mut used = None;
     let work = async {
         let store = used.insert(handle.get(shared).await?);
-        verbs::release(&**store, claim, mode).await
+        send(store.clone()).await
     };
     let limit = shared.operation_timeout;
-    let answer = match timeout(limit, AssertUnwindSafe(work).catch_unwind()).await {
+    match timeout(limit, AssertUnwindSafe(work).catch_unwind()).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(_)) => Err(StoreError::transient("the store panicked")),
         Err(_) => {
@@ -260,7 +280,28 @@ async fn withdraw(shared: &Shared, handle: &Handle, withdrawal: Withdrawal) {
             }
             Err(StoreError::transient("no answer in time"))
         }
+    }
+}
+
+/// Tells admission control who holds a lock.
+async fn look_up_holders(shared: &Shared, handle: &Handle, key: LockKey) {
+    let key = &key;
+    let holders =
+        |store: Arc<dyn DistributedLock>| async move { verbs::holders(&*store, key).await };
+    let holders = request(shared, handle, holders).await;
+    shared.admission.looked_up(key, holders.ok());
+}
+
+async fn withdraw(shared: &Shared, handle: &Handle, withdrawal: Withdrawal) {
+    let _permit = if withdrawal.is_of_waiter() {
+        Some(handle.withdrawing.acquire().await)
+    } else {
+        None
     };
+    let (claim, mode) = (withdrawal.claim(), withdrawal.mode());
+    let release =
+        |store: Arc<dyn DistributedLock>| async move { verbs::release(&*store, claim, mode).await };
+    let answer = request(shared, handle, release).await;
     if withdrawal.is_first_for_guard() {
         shared.metrics.of(&withdrawal.claim().key).released(&answer);
     }

@@ -5,6 +5,7 @@
 mod acquire;
 #[path = "../common/mod.rs"]
 mod common;
+mod deadline;
 mod release;
 mod renew;
 
