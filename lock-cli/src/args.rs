@@ -277,13 +277,14 @@ Command environment:
   The command inherits the caller's environment, plus DISTLOCK_KEY, DISTLOCK_TOKEN (the fencing
   token; send it with every write) and DISTLOCK_OWNER, which makes a nested `distlock run` on the
   same key reentrant. DISTLOCK_OUTER does the same for enclosing locks with other keys.
-  DISTLOCK_URL is inherited, but --store is not passed on.
+  DISTLOCK_URL is inherited, with a relative SQLite path made absolute. --store is not passed on.
 
 Signals and job control:
   The command runs in a new process group. HUP, INT, QUIT, TERM, USR1, USR2 and WINCH are forwarded
   to it, and the lock is renewed until the group exits. On a terminal, the group runs in the
-  foreground and receives Ctrl-C and Ctrl-Z directly. A stopped job's lock is not renewed: if the
-  lease expires before `fg`, the command is killed.
+  foreground and receives Ctrl-C and Ctrl-Z directly. After the release, Ctrl-C also reaches the
+  calling script. A stopped job's lock is not renewed: if the lease expires before `fg`, the command
+  is killed.
 
 Lock loss:
   The group gets SIGTERM, then SIGKILL after --grace. If renewals fail, both are sent before the

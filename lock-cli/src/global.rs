@@ -20,7 +20,8 @@ pub(crate) struct Global {
 
     /// An application's configuration file, to use the same locks
     ///
-    /// `distlock config` shows the effective settings, including those from the environment.
+    /// Either the file, DISTLOCK_URL or --store must name the store. `distlock config` shows the effective
+    /// settings, including those from the environment.
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
 

@@ -7,6 +7,7 @@ use std::{
     os::unix::process::CommandExt,
     path::PathBuf,
     process::{Child, Command, Stdio},
+    time::{Duration, Instant},
 };
 
 use distlock::Moment;
@@ -16,12 +17,13 @@ use rustix::{
     io::Errno,
     process::{
         Pid, Signal, WaitOptions, WaitStatus, kill_process_group, test_kill_process_group, wait,
+        waitpid,
     },
 };
 
-use tokio::net::unix::pipe::Receiver;
+use tokio::{net::unix::pipe::Receiver, time::sleep};
 
-use crate::{keeper, terminal, unit_signals};
+use crate::{keeper, keyboard::INTERRUPTED, terminal, unit_signals};
 
 /// A process group with a [keeper] as its leader. It is killed when this is dropped.
 #[derive(Debug)]
@@ -148,9 +150,28 @@ impl Group {
 
     /// Tells the keeper to kill the group at `end`.
     pub(crate) fn keep_until(&self, end: Moment) {
+        self.tell_keeper(&keeper::message(end));
+    }
+
+    fn tell_keeper(&self, message: &[u8]) {
         if let Some(mut lifeline) = self.keeper.stdin.as_ref() {
-            let _ = lifeline.write_all(&keeper::message(end));
+            let _ = lifeline.write_all(message);
         }
+    }
+
+    /// Makes the keeper exit, and returns whether the group has received SIGINT.
+    pub(crate) async fn was_interrupted(&mut self) -> bool {
+        // A stopped keeper does not answer.
+        let give_up_at = Instant::now() + Duration::from_secs(1);
+        self.tell_keeper(&keeper::QUIT);
+        while self.is_kept && Instant::now() < give_up_at {
+            if let Ok(Some((_, status))) = waitpid(Some(self.id), WaitOptions::NOHANG) {
+                self.is_kept = false;
+                return change(status) == Some(Change::Ended(INTERRUPTED));
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+        false
     }
 
     /// Collects the changes of all child processes, and returns that of `command`.

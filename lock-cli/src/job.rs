@@ -87,6 +87,8 @@ pub(crate) struct Ended {
     pub(crate) is_warned: bool,
     /// Whether all processes of its group have ended.
     pub(crate) is_over: bool,
+    /// Whether its group received SIGINT while it was in the foreground.
+    pub(crate) was_interrupted: bool,
 }
 
 /// A command that runs under a lock.
@@ -177,20 +179,20 @@ impl<'a> Job<'a> {
                 }
             }
         };
-        if let Some(terminal) = &self.terminal {
-            terminal.take_back(self.group.id());
-        }
+        let was_in_foreground = self.take_terminal_back();
         if !self.is_settled && self.policy.kills() && self.guard.valid_for() <= self.policy.margin {
             // This process was stopped for too long, and the keeper has killed the command.
             let lost = timeout(Duration::ZERO, self.guard.lost()).await.ok();
             self.end_for(lost);
         }
+        let was_interrupted = was_in_foreground && self.group.was_interrupted().await;
         let is_over = self.end_group(signals).await;
         Ended {
             code,
             is_warned: self.is_settled && self.lost.is_none(),
             lost: self.lost,
             is_over,
+            was_interrupted,
         }
     }
 
@@ -272,9 +274,7 @@ impl<'a> Job<'a> {
             return;
         }
         self.is_stopping = false;
-        if let Some(terminal) = &self.terminal {
-            terminal.take_back(self.group.id());
-        }
+        self.take_terminal_back();
         // Stops this process as well, so that the shell sees a stopped job. There is no handler for SIGTTIN,
         // and the system ignores it if no shell could continue the job. After `fg`, this continues with the
         // next line.
@@ -298,6 +298,12 @@ impl<'a> Job<'a> {
         let given = terminal.is_some_and(|terminal| terminal.hand_over(self.group.id()));
         self.has_terminal |= given;
         given
+    }
+
+    /// Returns whether the group was in the foreground.
+    fn take_terminal_back(&self) -> bool {
+        let terminal = self.terminal.as_ref();
+        terminal.is_some_and(|terminal| terminal.take_back(self.group.id()))
     }
 
     /// Warns about processes that the command has left behind, since they are ended now. For example, a

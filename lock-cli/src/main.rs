@@ -15,6 +15,7 @@ mod global;
 mod group;
 mod job;
 mod keeper;
+mod keyboard;
 mod nested;
 #[cfg(any(feature = "serve", feature = "watch"))]
 mod observe;

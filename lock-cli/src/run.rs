@@ -13,15 +13,29 @@ use crate::{
     failure::{Failure, Kind, not_executed, warn, with_causes},
     group::Group,
     job::{Ended, Job, Policy},
+    keyboard::Keyboard,
     nested::OuterLocks,
     signals::Signals,
     start::Start,
-    store::Store,
+    store::{self, Store},
     terminal, waiting,
 };
 
 /// Returns the exit code of the command.
 pub(crate) async fn run(args: Run, store: &Store) -> Result<i32, Failure> {
+    let signals = Signals::forwarded().map_err(cannot_start)?;
+    let mut keyboard = Keyboard::watch().map_err(cannot_start)?;
+    let code = acquire_and_run(args, store, signals, &mut keyboard).await;
+    keyboard.propagate(code.as_ref().ok().copied());
+    code
+}
+
+async fn acquire_and_run(
+    args: Run,
+    store: &Store,
+    mut signals: Signals,
+    keyboard: &mut Keyboard,
+) -> Result<i32, Failure> {
     let outer_locks = OuterLocks::from_env()?;
     let key = &args.claim.key;
     let ttl = args.claim.ttl.unwrap_or(store.settings.config.ttl);
@@ -32,7 +46,6 @@ pub(crate) async fn run(args: Run, store: &Store) -> Result<i32, Failure> {
         None => Wait::Forever,
     };
 
-    let mut signals = Signals::forwarded().map_err(cannot_start)?;
     // Started before the lock is acquired, so that it takes no time under the lock.
     let group = Group::start().map_err(cannot_start)?;
 
@@ -60,7 +73,18 @@ pub(crate) async fn run(args: Run, store: &Store) -> Result<i32, Failure> {
         never = waiting::show(&client, key, owner, store.json) => match never {},
     };
     let code = match guard {
-        Ok(Ok(guard)) => run_under(guard, group, outer_locks, policy, &args, &mut signals).await,
+        Ok(Ok(guard)) => {
+            run_under(
+                guard,
+                group,
+                outer_locks,
+                policy,
+                &args,
+                &mut signals,
+                keyboard,
+            )
+            .await
+        }
         Ok(Err(signal)) => Ok(128 + signal),
         Err(why) => Err(why.into()),
     };
@@ -117,11 +141,14 @@ async fn run_under(
     policy: Policy,
     args: &Run,
     signals: &mut Signals,
+    keyboard: &mut Keyboard,
 ) -> Result<i32, Failure> {
     group.ready().map_err(cannot_start)?;
+    let mut environment = outer_locks.environment(guard.key(), guard.token(), guard.owner());
+    environment.extend(store::absolute_url_variable());
     let start = Start {
         command: &args.command,
-        environment: outer_locks.environment(guard.key(), guard.token(), guard.owner()),
+        environment,
         takes_terminal: terminal::is_to_be_given(),
         json: policy.json,
     };
@@ -133,8 +160,10 @@ async fn run_under(
             lost: None,
             is_warned: false,
             is_over: true,
+            was_interrupted: false,
         },
     };
+    keyboard.command_interrupted = ended.was_interrupted;
     release(guard, ended, policy).await
 }
 

@@ -26,10 +26,8 @@ impl Signals {
     /// then ignores them as well.
     pub(crate) fn not_ignored(kinds: impl IntoIterator<Item = SignalKind>) -> io::Result<Self> {
         let ignored = ignored();
-        Self::of(kinds.into_iter().filter(|kind| {
-            let bit = kind.as_raw_value() - 1;
-            ignored & (1 << bit) == 0
-        }))
+        let kinds = kinds.into_iter();
+        Self::of(kinds.filter(|kind| ignored & bit(kind.as_raw_value()) == 0))
     }
 
     pub(crate) fn of(kinds: impl IntoIterator<Item = SignalKind>) -> io::Result<Self> {
@@ -69,6 +67,15 @@ impl Signals {
             }
         }
     }
+}
+
+/// Whether this process ignores a signal.
+pub(crate) fn is_ignored(signal: i32) -> bool {
+    ignored() & bit(signal) != 0
+}
+
+fn bit(signal: i32) -> u64 {
+    1 << (signal - 1)
 }
 
 /// The signals that this process ignores since its start, one bit each; none without /proc.

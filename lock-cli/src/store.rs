@@ -62,6 +62,14 @@ impl Store {
             ));
         }
         let is_default = origin(&settings, "url") == Some(BY_DEFAULT);
+        if let Some(file) = global.config.as_ref().filter(|_| is_default) {
+            // The file suggests a shared store, and the default one excludes no other machines.
+            return Err(usage(&format!(
+                "{} has no `url` and DISTLOCK_URL is not set; set one of them, to `sqlite:` for the \
+                 per-user file",
+                file.display()
+            )));
+        }
         for what in &settings.passed_over {
             warn(global.json, what);
         }
@@ -130,6 +138,32 @@ pub(crate) fn config(global: &Global) -> Result<i32, Failure> {
         show::settings(&store.name(), settings)
     })?;
     Ok(0)
+}
+
+/// A replacement for an inherited `DISTLOCK_URL` that names a relative SQLite file, so that a nested command
+/// finds the same file from any directory.
+#[cfg(feature = "sqlite")]
+pub(crate) fn absolute_url_variable() -> Option<(&'static str, String)> {
+    use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'?').add(b'#');
+    let url = env::var(VARIABLE).ok()?;
+    let store = distlock::sqlite::SqliteLockBuilder::from_url(&url).ok()?;
+    let path = Some(store.path()).filter(|path| path.is_relative())?;
+    let path = std::path::absolute(path).ok()?;
+    // A URL parser removes `..` textually, which is wrong after a symbolic link.
+    let path = match path.parent()?.canonicalize() {
+        Ok(directory) => directory.join(path.file_name()?),
+        Err(_) => path,
+    };
+    let path = utf8_percent_encode(path.to_str()?, ESCAPED);
+    let query = url.find('?').map_or("", |start| &url[start..]);
+    Some((VARIABLE, format!("sqlite://{path}{query}")))
+}
+
+#[cfg(not(feature = "sqlite"))]
+pub(crate) fn absolute_url_variable() -> Option<(&'static str, String)> {
+    None
 }
 
 fn origin<'a>(settings: &'a StoreSettings, key: &str) -> Option<&'a str> {

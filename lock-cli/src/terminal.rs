@@ -58,11 +58,13 @@ impl Terminal {
         self.is_foreground(getpgrp()) && tcsetpgrp(&self.0, group).is_ok()
     }
 
-    /// Takes the foreground back from `group`, unless another group has it.
-    pub(crate) fn take_back(&self, group: Pid) {
-        if self.is_foreground(group) {
+    /// Takes the foreground back from `group`, unless another group has it. Returns whether `group` had it.
+    pub(crate) fn take_back(&self, group: Pid) -> bool {
+        let had_it = self.is_foreground(group);
+        if had_it {
             let _ = tcsetpgrp(&self.0, getpgrp());
         }
+        had_it
     }
 
     fn is_foreground(&self, group: Pid) -> bool {
@@ -74,6 +76,10 @@ impl Terminal {
 /// stdout are the terminal. In `distlock run … | less`, `less` needs the foreground as well, so the command
 /// only gets it when it reads.
 pub(crate) fn is_to_be_given() -> bool {
-    let is_alone = io::stdin().is_terminal() && io::stdout().is_terminal();
-    is_alone && Terminal::open().is_some_and(|terminal| terminal.is_foreground(getpgrp()))
+    io::stdin().is_terminal() && io::stdout().is_terminal() && is_in_foreground()
+}
+
+/// Whether this process's group has the foreground.
+pub(crate) fn is_in_foreground() -> bool {
+    Terminal::open().is_some_and(|terminal| terminal.is_foreground(getpgrp()))
 }

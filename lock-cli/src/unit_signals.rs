@@ -51,6 +51,13 @@ pub(crate) async fn is_sent_to_all(notes: &mut (impl AsyncRead + Unpin), signal:
     timeout(APART, noted).await.unwrap_or(false)
 }
 
+/// A signal that was sent to this process.
+pub(crate) struct Received {
+    pub(crate) number: u8,
+    /// Whether the system's or the user's systemd sent it.
+    pub(crate) is_from_systemd: bool,
+}
+
 /// Reads the blocked signals to this process.
 #[cfg(target_os = "linux")]
 pub(crate) struct BlockedSignals(nix::sys::signalfd::SignalFd);
@@ -71,14 +78,16 @@ impl BlockedSignals {
         Some(std::os::fd::AsFd::as_fd(&self.0))
     }
 
-    /// The signals that the system's or the user's systemd has sent.
-    pub(crate) fn sent_by_systemd(&self) -> impl Iterator<Item = u8> {
+    /// Consumes the pending signals.
+    pub(crate) fn received(&self) -> impl Iterator<Item = Received> {
         let signals = std::iter::from_fn(|| self.0.read_signal().ok().flatten());
-        let sent = signals.filter(|signal| {
-            let name = std::fs::read_to_string(format!("/proc/{}/comm", signal.ssi_pid));
-            name.is_ok_and(|name| name.trim_end() == "systemd")
-        });
-        sent.filter_map(|signal| signal.ssi_signo.try_into().ok())
+        signals.filter_map(|signal| {
+            let sender = std::fs::read_to_string(format!("/proc/{}/comm", signal.ssi_pid));
+            Some(Received {
+                number: signal.ssi_signo.try_into().ok()?,
+                is_from_systemd: sender.is_ok_and(|name| name.trim_end() == "systemd"),
+            })
+        })
     }
 }
 
@@ -96,7 +105,7 @@ impl BlockedSignals {
         None
     }
 
-    pub(crate) fn sent_by_systemd(&self) -> impl Iterator<Item = u8> {
+    pub(crate) fn received(&self) -> impl Iterator<Item = Received> {
         std::iter::empty()
     }
 }

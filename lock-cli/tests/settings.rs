@@ -150,3 +150,40 @@ fn the_store_is_named_when_asked() {
     assert!(stderr(&named).contains("locks.db"), "{named:?}");
     assert_eq!(stderr(&output(&mut place.distlock("list"))), "");
 }
+
+/// The default store would not exclude the other machines that use the file.
+#[test]
+fn a_file_without_a_url_is_refused() {
+    let place = Place::new();
+    let run = || place.distlock("--config locks.toml run k -- true");
+    for text in ["", "ttl = '20s'"] {
+        fs::write(place.path("locks.toml"), text).unwrap();
+        let refused = output(&mut unset(run(), &place));
+        assert_eq!(refused.status.code(), Some(205), "{refused:?}");
+        assert!(stderr(&refused).contains("locks.toml"), "{refused:?}");
+        assert!(!place.path("state").exists());
+        assert_eq!(code(&mut run()), 0, "with DISTLOCK_URL");
+    }
+    fs::write(place.path("locks.toml"), "url = 'sqlite:'").unwrap();
+    assert_eq!(code(&mut unset(run(), &place)), 0);
+}
+
+#[test]
+fn a_nested_command_finds_a_relative_store_from_another_directory() {
+    let place = Place::new();
+    let directory = place.path("a b?#%41é");
+    fs::create_dir_all(directory.join("sub")).unwrap();
+    let program = env!("CARGO_BIN_EXE_distlock");
+    let script = format!("cd sub; echo $DISTLOCK_URL; {program} --json inspect k");
+    for path in ["l.db", "sub/../l%20.db", "../l.db"] {
+        let mut run = place.run_script("k", &script);
+        let url = format!("sqlite:{path}?busy_timeout_ms=9000");
+        let ran = output(run.current_dir(&directory).env("DISTLOCK_URL", url));
+        assert!(ran.status.success(), "{ran:?}");
+        let printed = String::from_utf8(ran.stdout).unwrap();
+        let (url, info) = printed.split_once('\n').unwrap();
+        assert!(url.ends_with(".db?busy_timeout_ms=9000"), "{url}");
+        let info: Value = serde_json::from_str(info).unwrap();
+        assert!(info["holder"].is_object(), "{path}: {printed}");
+    }
+}

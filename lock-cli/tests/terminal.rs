@@ -281,3 +281,52 @@ fn waiting_shows_the_holder() {
     assert_eq!(terminal.back_at_the_shell().1, 130);
     assert_eq!(place.waiters("k"), 0);
 }
+
+/// Ctrl-C stops the calling script, whichever process group is in the foreground.
+#[test]
+fn ctrl_c_stops_the_calling_script() {
+    let place = Place::new();
+    let mut terminal = Terminal::new(&place);
+    let job = "sh -c 'echo started >&2; exec sleep 600'";
+    for step in [
+        format!("distlock run k -- {job}"),
+        format!("distlock run k -- {job} > /dev/null"),
+        format!("distlock run k -- distlock run other -- {job}"),
+    ] {
+        std::fs::write(place.path("script"), format!("{step}\necho > next\n")).unwrap();
+        for shell in ["bash", "sh"] {
+            terminal.line(&format!("{shell} script"));
+            terminal.expect("started");
+            terminal.key('c');
+            assert_eq!(terminal.back_at_the_shell().1, 130, "{shell}: {step}");
+            assert!(!place.path("next").exists(), "{shell}: {step}");
+            until("the release", || place.is_free("k"));
+        }
+    }
+
+    assert_eq!(code(&mut place.distlock("try k --ttl 10m")), 0);
+    terminal.line("bash script");
+    until("a waiter", || place.waiters("k") == 1);
+    terminal.key('c');
+    assert_eq!(terminal.back_at_the_shell().1, 130);
+    assert!(!place.path("next").exists());
+    assert_eq!(place.waiters("k"), 0);
+}
+
+/// Without Ctrl-C, 130 is an exit code like any other, also at a terminal.
+#[test]
+fn other_interrupts_leave_the_calling_script_running() {
+    let place = Place::new();
+    let mut terminal = Terminal::new(&place);
+    for job in [
+        "exit 130",
+        "kill -INT $$",
+        "kill -INT $PPID; exec sleep 600",
+    ] {
+        let script = format!("distlock run k -- sh -c '{job}'\necho \"next after $?\"\n");
+        std::fs::write(place.path("script"), script).unwrap();
+        terminal.line("sh script");
+        terminal.expect("next after 130");
+        assert_eq!(terminal.back_at_the_shell().1, 0, "{job}");
+    }
+}
