@@ -27,10 +27,11 @@ pub(crate) enum Command {
     Run(Run),
     /// Acquire a free lock and leave it held until it expires or is released
     ///
-    /// The lock is not renewed. Prints the fencing token, for `distlock release --token`, and the owner,
-    /// for reentrant use with `distlock run --owner`.
+    /// The lock is not renewed. Prints the fencing token and the owner. Release an exclusive lock with
+    /// `distlock release --token`, and a shared lock or a permit with `distlock release --member OWNER`.
+    /// `distlock run --owner` reenters the lock.
     Try(Claim),
-    /// Show a lock's holder, fencing token, remaining lease and waiters
+    /// Show a lock's holder, fencing token, remaining lease, limit and waiters
     Inspect {
         /// The lock key
         #[arg(value_parser = key)]
@@ -79,7 +80,7 @@ pub(crate) enum Command {
         /// The lock key
         #[arg(value_parser = key)]
         key: LockKey,
-        /// Release only the grant with this fencing token
+        /// Release only the grant with this fencing token; for a shared lock, use --member
         #[arg(long, value_parser = token)]
         token: Option<FencingToken>,
         /// Release the current grant, regardless of its token

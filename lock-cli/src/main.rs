@@ -22,6 +22,7 @@ mod observe;
 mod run;
 #[cfg(feature = "serve")]
 mod serve;
+mod sharing;
 mod show;
 mod signals;
 mod start;

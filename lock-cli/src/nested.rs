@@ -63,13 +63,18 @@ impl OuterLocks {
             return Ok(OwnerId::random());
         };
         let holder = client.inspect(key).await?.and_then(|info| info.holder);
-        let holder = holder.filter(|holder| token.is_none_or(|token| holder.token == token));
+        // A nested write raises the token of a shared lock, so an inherited token only identifies a grant that
+        // has been exclusive all along.
         let is_held = match holder {
             Some(holder) if holder.owner == OwnerId::GROUP => {
                 let group = client.inspect_group(key).await?;
                 group.members.iter().any(|member| member.owner == owner)
             }
-            holder => holder.is_some_and(|holder| holder.owner == owner),
+            Some(holder) if holder.owner == owner => {
+                let may_be_upgraded = holder.holds > 1;
+                may_be_upgraded || token.is_none_or(|token| holder.token == token)
+            }
+            _ => false,
         };
         Ok(if is_held { owner } else { OwnerId::random() })
     }

@@ -5,8 +5,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use distlock::{FencingToken, GroupInfo, LockClient, LockInfo, LockKey, OwnerId, Page};
-use tokio::task::JoinSet;
+use distlock::{FencingToken, GroupInfo, LockClient, LockInfo, LockKey, Page};
+
+use crate::sharing;
 
 /// The locks at one moment.
 #[derive(Clone, Debug, Default)]
@@ -87,30 +88,12 @@ impl Observer {
             by_waiters.then_with(|| a.key.cmp(&b.key))
         });
         let rates = self.changes.compare(&locks, now);
-        let groups = self.groups(&locks).await;
+        let groups = sharing::groups(&self.client, &locks, MOST_GROUPS).await;
         Ok(View {
             locks,
             groups,
             rates,
         })
-    }
-
-    /// The members of the first shared locks, if the store supports that.
-    async fn groups(&self, locks: &[LockInfo]) -> HashMap<LockKey, GroupInfo> {
-        let is_shared = |info: &&LockInfo| {
-            let holder = info.holder.as_ref();
-            holder.is_some_and(|holder| holder.owner == OwnerId::GROUP)
-        };
-        let mut asked = JoinSet::new();
-        for info in locks.iter().filter(is_shared).take(MOST_GROUPS) {
-            let (client, key) = (self.client.clone(), info.key.clone());
-            asked.spawn(async move { (client.inspect_group(key.clone()).await, key) });
-        }
-        let found = asked.join_all().await.into_iter();
-        let found = found.filter_map(|(group, key)| Some((key, group.ok()?)));
-        found
-            .filter(|(_, group)| !group.members.is_empty())
-            .collect()
     }
 }
 
@@ -170,7 +153,7 @@ impl Changes {
 pub(crate) mod tests {
     use std::sync::Arc;
 
-    use distlock::{Asker, GroupWaiter, Holder, Member, Mode, Waiter};
+    use distlock::{Asker, GroupWaiter, Holder, Member, Mode, OwnerId, Waiter};
 
     use super::*;
 

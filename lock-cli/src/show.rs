@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, Write},
+    num::NonZeroU32,
     time::Duration,
 };
 
@@ -9,7 +10,10 @@ use comfy_table::{Table, presets};
 use distlock::{FencingToken, GroupInfo, LockInfo, LockKey, Member, Mode, OwnerId, SettingInForce};
 use serde::Serialize;
 
-use crate::failure::{Failure, Kind};
+use crate::{
+    failure::{Failure, Kind},
+    sharing::is_shared,
+};
 
 /// A lock that was just taken.
 #[derive(Debug, Serialize)]
@@ -31,12 +35,12 @@ pub(crate) fn taken(taken: &Taken) -> String {
     text(&table)
 }
 
-/// A lock, with the members of the group that holds it.
-pub(crate) fn lock(info: &LockInfo, group: Option<&GroupInfo>) -> String {
+/// A lock, with its limit override and, if it is shared, its members.
+pub(crate) fn lock(info: &LockInfo, group: &GroupInfo) -> String {
     let mut table = columns();
     table.add_row(["lock", &name(&info.key)]);
     match &info.holder {
-        Some(holder) if group.is_some() => {
+        Some(holder) if is_shared(info) => {
             table.add_row(["token", &holder.token.to_string()]);
             table.add_row(["held for", &rounded(holder.held_for)]);
             if let Some(reason) = &holder.revocation {
@@ -57,8 +61,11 @@ pub(crate) fn lock(info: &LockInfo, group: Option<&GroupInfo>) -> String {
         None if info.waiters.is_empty() => drop(table.add_row(["holder", "nobody"])),
         None => drop(table.add_row(["holder", "reserved for the first waiter"])),
     }
-    for (place, member) in (1..).zip(group.iter().flat_map(|group| &group.members)) {
-        let has = format!("{}, owner {}", self::member(member), member.owner);
+    if let Some(limit) = group.limit {
+        table.add_row(["limit", &limit.to_string()]);
+    }
+    for (place, member) in (1..).zip(&group.members).filter(|_| is_shared(info)) {
+        let has = format!("{}, owner {}", self::member(member, group), member.owner);
         table.add_row([format!("member {place}"), has]);
     }
     for (place, waiter) in (1..).zip(&info.waiters) {
@@ -69,10 +76,12 @@ pub(crate) fn lock(info: &LockInfo, group: Option<&GroupInfo>) -> String {
 }
 
 /// Describes a member of a group.
-pub(crate) fn member(member: &Member) -> String {
+pub(crate) fn member(member: &Member, group: &GroupInfo) -> String {
     let has = match member.mode {
         Mode::READ => "reads".into(),
-        Mode::Shared { permits, limit, .. } => format!("{permits} of {limit} permits"),
+        Mode::Shared { permits, limit, .. } => {
+            format!("{permits} of {} permits", group.limit.unwrap_or(limit))
+        }
         _ => "alone".into(),
     };
     let (held, left) = (rounded(member.held_for), rounded(member.remaining));
@@ -104,33 +113,36 @@ pub(crate) fn wants(mode: Mode) -> String {
     }
 }
 
-pub(crate) fn locks(locks: &[LockInfo]) -> String {
+/// A table of locks. It has a column for limit overrides if there are any.
+pub(crate) fn locks(locks: &[LockInfo], limit: impl Fn(&LockInfo) -> Option<NonZeroU32>) -> String {
     if locks.is_empty() {
         return "no locks".into();
     }
     let mut table = columns();
-    table.set_header([
+    let has_limits = locks.iter().any(|info| limit(info).is_some());
+    let header = [
         "LOCK",
         "HOLDER",
         "TOKEN",
         "HELD FOR",
         "LEASE LEFT",
         "WAITERS",
-    ]);
+    ];
+    table.set_header(header.into_iter().chain(has_limits.then_some("LIMIT")));
     for info in locks {
-        let waiters = info.waiters.len().to_string();
-        let key = name(&info.key);
-        match &info.holder {
-            Some(holder) => table.add_row([
-                key,
+        let mut row = vec![name(&info.key)];
+        row.extend(match &info.holder {
+            Some(holder) => [
                 holder.asker.to_string(),
                 holder.token.to_string(),
                 rounded(holder.held_for),
                 rounded(holder.remaining),
-                waiters,
-            ]),
-            None => table.add_row([key, "-".into(), "-".into(), "-".into(), "-".into(), waiters]),
-        };
+            ],
+            None => ["-"; 4].map(String::from),
+        });
+        row.push(info.waiters.len().to_string());
+        row.extend(limit(info).map(|limit| limit.to_string()));
+        table.add_row(row);
     }
     text(&table)
 }
@@ -257,7 +269,7 @@ mod tests {
     #[test]
     fn a_group_is_described_briefly() {
         let group = |members: &[_]| crate::observe::tests::group(members, Mode::READ);
-        let two = std::num::NonZeroU32::new(2).expect("not 0");
+        let two = NonZeroU32::new(2).expect("not 0");
         let permits = Mode::shared(two, two);
         assert_eq!(members(&group(&[("a", Mode::READ)])), "1 reader");
         assert_eq!(members(&group(&[("a", Mode::READ); 3])), "3 readers");

@@ -7,12 +7,15 @@ use std::{
 
 use clap::CommandFactory;
 use clap_complete::Shell;
-use distlock::{FencingToken, LockClient, LockInfo, LockKey, OwnerId, Page};
+use distlock::{
+    FencingToken, GroupInfo, Holder, LockClient, LockInfo, LockKey, OwnerId, Page, Sharing,
+};
 
 use crate::{
     args::{Args, Claim, DEFAULT_TTL},
-    failure::{Failure, Kind},
+    failure::{Failure, Kind, warn, with_causes},
     nested::OuterLocks,
+    sharing::{self, is_shared},
     show,
     store::Store,
 };
@@ -66,23 +69,40 @@ pub(crate) async fn inspect(key: LockKey, store: &Store) -> Result<i32, Failure>
         holder: None,
         waiters: Vec::new(),
     });
-    let holder = info.holder.as_ref();
-    let is_shared = holder.is_some_and(|holder| holder.owner == OwnerId::GROUP);
-    let group = if is_shared {
-        Some(client.inspect_group(&info.key).await?)
+    let group = if is_shared(&info) {
+        client.inspect_group(&info.key).await?
+    } else if client.capabilities().sharing == Sharing::Full {
+        // An idle or exclusive lock can have a limit too.
+        client
+            .inspect_group(&info.key)
+            .await
+            .unwrap_or_else(|error| {
+                let cause = with_causes(&error);
+                warn(store.json, format!("the limit is unknown: {cause}"));
+                GroupInfo::default()
+            })
     } else {
-        None
+        GroupInfo::default()
     };
     show::print(&if store.json {
-        let mut text = serde_json::json!(info);
-        if let Some(group) = &group {
-            text["members"] = serde_json::json!(group.members);
+        let mut object = lock_json(&info, group.limit);
+        if is_shared(&info) {
+            object["members"] = serde_json::json!(group.members);
         }
-        text.to_string()
+        object.to_string()
     } else {
-        show::lock(&info, group.as_ref())
+        show::lock(&info, &group)
     })?;
     Ok(0)
+}
+
+/// A lock as a JSON object, with its limit override if it has one.
+fn lock_json(info: &LockInfo, limit: Option<NonZeroU32>) -> serde_json::Value {
+    let mut object = serde_json::json!(info);
+    if let Some(limit) = limit {
+        object["limit"] = limit.get().into();
+    }
+    object
 }
 
 pub(crate) async fn limit(
@@ -131,10 +151,13 @@ pub(crate) async fn list(prefix: &str, store: &Store) -> Result<i32, Failure> {
         }
     }
     locks.sort_by(|a, b| a.key.cmp(&b.key));
+    let groups = sharing::groups(&client, &locks, usize::MAX).await;
+    let limit = |info: &LockInfo| groups.get(&info.key)?.limit;
     show::print(&if store.json {
-        serde_json::json!(locks).to_string()
+        let objects = locks.iter().map(|info| lock_json(info, limit(info)));
+        serde_json::Value::from_iter(objects).to_string()
     } else {
-        show::locks(&locks)
+        show::locks(&locks, limit)
     })?;
     Ok(0)
 }
@@ -145,6 +168,11 @@ pub(crate) async fn release(
     store: &Store,
 ) -> Result<i32, Failure> {
     let client = store.connect().await?;
+    if token.is_some()
+        && let Some(info) = client.inspect(&key).await?.filter(is_shared)
+    {
+        return Err(not_released(&key, token, info.holder));
+    }
     if client.force_release(&key, token).await? {
         show::print(&if store.json {
             serde_json::json!({ "released": key }).to_string()
@@ -154,6 +182,11 @@ pub(crate) async fn release(
         return Ok(0);
     }
     let holder = client.inspect(&key).await?.and_then(|info| info.holder);
+    Err(not_released(&key, token, holder))
+}
+
+/// Explains why `release` left the lock as it is.
+fn not_released(key: &LockKey, token: Option<FencingToken>, holder: Option<Holder>) -> Failure {
     let (kind, message) = match (&holder, token) {
         (Some(holder), Some(token)) if holder.token != token => (
             Kind::OtherToken,
@@ -162,9 +195,16 @@ pub(crate) async fn release(
                 holder.token, holder.asker
             ),
         ),
+        (Some(holder), Some(_)) if holder.owner == OwnerId::GROUP => (
+            Kind::Usage,
+            format!(
+                "lock {key} is shared and all its holders have this token; release one with \
+                 `--member OWNER` (`try` and `inspect` print the owner), or all with `--force`"
+            ),
+        ),
         _ => (Kind::NotHeld, format!("lock {key} is not held")),
     };
-    Err(Failure::new(kind, message).about(&key, holder))
+    Failure::new(kind, message).about(key, holder)
 }
 
 pub(crate) async fn request_release(

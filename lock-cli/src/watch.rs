@@ -193,7 +193,9 @@ impl Screen {
                 });
                 let reason = holder.revocation.as_ref();
                 lines.extend(reason.map(|reason| format!("asked to release: {reason}")));
-                lines.extend(group.iter().flat_map(|group| &group.members).map(member));
+                if let Some(group) = group {
+                    lines.extend(group.members.iter().map(|one| member(one, group)));
+                }
             }
             None => lines.push("reserved for the first waiter".into()),
         }

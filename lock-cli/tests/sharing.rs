@@ -8,7 +8,7 @@ mod support;
 use std::fs;
 
 use serde_json::Value;
-use support::{Place, Running, code, output, until};
+use support::{Place, Running, code, output, stderr, until};
 
 fn json(place: &Place, args: &str) -> Value {
     let output = output(&mut place.distlock(&format!("--json {args}")));
@@ -115,4 +115,57 @@ fn a_reader_writes_from_inside() {
     fs::write(place.path("end"), "").unwrap();
     assert_eq!(reader.code(), 200);
     assert_eq!(writer.code(), 0);
+}
+
+/// Each write raises the token, while the reader's environment keeps the original one.
+#[test]
+fn a_reader_writes_repeatedly_from_inside() {
+    let place = Place::new();
+    let write = format!("{} run k --no-wait --", env!("CARGO_BIN_EXE_distlock"));
+    let sibling = format!("env DISTLOCK_TOKEN=$DISTLOCK_TOKEN {write} true");
+    let script = format!("{write} true && {write} true && {write} {sibling}");
+    let ran = output(&mut place.run_script("k --shared", &script));
+    assert!(ran.status.success(), "{ran:?}");
+    assert!(place.is_free("k"));
+}
+
+/// All members have the same token, so it cannot say whose permit to release.
+#[test]
+fn a_token_does_not_release_a_group() {
+    let place = Place::new();
+    for (key, mode) in [("readers", "--shared"), ("workers", "--limit 3")] {
+        let take = format!("try {key} {mode} --ttl 10m");
+        json(&place, &take);
+        let token = &json(&place, &take)["token"];
+        let refused = output(&mut place.distlock(&format!("release {key} --token {token}")));
+        assert_eq!(refused.status.code(), Some(205), "{refused:?}");
+        assert!(stderr(&refused).contains("--member"), "{refused:?}");
+        let other_token = format!("release {key} --token 1");
+        assert_eq!(code(&mut place.distlock(&other_token)), 207);
+        assert_eq!(place.inspect(key)["members"].as_array().unwrap().len(), 2);
+    }
+}
+
+#[test]
+fn a_limit_override_is_shown() {
+    let place = Place::new();
+    let words = |args| Vec::from_iter(text(&place, args).split_whitespace()).join(" ");
+    assert!(place.inspect("k").get("limit").is_none());
+    json(&place, "limit k 7");
+    assert_eq!(place.inspect("k")["limit"], 7);
+    assert_eq!(words("inspect k"), "lock k holder nobody limit 7");
+
+    json(&place, "try k --limit 3 --permits 2 --ttl 10m");
+    json(&place, "try other --ttl 10m");
+    assert_eq!(place.inspect("k")["limit"], 7);
+    assert!(words("inspect k").contains("2 of 7 permits"));
+    let listed = json(&place, "list");
+    assert_eq!(listed[0]["limit"], 7);
+    assert!(listed[1].get("limit").is_none());
+    assert!(words("list").contains("WAITERS LIMIT k "));
+    assert!(words("list").contains(" 0 7 other "));
+
+    json(&place, "limit k --clear");
+    assert!(place.inspect("k").get("limit").is_none());
+    assert!(!words("list").contains("LIMIT"));
 }

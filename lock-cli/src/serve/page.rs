@@ -93,7 +93,7 @@ fn row(info: &LockInfo, group: Option<&GroupInfo>, may_release: bool) -> Markup 
                         @match group {
                             Some(group) => {
                                 (members(group))
-                                ul { @for one in &group.members { li { (member(one)) } } }
+                                ul { @for one in &group.members { li { (member(one, group)) } } }
                             }
                             None => { (holder.asker) br; }
                         }
