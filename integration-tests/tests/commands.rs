@@ -120,7 +120,7 @@ fn an_outage_is_in_the_log_of_the_page() {
     assert!(lost.contains(&server.url()), "{lost}");
     server.launch();
     let back = log.next().unwrap();
-    assert!(back.contains("answers again"), "{back}");
+    assert!(back.contains("reachable again"), "{back}");
 }
 
 /// As managed ones are.

@@ -22,11 +22,11 @@ pub(crate) struct Report {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Doctor {
-    /// Also end with an error for warnings
+    /// Also exit with an error on warnings
     #[arg(long)]
     strict: bool,
 
-    /// Accept warnings about this subject, such as `persistence`; the second column shows it
+    /// Accept warnings about this subject, such as `persistence` (the report's second column)
     #[arg(long, value_name = "SUBJECT", value_delimiter = ',')]
     allow: Vec<String>,
 }
@@ -67,7 +67,7 @@ async fn examine(client: &LockClient) -> Result<Report, Failure> {
         Finding::failure(
             "round trip",
             with_causes(&why),
-            "locks in this store cannot be inspected at present",
+            "locks in this store cannot currently be inspected",
         )
     }));
     findings.push(take_and_release(client, &key).await);
@@ -151,10 +151,10 @@ async fn round_trip(client: &LockClient, key: &LockKey) -> Result<Finding, Error
     let what =
         format!("a request takes {median:.1?} (the median of {REQUESTS}), {longest:.1?} at most");
     Ok(if median >= TOO_SLOW {
-        let meaning = "there is little time to repeat a failed renewal; locks may be lost";
+        let meaning = "there is little time to retry a failed renewal; locks may be lost";
         Finding::warning("round trip", what, meaning)
     } else if longest >= SLOW {
-        let meaning = "use a ttl of at least some dozens of round trips";
+        let meaning = "use a TTL of at least several dozen round trips";
         Finding::note("round trip", what, meaning)
     } else {
         Finding::ok("round trip", what)
@@ -176,14 +176,14 @@ async fn take_and_release(client: &LockClient, key: &LockKey) -> Finding {
         Ok(token) => Finding::ok(
             "lock",
             format!(
-                "a lock was taken and released in {:.1?}, with token {token}",
+                "a lock was acquired and released in {:.1?}, with token {token}",
                 sent.elapsed()
             ),
         ),
         Err(why) => Finding::failure(
             "lock",
             with_causes(&why),
-            "no lock in this store can be used at present",
+            "locks in this store cannot currently be used",
         ),
     }
 }

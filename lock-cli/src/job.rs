@@ -46,7 +46,7 @@ impl Policy {
             let (grace, most) = (rounded(grace), rounded(most));
             warn(
                 json,
-                format!("--grace {grace} is cut to a third of the lease, {most}"),
+                format!("--grace {grace} is reduced to {most}, a third of the lease"),
             );
         }
         Self {
@@ -200,8 +200,8 @@ impl<'a> Job<'a> {
     fn check_keeper(&mut self) {
         let is_alone = !self.group.is_kept() && self.lost.is_none();
         if is_alone && !mem::replace(&mut self.is_alone, true) {
-            let what = "the keeper of the command was killed: if distlock is killed too, the \
-                        command goes on without its lock";
+            let what = "the supervisor process was killed: if distlock is killed too, the \
+                        command continues without its lock";
             warn(self.policy.json, what);
         }
     }
@@ -209,13 +209,13 @@ impl<'a> Job<'a> {
     fn on_release_request(&mut self, reason: &str) {
         self.is_asked = true;
         let then = match self.policy.on_ask {
-            OnAsk::Warn => "goes on",
-            OnAsk::End => "is asked to end",
+            OnAsk::Warn => "continues",
+            OnAsk::End => "receives SIGTERM",
         };
         let key = self.guard.key();
         warn(
             self.policy.json,
-            format!("somebody asks for lock {key}: {reason}; the command {then}"),
+            format!("release of lock {key} requested: {reason}; the command {then}"),
         );
         if self.policy.on_ask == OnAsk::End {
             self.group.signal(Signal::TERM);
@@ -232,15 +232,15 @@ impl<'a> Job<'a> {
             (Some(reason), _) => format!("lock {key} is lost: {reason}"),
             (None, Some(max)) => {
                 let max = rounded(max);
-                format!("lock {key} was held for {max}, the longest allowed hold")
+                format!("lock {key} was held for {max}, the limit set by --max-hold")
             }
             (None, None) => {
                 let left = rounded(left);
-                format!("lock {key} cannot be renewed: its lease ends in {left}")
+                format!("lock {key} cannot be renewed: its lease expires in {left}")
             }
         };
         if !self.policy.kills() {
-            return warn(self.policy.json, format!("{why}; the command goes on"));
+            return warn(self.policy.json, format!("{why}; the command continues"));
         }
         self.group.signal(Signal::TERM);
         let grace = self.policy.grace;
@@ -253,7 +253,7 @@ impl<'a> Job<'a> {
             let end = SystemClock.now() + grace + self.policy.margin;
             self.group.keep_until(end);
         }
-        self.lost = Some(format!("{why}; the command was ended"));
+        self.lost = Some(format!("{why}; the command was terminated"));
     }
 
     /// Whether the lock was held for this time, with some tolerance for the start of the command.
@@ -316,8 +316,8 @@ impl<'a> Job<'a> {
             left.join(", ")
         };
         let what = format!(
-            "the command has ended, but left {left} behind; distlock ends that as well, since it would run \
-             without the lock. To keep it, start it with `setsid` or a service manager"
+            "the command exited but left {left} behind; terminating its process group, which would otherwise \
+             run without the lock. To keep a process running, start it with `setsid` or a service manager"
         );
         warn(self.policy.json, what);
     }

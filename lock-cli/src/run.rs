@@ -182,7 +182,7 @@ async fn release(guard: LockGuard, ended: Ended, policy: Policy) -> Result<i32, 
         Ok(()) if ended.is_over => {}
         Ok(()) => warn(
             policy.json,
-            format!("a process cannot be killed; lock {key} ends with its lease"),
+            format!("a process cannot be killed; lock {key} stays held until its lease expires"),
         ),
         Err(why @ Error::Lost { .. }) if policy.kills() => return Err(why.into()),
         Err(Error::Lost { .. }) if ended.is_warned => {}

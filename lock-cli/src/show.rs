@@ -82,7 +82,7 @@ pub(crate) fn member(member: &Member, group: &GroupInfo) -> String {
         Mode::Shared { permits, limit, .. } => {
             format!("{permits} of {} permits", group.limit.unwrap_or(limit))
         }
-        _ => "alone".into(),
+        _ => "exclusive".into(),
     };
     let (held, left) = (rounded(member.held_for), rounded(member.remaining));
     format!("{}, {has}, for {held}, lease left {left}", member.asker)
@@ -109,7 +109,7 @@ pub(crate) fn wants(mode: Mode) -> String {
     match mode {
         Mode::READ => "to read".into(),
         Mode::Shared { permits, .. } => format!("for {}", count(permits.get() as usize, "permit")),
-        _ => "alone".into(),
+        _ => "to write".into(),
     }
 }
 

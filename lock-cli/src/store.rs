@@ -54,11 +54,11 @@ impl Store {
         let settings = loader.load_store()?;
         let url = settings.config.url.expose();
         if url.is_empty() {
-            return Err(usage("there is no store: set DISTLOCK_URL or --store"));
+            return Err(usage("no store is configured: set DISTLOCK_URL or --store"));
         }
         if url.to_ascii_lowercase().starts_with("memory:") {
             return Err(usage(
-                "`memory:` excludes no other processes; use another store",
+                "`memory:` does not exclude other processes; use another store",
             ));
         }
         let is_default = origin(&settings, "url") == Some(BY_DEFAULT);

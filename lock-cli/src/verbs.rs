@@ -115,7 +115,7 @@ pub(crate) async fn limit(
     show::print(&match limit {
         _ if store.json => serde_json::json!({ "key": key, "limit": limit }).to_string(),
         Some(limit) => format!("lock {key} has the limit {limit}"),
-        None => format!("lock {key} has the limits of its users"),
+        None => format!("lock {key} has no limit override; each client's limit applies"),
     })?;
     Ok(0)
 }
@@ -220,7 +220,7 @@ pub(crate) async fn request_release(
     show::print(&if store.json {
         serde_json::json!({ "asked": key }).to_string()
     } else {
-        format!("the holder of lock {key} is asked to release it")
+        format!("sent a release request to the holder of lock {key}")
     })?;
     Ok(0)
 }
@@ -234,7 +234,7 @@ pub(crate) fn man(command: Option<&str>) -> Result<i32, Failure> {
         Some(name) => program
             .find_subcommand(name)
             .cloned()
-            .ok_or_else(|| Failure::new(Kind::Usage, format!("there is no command {name}")))?,
+            .ok_or_else(|| Failure::new(Kind::Usage, format!("unknown command {name}")))?,
     };
     show::written(clap_mangen::Man::new(page).render(&mut io::stdout()))?;
     Ok(0)

@@ -42,7 +42,7 @@ pub(crate) async fn show(
         let asker = &holder.asker;
         let what = format!(
             "lock {key} is held by {asker}, under which this command runs, so the wait may never \
-             end; pass on DISTLOCK_KEY, DISTLOCK_TOKEN and DISTLOCK_OWNER to enter the lock again"
+             end; pass on DISTLOCK_KEY, DISTLOCK_TOKEN and DISTLOCK_OWNER to make the call reentrant"
         );
         warn(json, what);
     }
@@ -96,7 +96,7 @@ async fn reason(client: &LockClient, key: &LockKey, owner: OwnerId) -> Reason {
     };
     match refusal {
         Some(why) => Reason::Refused(format!(
-            "waiting for lock {key}: the store grants no locks at present: {why}"
+            "waiting for lock {key}: the store is not granting locks: {why}"
         )),
         None => Reason::Busy(describe(key, owner, info)),
     }

@@ -184,7 +184,7 @@ impl Screen {
             Some(holder) => {
                 let times = match holder.holds {
                     1 => String::new(),
-                    holds => format!(", entered {holds} times"),
+                    holds => format!(", hold count {holds}"),
                 };
                 let Holder { token, owner, .. } = holder;
                 lines.push(match group {
@@ -295,7 +295,7 @@ mod tests {
             "holder (host, pid 7)",
             "3s",
             "1m",
-            "token 7, entered 2 times",
+            "token 7, hold count 2",
             "asked to release: a deploy",
             "1. waiter (host, pid 7), for 1s",
         ] {

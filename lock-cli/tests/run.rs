@@ -305,7 +305,7 @@ fn max_hold_ends_the_command() {
     let place = Place::new();
     let run = output(&mut place.run_script("k --max-hold 1s", "sleep 600"));
     assert_eq!(run.status.code(), Some(202));
-    assert!(stderr(&run).contains("longest allowed hold"), "{run:?}");
+    assert!(stderr(&run).contains("limit set by --max-hold"), "{run:?}");
     assert!(place.is_free("k"));
 }
 
@@ -331,7 +331,7 @@ fn on_lost_warn_lets_the_command_go_on() {
     let mut command = place.run_script("k --ttl 1s --on-lost warn", &script);
     let mut run = Running::start(command.stderr(fs::File::create(place.path("err")).unwrap()));
     until("a warning", || {
-        read(&place.path("err")).contains("the command goes on")
+        read(&place.path("err")).contains("the command continues")
     });
     assert!(!run.has_ended());
     fs::write(place.path("stop"), "").unwrap();
@@ -347,7 +347,7 @@ fn a_command_whose_lock_is_asked_for_goes_on_or_ends() {
     let place = Place::new();
     let script = "trap 'echo asked >> asked' TERM; echo on > started;
         while ! test -e stop; do sleep 0.01; done; exit 6";
-    for (on_ask, says) in [("warn", "goes on"), ("end", "is asked to end")] {
+    for (on_ask, says) in [("warn", "continues"), ("end", "receives SIGTERM")] {
         let mut command = place.run_script(&format!("k --ttl 1s --on-ask {on_ask}"), script);
         let mut run = Running::start(command.stderr(fs::File::create(place.path("err")).unwrap()));
         place.text("started");
@@ -492,7 +492,7 @@ fn a_keeper_that_dies_beside_the_command_causes_a_warning() {
     let mut run = Running::start(command.stderr(fs::File::create(place.path("err")).unwrap()));
     place.text("started");
     rustix::process::kill_process(keeper_of(&run), Signal::KILL).unwrap();
-    until("a word", || read(&place.path("err")).contains("keeper"));
+    until("a word", || read(&place.path("err")).contains("supervisor"));
     fs::write(place.path("stop"), "").unwrap();
     assert_eq!(run.code(), 0);
 }

@@ -79,8 +79,8 @@ fn a_store_that_excludes_nobody_is_refused() {
     let place = Place::new();
     for (url, part) in [
         ("", "is empty"),
-        ("memory:", "no other processes"),
-        ("MEMORY://", "no other processes"),
+        ("memory:", "not exclude other processes"),
+        ("MEMORY://", "not exclude other processes"),
     ] {
         for args in ["list", "run k -- true", "try k", "config"] {
             let refused = output(place.distlock(args).env("DISTLOCK_URL", url));

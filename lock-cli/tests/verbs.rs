@@ -63,7 +63,7 @@ fn a_holder_is_asked_to_release() {
     let token = json(&place, "--json try k --ttl 10m")["token"].clone();
     assert!(!text(&place, "inspect k").contains("asked"));
     assert_eq!(json(&place, "--json release k --ask")["asked"], "k");
-    assert!(text(&place, "release k --ask --reason again").contains("lock k is asked"));
+    assert!(text(&place, "release k --ask --reason again").contains("sent a release request"));
     let holder = &place.inspect("k")["holder"];
     assert_eq!(holder["token"], token);
     assert_eq!(holder["revocation"], "somebody else needs it");

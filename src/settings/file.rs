@@ -47,7 +47,7 @@ pub(super) fn read(path: &Path, required: bool) -> Result<Option<Map<String, Val
         _ => None,
     };
     match twice {
-        Some(name) => Err(Problem::new(&name, "it is there twice")),
+        Some(name) => Err(Problem::new(&name, "it is set twice")),
         None => check_texts(&values, text),
     }
     .map_err(|why| invalid(format!("{why} (in {})", path.display())))?;
@@ -139,8 +139,8 @@ fn check_texts(values: &Map<String, Value>, file: &str) -> Result<(), Problem> {
         };
         if !is_written(file, name, &read) {
             let what = format!(
-                "it is read as {read}, which is not a text; write the text in quotes (so far, it was \
-                 `\"{read}\"`)"
+                "it is read as {read}, which is not a string; put the value in quotes, or write \
+                 `\"{read}\"` to keep the locks of a client that read it this way"
             );
             return Err(Problem::new(key.name, what));
         }

@@ -27,18 +27,18 @@ use crate::{
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Serve {
-    /// Only locks whose names start with this
+    /// Only show keys with this prefix
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
 
-    /// The address to listen on; with port 0, any free port
+    /// The address to listen on; port 0 selects a free port
     ///
-    /// Everybody who reaches it sees names, holders and waiters. On other addresses than loopback, put a
-    /// proxy with a login in front of it.
+    /// Anyone who can reach it sees keys, holders and waiters. Unless it is a loopback address, put an
+    /// authenticating proxy in front of it.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:7070", value_parser = address)]
     listen: SocketAddr,
 
-    /// Allow releasing locks with the secret in this file, which must have at least 16 bytes
+    /// Allow force-releasing locks with the secret in this file (at least 16 bytes)
     #[arg(long, value_name = "FILE")]
     allow_release: Option<PathBuf>,
 }
@@ -60,9 +60,12 @@ pub(crate) struct Seen {
 pub(crate) async fn serve(options: Serve, store: &Store) -> Result<i32, Failure> {
     let access = options.allow_release.as_deref().map(secret).transpose()?;
     // Before the client is created, since that uses the installed recorder.
-    let recorder = PrometheusBuilder::new()
-        .install_recorder()
-        .map_err(|why| Failure::new(Kind::Internal, format!("cannot count: {why}")))?;
+    let recorder = PrometheusBuilder::new().install_recorder().map_err(|why| {
+        Failure::new(
+            Kind::Internal,
+            format!("cannot install the metrics recorder: {why}"),
+        )
+    })?;
     describe();
     let client = store.connect().await?;
     let title = store.title(&options.prefix);
@@ -110,7 +113,7 @@ async fn observe(mut observer: Observer, sender: Sender<Seen>, store: &Store) {
         // Once each, for the log of the service.
         if mem::replace(&mut is_lost, answer.is_err()) != answer.is_err() {
             let what = match &answer {
-                Ok(_) => "the store answers again".into(),
+                Ok(_) => "the store is reachable again".into(),
                 Err(why) => with_causes(why),
             };
             note(store.json, "store", format!("{}: {what}", store.name()));

@@ -62,7 +62,7 @@ pub(super) fn changing(seen: &Seen, may_release: bool) -> Markup {
         dl {
             div { dt { "held" } dd { (held) } }
             div { dt { "waiting" } dd { (waiting) } }
-            div { dt { "grants a second" } dd { (format!("{:.1}", seen.view.rates.grants)) } }
+            div { dt { "grants per second" } dd { (format!("{:.1}", seen.view.rates.grants)) } }
             div { dt { "losses since the start" } dd { (seen.view.rates.losses) } }
         }
         @if locks.is_empty() { p { "No locks." } } @else {
@@ -99,7 +99,7 @@ fn row(info: &LockInfo, group: Option<&GroupInfo>, may_release: bool) -> Markup 
                         }
                         small {
                             "token " (holder.token)
-                            @if holder.holds > 1 { ", entered " (holder.holds) " times" }
+                            @if holder.holds > 1 { ", hold count " (holder.holds) }
                         }
                         @if let Some(reason) = &holder.revocation { br; "asked to release: " (reason) }
                     }
@@ -138,8 +138,8 @@ pub(super) fn question(key: &LockKey, holder: &Holder, grant: &str) -> Markup {
         html! {
             h1 { "Release lock " (name(key)) "?" }
             p {
-                (holder.asker) " has held it for " (rounded(holder.held_for)) ". Somebody else can get it at once; "
-                "its holder learns of it at the next renewal, and " code { "distlock run" } " then ends its command."
+                (holder.asker) " has held it for " (rounded(holder.held_for)) ". Another process can acquire it immediately; "
+                "the holder finds out at its next renewal, and " code { "distlock run" } " then terminates its command."
             }
             form method="post" action="/release" {
                 input type="hidden" name="grant" value=(grant);
@@ -224,7 +224,7 @@ mod tests {
             "2 readers",
             "alice (host, pid 7), reads, for 1s, lease left 9s",
             "bob (host",
-            "waiter (host, pid 7), for <span class=\"n\">1s</span>, alone",
+            "waiter (host, pid 7), for <span class=\"n\">1s</span>, to write",
         ] {
             assert!(row.contains(part), "{part} in {row}");
         }

@@ -119,7 +119,7 @@ async fn release(State(site): State<Arc<Site>>, Form(wanted): Form<Wanted>) -> R
     if !access.is(&wanted.secret) {
         // Slows down guessing.
         tokio::time::sleep(Duration::from_millis(500)).await;
-        return message(StatusCode::FORBIDDEN, "That is not the secret.");
+        return message(StatusCode::FORBIDDEN, "Incorrect secret.");
     }
     let Some((token, key)) = grant(&wanted.grant) else {
         return message(StatusCode::BAD_REQUEST, NO_GRANT);
@@ -131,7 +131,7 @@ async fn release(State(site): State<Arc<Site>>, Form(wanted): Form<Wanted>) -> R
     }
 }
 
-const ONLY_SHOWS: &str = "This page cannot change locks.";
+const ONLY_SHOWS: &str = "This page is read-only.";
 const NO_GRANT: &str = "There is no such grant.";
 const NOT_HELD: &str = "The lock is no longer held with this token.";
 
@@ -152,9 +152,11 @@ async fn metrics(State(site): State<Arc<Site>>) -> String {
 async fn health(State(site): State<Arc<Site>>) -> Response {
     let seen = site.seen.borrow();
     match &seen.trouble {
-        Some(_) if seen.at.elapsed() > PATIENCE => {
-            (StatusCode::SERVICE_UNAVAILABLE, "the store is silent\n").into_response()
-        }
+        Some(_) if seen.at.elapsed() > PATIENCE => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the store is not responding\n",
+        )
+            .into_response(),
         _ => "ok\n".into_response(),
     }
 }
@@ -164,10 +166,18 @@ async fn guard(is_local: bool, request: Request, next: Next) -> Response {
     let headers = request.headers();
     let is_write = request.method() != Method::GET && request.method() != Method::HEAD;
     if is_local && !is_to_loopback(headers) {
-        return (StatusCode::FORBIDDEN, "by a name of another machine\n").into_response();
+        return (
+            StatusCode::FORBIDDEN,
+            "the Host header does not name this machine\n",
+        )
+            .into_response();
     }
     if is_write && is_cross_site(headers) {
-        return (StatusCode::FORBIDDEN, "from another site\n").into_response();
+        return (
+            StatusCode::FORBIDDEN,
+            "cross-site requests are not allowed\n",
+        )
+            .into_response();
     }
     let mut answer = next.run(request).await;
     for (name, value) in [
