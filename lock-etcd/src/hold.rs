@@ -5,7 +5,7 @@ use lock_core::{Claim, Moment, StoreError, Ttl};
 use crate::{
     error::{contended, unexpected_reply},
     handle::Handle,
-    lease::Lease,
+    lease::{Lease, length_for},
     record::Entry,
     statements::{self, TRIES, put},
 };
@@ -15,8 +15,8 @@ use crate::{
 pub(crate) enum Next {
     /// The claim has the lock for its ttl.
     Held,
-    /// It has the lock, and needs a longer lease.
-    Extend,
+    /// It has the lock, and needs a lease of another length.
+    Replace,
     /// Its lease may have ended: send a keep-alive, then read the key again.
     ReadAgain,
     /// It has no hold.
@@ -39,11 +39,23 @@ pub(crate) fn next(
         return Next::Gone;
     };
     match lease.filter(|lease| lease.id == entry.lease) {
-        Some(lease) if lease.seconds * 1000 < ttl.as_millis() => Next::Extend,
+        Some(lease) if lease.seconds * 1000 < ttl.as_millis() => Next::Replace,
+        Some(lease)
+            if is_oversized(entry, lease, ttl) && lease.end() < from + ttl.as_duration() =>
+        {
+            Next::Replace
+        }
         // In an earlier term, the keep-alive may have been answered by a former leader, without effect.
         Some(lease) if lease.term >= term && lease.end() >= from + ttl.as_duration() => Next::Held,
         _ => Next::ReadAgain,
     }
+}
+
+/// Whether a keep-alive would add more than the TTL, as after a first lease that covered `min_hold`: it always
+/// restarts the whole lease. Such a lease runs down to the TTL, and is then replaced. Other holds of the key may
+/// need the longer lease.
+pub(crate) fn is_oversized(entry: &Entry, lease: Lease, ttl: Ttl) -> bool {
+    entry.value.holds.len() == 1 && lease.seconds > length_for(ttl.as_millis() / 1000)
 }
 
 impl Handle {
@@ -78,24 +90,29 @@ impl Handle {
                         self.connection.change_member().await;
                     }
                 }
-                Next::Extend => {
-                    let longer = self.lease(ttl).await?;
-                    let extend = statements::change(&entry, [put(&entry, Some(longer.id))]);
-                    // After an error, the key may have the longer lease; so that is not revoked.
-                    let done = self.txn(extend).await?;
-                    leases.answered(longer.id);
-                    (lease, term) = (Some(longer), done.term);
+                Next::Replace => {
+                    let mut new = self.lease(ttl).await?;
+                    // One from the pool may end before the lease that it replaces.
+                    if new.end() < from + ttl.as_duration() {
+                        let kept = self.renew_lease(new.id).await?;
+                        new = kept.ok_or_else(contended)?;
+                    }
+                    let replace = statements::change(&entry, [put(&entry, Some(new.id))]);
+                    // After an error, the key may have the new lease; so that is not revoked.
+                    let done = self.txn(replace).await?;
+                    leases.answered(new.id);
+                    (lease, term) = (Some(new), done.term);
                     if done.succeeded {
-                        // The key is still named after the shorter lease, so that is not reused.
+                        // The key is still named after the old lease, so that is not reused.
                         leases.end(entry.lease);
-                        (entry.lease, entry.modified) = (longer.id, done.revision);
+                        (entry.lease, entry.modified) = (new.id, done.revision);
                         found = Some(entry);
                         continue;
                     }
-                    // An earlier copy of the request, which was not answered, may have extended it.
+                    // An earlier copy of the request, which was not answered, may have replaced it.
                     found = statements::found(&self.shared.names, &done)?;
-                    if found.as_ref().is_none_or(|now| now.lease != longer.id) {
-                        leases.put_back(longer.id);
+                    if found.as_ref().is_none_or(|now| now.lease != new.id) {
+                        leases.put_back(new.id);
                     }
                 }
             }
@@ -148,8 +165,8 @@ mod tests {
             (Some(&own), lease(7, 31, 5, 1001), 5, Next::ReadAgain),
             (Some(&own), lease(8, 30, 5, 0), 5, Next::ReadAgain),
             (Some(&own), lease(8, 29, 5, 0), 5, Next::ReadAgain),
-            (Some(&own), lease(7, 29, 5, 0), 5, Next::Extend),
-            (Some(&own), lease(7, 29, 4, 0), 5, Next::Extend),
+            (Some(&own), lease(7, 29, 5, 0), 5, Next::Replace),
+            (Some(&own), lease(7, 29, 4, 0), 5, Next::Replace),
             (Some(&own), lease(7, 30, 5, 0), 5, Next::Held),
             (Some(&own), lease(7, 30, 6, 0), 5, Next::Held),
             (Some(&own), lease(7, 31, 5, 1000), 5, Next::Held),

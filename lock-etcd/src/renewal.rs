@@ -16,7 +16,8 @@ use crate::{
     error::{contended, unexpected_reply},
     group::Step,
     handle::Handle,
-    hold::{Next, next},
+    hold::{Next, is_oversized, next},
+    lease::Lease,
     lease_requests::keep_alive,
     record::{Entry, Name},
     statements::{TRIES, change, delete},
@@ -39,13 +40,15 @@ impl Handle {
             (claim, ttl, held.filter(|held| !self.is_over(held, ttl)))
         });
         let claims: Vec<_> = claims.collect();
-        let held = || claims.iter().filter_map(|(.., held)| held.as_ref());
-        let keys: Vec<_> = held().map(|entry| entry.key.as_str()).collect();
-        // Several holds of an owner can share a lease; it needs one keep-alive.
-        let leases: BTreeSet<_> = held().map(|entry| entry.lease).collect();
-        let leases: Vec<_> = leases.into_iter().collect();
+        let held = || {
+            claims
+                .iter()
+                .filter_map(|(_, ttl, held)| Some((held.as_ref()?, *ttl)))
+        };
+        let keys: Vec<_> = held().map(|(entry, _)| entry.key.as_str()).collect();
+        let held: Vec<_> = held().collect();
         let read = async {
-            let kept = keep_alive(&self.connection, &self.shared.leases, &leases).await?;
+            let kept = self.keep_leases(&held).await?;
             Ok::<_, StoreError>((kept, self.read_all(&keys).await?.into_iter()))
         };
         let mut read = read.await;
@@ -53,9 +56,15 @@ impl Handle {
         let answers = claims.iter().map(|(claim, ttl, held)| {
             let answer = held.as_ref().and_then(|held| match &mut read {
                 Ok((kept, keys)) => {
-                    let index = leases.binary_search(&held.lease).ok()?;
                     let (entry, term) = keys.next()?;
-                    let next = next(entry.as_ref(), kept[index], term, claim, *ttl, began);
+                    let next = next(
+                        entry.as_ref(),
+                        kept.get(&held.lease).copied(),
+                        term,
+                        claim,
+                        *ttl,
+                        began,
+                    );
                     let entry = entry.filter(|_| next == Next::Held)?;
                     Some(Ok(Renewal::Renewed {
                         ttl: *ttl,
@@ -72,6 +81,28 @@ impl Handle {
             }
         });
         join_all(answers.collect::<Vec<_>>()).await
+    }
+
+    /// Keeps the leases of these keys alive for their TTLs. Returns those that have not ended, by id.
+    async fn keep_leases(&self, held: &[(&Entry, Ttl)]) -> Result<HashMap<i64, Lease>, StoreError> {
+        // Several holds of an owner can share a lease; it needs one keep-alive.
+        let (mut leases, mut due) = (HashMap::new(), BTreeSet::new());
+        for (entry, ttl) in held {
+            match self.oversized_lease(entry, *ttl) {
+                Some(lease) => drop(leases.insert(lease.id, lease)),
+                None => drop(due.insert(entry.lease)),
+            }
+        }
+        leases.retain(|id, _| !due.contains(id));
+        let due = Vec::from_iter(due);
+        let kept = keep_alive(&self.connection, &self.shared.leases, &due).await?;
+        leases.extend(kept.into_iter().flatten().map(|lease| (lease.id, lease)));
+        Ok(leases)
+    }
+
+    fn oversized_lease(&self, entry: &Entry, ttl: Ttl) -> Option<Lease> {
+        let lease = self.shared.leases.find(entry.lease);
+        lease.filter(|lease| is_oversized(entry, *lease, ttl))
     }
 
     /// Renews members of shared locks, with one read of each lock.
@@ -95,11 +126,12 @@ impl Handle {
         let held = members.iter().filter_map(|(claim, _)| {
             let held = self.held(&self.shared.names.of(claim))?;
             let ttl = self.shared.granted(claim.ttl);
-            (!self.is_over(&held, ttl)).then_some(held.lease)
+            (!self.is_over(&held, ttl)).then_some((held, ttl))
         });
-        let leases = Vec::from_iter(held.collect::<BTreeSet<_>>());
+        let held: Vec<_> = held.collect();
+        let held: Vec<_> = held.iter().map(|(entry, ttl)| (entry, *ttl)).collect();
         let read = async {
-            let kept = keep_alive(&self.connection, &self.shared.leases, &leases).await?;
+            let kept = self.keep_leases(&held).await?;
             Ok::<_, StoreError>((kept, self.read_lock(key).await?))
         };
         let (kept, lock) = match read.await {
@@ -109,7 +141,7 @@ impl Handle {
         // The usual case: the key is there in the same mode, and its lease was just kept alive.
         let confirm = |claim: &Claim, mode| {
             let entry = lock.members().find(|entry| entry.has(claim))?;
-            let lease = kept[leases.binary_search(&entry.lease).ok()?];
+            let lease = kept.get(&entry.lease).copied();
             let ttl = self.shared.granted(claim.ttl);
             let is_held = next(Some(entry), lease, lock.term, claim, ttl, began) == Next::Held;
             (is_held && entry.value.mode_of(claim.hold) == mode).then(|| {
@@ -181,7 +213,8 @@ impl Handle {
             let began = SystemClock.now();
             match lock.next(claim, mode) {
                 Step::Entered(entry) => {
-                    let secured = self.secure(claim, ttl, began, entry, None, lock.term);
+                    let lease = self.oversized_lease(&entry, ttl);
+                    let secured = self.secure(claim, ttl, began, entry, lease, lock.term);
                     if let Some(entry) = secured.await? {
                         self.shared.claims.set(&name.id, State::Held, entry);
                         return Ok(SharedRenewal::Renewed(lock.membership(claim, ttl)?));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use integration_tests::servers::etcd::EtcdCluster;
-use lock_core::{DistributedLock, Error, LockClient, LostReason, Release, Renewal};
+use lock_core::{DistributedLock, Error, LockClient, LockGuard, LostReason, Release, Renewal};
 use lock_etcd::EtcdLock;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -483,4 +483,28 @@ async fn a_place_is_kept_though_the_answer_was_lost() {
     busy(&store, &waiter).await;
     let now = key_of(&cluster, waiter.owner).await.create_revision();
     assert_eq!(now, place);
+}
+
+/// A keep-alive would restart all of a first lease that covers `min_hold`. So that runs down, and is replaced.
+#[tokio::test]
+async fn a_lease_for_min_hold_is_replaced_by_one_for_the_ttl() {
+    let cluster = EtcdCluster::one();
+    let client = client(&cluster).await;
+    let job = |key| client.lock(key).ttl(ms(3000)).min_hold(ms(5000));
+    let begin = Instant::now();
+    let guards = [job("a").await.unwrap(), job("b").shared().await.unwrap()];
+    let lease_of = async |guard: &LockGuard| key_of(&cluster, guard.owner()).await.lease();
+    let first = join_all(guards.iter().map(lease_of)).await;
+    for (guard, first) in guards.iter().zip(first) {
+        while lease_of(guard).await == first {
+            assert!(guard.is_held() && begin.elapsed() < ms(60_000));
+            sleep(ms(100)).await;
+        }
+        assert!(
+            begin.elapsed() + ms(3000) >= ms(5000),
+            "it does not end earlier"
+        );
+        guard.renew(ms(3000)).await.unwrap();
+        assert!(time_to_live(&cluster, lease_of(guard).await).await <= 3);
+    }
 }
