@@ -195,7 +195,7 @@
 //! ```
 //! # #[tokio::main] async fn main() -> distlock::Result<()> {
 //! # let locks = distlock::connect("memory:").await?;
-//! let accounts = locks.lock_all(["account/7", "account/3"]).acquire().await?;
+//! let accounts = locks.lock_all(["account/7", "account/3"]).await?;
 //! assert!(accounts.is_held());
 //! accounts.release().await?;
 //! # Ok(()) }
@@ -224,8 +224,8 @@
 //! # Cancellation and shutdown
 //!
 //! Dropping a pending acquisition removes it from the queue. Dropping a `run` future cancels the
-//! work and releases the lock, even if a commit is still in flight, so spawn such work when its
-//! caller may be dropped, as a web handler can be.
+//! work and releases the lock, even if a commit is still in flight, so use
+//! [`run_spawned`](Acquire::run_spawned) when the caller may be dropped, as a web handler can be.
 //!
 //! Before exiting, [`drain`](LockClient::drain) gives running work time to finish, and
 //! [`shutdown`](LockClient::shutdown) releases everything immediately.

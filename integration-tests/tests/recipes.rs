@@ -12,10 +12,15 @@ use distlock::{Error, LockClient, Wait};
 use integration_tests::servers::{etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer};
 
 async fn lead_whenever_possible(locks: &LockClient) {
-    loop {
+    while !locks.is_draining() {
         // `lead` is canceled if the lock is lost; this instance then rejoins the queue.
-        let term = locks.lock("leader").wait(Wait::Forever);
-        if let Err(error) = term.run(async |_| lead().await).await {
+        let term = locks.lock("leader").wait(Wait::Forever).run(async |guard| {
+            tokio::select! {
+                () = lead() => {}
+                () = guard.draining() => {}
+            }
+        });
+        if let Err(error) = term.await {
             eprintln!("not the leader: {error}");
         }
         // Avoid spinning if `lead` returns immediately or the store rejects requests.

@@ -200,7 +200,7 @@ pub(crate) struct Run {
 
     /// Minimum hold time, even if the command exits sooner
     ///
-    /// The lock then remains until its lease expires. The lease is the longer of this time and the TTL.
+    /// The lock then remains until this time has elapsed, or for one TTL after the last renewal if that is later.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) min_hold: Option<Duration>,
 

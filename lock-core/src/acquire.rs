@@ -1,10 +1,11 @@
 //! The options of an acquisition.
 
-use std::{num::NonZeroU32, pin::Pin, time::Duration};
+use std::{num::NonZeroU32, pin::Pin, sync::Arc, time::Duration};
 
 use crate::{
     Error, LockClient, LockGuard, LockKey, Mode, OwnerId, Result, RunError, Wait,
     options::AcquireOptions,
+    run::{conclude, spawned},
 };
 
 /// The options of an acquisition; `.await` or [`acquire`](Acquire::acquire) starts it.
@@ -73,9 +74,9 @@ impl Acquire {
     /// The shortest time that the lock stays held after its grant, at most [`Ttl::MAX`](crate::Ttl::MAX). If the guard is
     /// released or dropped earlier, the watchdog releases the lock when the time is over.
     ///
-    /// The lease is at least as long, so the lock stays held even if the process ends, and then for up
-    /// to a ttl more. A forced release ends it at any time. On re-entry, the value of the first
-    /// acquisition applies.
+    /// The first lease covers it, so it must not exceed the store's maximum TTL. If the process exits, the lock
+    /// stays held until `min_hold` has elapsed or for one TTL after the last renewal, whichever is later. A
+    /// force release ends it at any time. For a reentrant acquisition, the value of the first one applies.
     pub fn min_hold(mut self, time: Duration) -> Self {
         self.options.min_hold = Some(time);
         self
@@ -164,24 +165,55 @@ impl Acquire {
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped, so is the work, and the lock is released in the background.
+    /// Dropping the future cancels the work and releases the lock in the background, even if a commit of the work
+    /// is still in flight. If the caller may be dropped, use [`run_spawned`](Self::run_spawned).
     pub async fn run<T>(self, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T, RunError<T>> {
         let guard = self.acquire().await.map_err(RunError::NotAcquired)?;
-        let key = guard.key().clone();
         let done = guard.run(work(&guard)).await?;
-        match guard.release().await {
-            Ok(()) => Ok(done),
-            Err(Error::Lost { reason, .. }) => Err(RunError::Lost {
-                key,
-                reason,
-                finished: Some(done),
-            }),
-            Err(why) => {
-                // No error: the work was done under the lock.
-                tracing::warn!(%key, %why, "the lock is released in the background");
-                Ok(done)
-            }
-        }
+        conclude(done, guard.release().await)
+    }
+
+    /// Like [`run`](Self::run), but once the lock is acquired, the work finishes and then releases the lock even if
+    /// this future is dropped. Use it in web handlers, which are dropped when the client disconnects.
+    ///
+    /// The work runs in a tokio task, so it must own its data. Losing the lock still cancels it. If it keeps a clone
+    /// of the guard, the lock is held until that is dropped.
+    ///
+    /// ```
+    /// # use std::sync::{Arc, atomic::{AtomicU32, Ordering::SeqCst}};
+    /// # use lock_core::{LockClient, MemoryLock};
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let stock = Arc::new(AtomicU32::new(3));
+    /// let sale = locks.lock("stock").run_spawned(|_guard| async move {
+    ///     let left = stock.load(SeqCst) - 1;
+    ///     stock.store(left, SeqCst);
+    ///     left
+    /// });
+    /// assert_eq!(sale.await?, 2);
+    /// # Ok::<(), lock_core::Error>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// As [`run`](Self::run).
+    ///
+    /// # Panics
+    ///
+    /// If the work panics. The lock is released.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future while it waits for the lock cancels the call. Afterwards it only discards the result.
+    pub async fn run_spawned<F>(
+        self,
+        work: impl FnOnce(Arc<LockGuard>) -> F + Send + 'static,
+    ) -> Result<F::Output, RunError<F::Output>>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        spawned(self.acquire().await, work).await
     }
 }
 

@@ -1,28 +1,25 @@
 //! The client, with which an application acquires locks.
 
-use std::{
-    collections::BTreeMap,
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::Poll,
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
 
-use futures_util::{
-    poll,
-    stream::{self, StreamExt},
-};
-use tokio::sync::Notify;
+use futures_util::poll;
 
 use crate::{
-    Acquire, Asker, Capabilities, Clock, DistributedLock, Error, FencingToken, LockClientBuilder,
-    LockGuard, LockInfo, LockKey, LockPage, LostReason, Mode, Owner, OwnerId, Page, Release,
-    Result, RunError, StoreError, SystemClock, Ttl, admission::Admission, backend::timeout,
-    builder::Options, held::Held, key::check_text, metrics::Metrics, random_ids::RandomIds,
-    reentry::ReentryTable, store::cannot_share, verbs, watchdog::Watchdog,
+    Acquire, Asker, Capabilities, Claim, Clock, DistributedLock, Error, FencingToken,
+    LockClientBuilder, LockGuard, LockInfo, LockKey, LockPage, Mode, Owner, OwnerId, Page, Release,
+    Renewal, Result, RunError, StoreError, SystemClock, Ttl,
+    admission::Admission,
+    backend::timeout,
+    builder::Options,
+    held::{Held, LeaseStart, Terms},
+    key::check_text,
+    metrics::Metrics,
+    random_ids::RandomIds,
+    reentry::ReentryTable,
+    shutdown::{Lifecycle, Phase},
+    store::cannot_share,
+    verbs,
+    watchdog::Watchdog,
 };
 
 /// Acquires locks in a store and looks after them. Cloning is cheap; clones share everything.
@@ -65,9 +62,8 @@ pub(crate) struct Inner {
     pub(crate) random_ids: RandomIds,
     pub(crate) metrics: Arc<Metrics>,
     /// The store's longest lease.
-    max_ttl: Ttl,
-    closed: AtomicBool,
-    closing: Notify,
+    pub(crate) max_ttl: Ttl,
+    pub(crate) lifecycle: Lifecycle,
 }
 
 impl Inner {
@@ -82,8 +78,9 @@ impl Inner {
         })
     }
 
-    pub(crate) fn check_open(&self) -> Result<()> {
-        if self.closed.load(Ordering::SeqCst) || self.is_forked() {
+    /// Refuses a call from the phase `until` on.
+    pub(crate) fn check_open(&self, until: Phase) -> Result<()> {
+        if self.lifecycle.has_reached(until) || self.is_forked() {
             Err(Error::Closed)
         } else {
             Ok(())
@@ -101,14 +98,6 @@ impl Inner {
     /// Whether this is a copy in a forked child process, which has no watchdog.
     pub(crate) fn is_forked(&self) -> bool {
         self.watchdog.is_forked()
-    }
-
-    /// Returns when the client is being shut down.
-    pub(crate) async fn closed(&self) {
-        let closing = self.closing.notified();
-        if !self.closed.load(Ordering::SeqCst) {
-            closing.await;
-        }
     }
 
     pub(crate) async fn sleep(&self, duration: Duration) {
@@ -144,6 +133,62 @@ impl Inner {
                 self.options.operation_timeout
             ))),
         }
+    }
+
+    /// Registers a grant with the watchdog, unless the client has reached the phase `until`.
+    pub(crate) fn register(
+        &self,
+        claim: Claim,
+        granted: LeaseStart,
+        terms: Terms,
+        until: Phase,
+    ) -> Result<Arc<Held>> {
+        // A first lease that `min_hold` has made longer is still renewed after a third of the TTL.
+        let mut schedule = granted;
+        if terms.ttl < claim.ttl {
+            schedule.ttl = granted.ttl.min(terms.ttl);
+        }
+        let id = self.watchdog.next_id();
+        let held = Arc::new(Held::new(id, claim, granted, terms));
+        self.watchdog.watch(held.clone(), schedule);
+        // After `watch`, so that a lock is either seen by a shutdown or refused here.
+        if let Err(closed) = self.check_open(until) {
+            self.watchdog.forget(id);
+            held.holding.ended(granted.sent);
+            return Err(closed);
+        }
+        Ok(held)
+    }
+
+    /// Renews a lock for `ttl`, now. The lock may be lost afterwards, whatever the result.
+    pub(crate) async fn renew(&self, held: &Held, ttl: Ttl) -> Result<(), StoreError> {
+        let claim = Claim {
+            ttl,
+            ..held.claim.clone()
+        };
+        let sent = self.clock.now();
+        let answer = tokio::select! {
+            biased;
+            answer = self.send(verbs::renew(&*self.store, held, claim)) => answer,
+            _ = held.lost(&*self.clock) => Err(StoreError::transient("no reply before the lease ended")),
+        };
+        let now = self.clock.now();
+        held.holding.metrics().renewed(&answer, now.since(sent));
+        match answer? {
+            Renewal::Renewed {
+                ttl: granted,
+                revocation,
+            } => {
+                held.set_release_request(revocation);
+                let granted = LeaseStart { sent, ttl: granted };
+                if held.renewed(now, granted) {
+                    held.set_ttl(ttl);
+                    self.watchdog.renewed(held.id, granted);
+                }
+            }
+            Renewal::Gone { taken_over } => drop(held.gone(taken_over, now)),
+        }
+        Ok(())
     }
 
     /// Sends the release of a lock whose last guard is gone.
@@ -214,8 +259,7 @@ impl LockClient {
                 in_order: capabilities.in_order,
                 random_ids: RandomIds::default(),
                 max_ttl: capabilities.max_ttl,
-                closed: AtomicBool::new(false),
-                closing: Notify::new(),
+                lifecycle: Lifecycle::default(),
             }),
         }
     }
@@ -431,124 +475,5 @@ impl LockClient {
             .send(self.inner.store.request_release(&key, None, reason))
             .await;
         answer.map_err(|why| Error::store("request the release of", &key, why))
-    }
-
-    /// Waits until this client holds no lock, at most `limit`; then [`shutdown`](Self::shutdown).
-    ///
-    /// New acquisitions are refused at once with [`Error::Closed`]; held locks are still renewed, so
-    /// that running work can finish.
-    ///
-    /// # Cancel safety
-    ///
-    /// When dropped, the client stays closed for new acquisitions.
-    pub async fn drain(self, limit: Duration) -> ShutdownReport {
-        self.close();
-        let end = self.inner.clock.now() + limit;
-        while self.held_count() > 0 && self.inner.clock.now() < end {
-            self.inner.sleep(Duration::from_millis(20)).await;
-        }
-        self.shutdown().await
-    }
-
-    /// Releases everything that this client and its clones hold, and reports the results.
-    ///
-    /// Guards are lost with [`LostReason::Closed`], and waiting acquisitions end with
-    /// [`Error::Closed`]. It also waits for claims that are being taken back, and returns within
-    /// twice the operation time-out. The store is not closed; others may use it.
-    ///
-    /// # Cancel safety
-    ///
-    /// When dropped, what is not released ends with its lease.
-    pub async fn shutdown(self) -> ShutdownReport {
-        self.close();
-        let inner = &self.inner;
-        let now = inner.clock.now();
-        let (kept, held) = inner
-            .watchdog
-            .forget_all()
-            .into_iter()
-            .partition::<Vec<_>, _>(|held| {
-                held.min_hold_end > now && held.check_lost(now).is_none()
-            });
-        for held in &kept {
-            held.lose(LostReason::Closed, now);
-        }
-        let mut report = ShutdownReport {
-            kept: kept.len(),
-            ..ShutdownReport::default()
-        };
-        let mut releases = stream::iter(held)
-            .map(async |held| {
-                let answer = release_for_shutdown(inner, &held).await;
-                (held.claim.key.clone(), answer)
-            })
-            .buffer_unordered(64);
-        let end = inner.clock.now() + inner.options.operation_timeout;
-        while let Some((key, answer)) = releases.next().await {
-            match answer {
-                Ok(()) => report.released += 1,
-                Err(Error::Lost { reason, .. }) => drop(report.lost.insert(key, reason)),
-                Err(why) => drop(report.failed.insert(key, why)),
-            }
-        }
-        let left = end.since(inner.clock.now()).max(Duration::from_millis(100));
-        report.withdrawn = timeout(left, inner.watchdog.withdrawn()).await.is_ok();
-        report
-    }
-
-    fn close(&self) {
-        self.inner.closed.store(true, Ordering::SeqCst);
-        self.inner.closing.notify_waiters();
-    }
-}
-
-async fn release_for_shutdown(inner: &Inner, held: &Held) -> Result<()> {
-    let key = &held.claim.key;
-    let lost = |reason| Error::Lost {
-        key: key.clone(),
-        reason,
-    };
-    let now = inner.clock.now();
-    if let Some(reason) = held.check_lost(now) {
-        return Err(lost(reason));
-    }
-    let deadline = now + held.lease.valid_for(now);
-    held.lose(LostReason::Closed, now);
-    match inner.release(held).await {
-        Ok(Release::Released { .. }) => Ok(()),
-        Ok(_) => {
-            let now = inner.clock.now();
-            let reason = if now < deadline {
-                LostReason::ForceReleased
-            } else {
-                held.expiry_reason(now)
-            };
-            Err(lost(reason))
-        }
-        Err(why) => Err(Error::store("release", key, why)),
-    }
-}
-
-/// The result of a shutdown.
-#[derive(Debug, Default)]
-#[non_exhaustive]
-pub struct ShutdownReport {
-    /// How many locks were released.
-    pub released: usize,
-    /// How many were not released, since their [`min_hold`](Acquire::min_hold) is not over; they end
-    /// with their lease.
-    pub kept: usize,
-    /// The locks that were lost before, and why.
-    pub lost: BTreeMap<LockKey, LostReason>,
-    /// The locks that could not be released; they end with their lease.
-    pub failed: BTreeMap<LockKey, Error>,
-    /// Whether all claims that were being taken back are withdrawn.
-    pub withdrawn: bool,
-}
-
-impl ShutdownReport {
-    /// Whether nothing of this client is left in the store, except the locks that are kept.
-    pub fn is_clean(&self) -> bool {
-        self.failed.is_empty() && self.withdrawn
     }
 }

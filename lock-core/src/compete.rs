@@ -8,12 +8,13 @@ use crate::{
     Asker, Busy, Claim, Error, HoldId, LockGuard, LockKey, Membership, Mode, Moment, OwnerId,
     Result, SharedAttempt, StoreError, Ttl, Wait,
     admission::{Call, Pass},
-    backend::{CLAIM_WINDOW, jitter},
+    backend::{CLAIM_WINDOW, jitter, timeout},
     client::Inner,
-    held::{GrantInfo, Held, LeaseStart, Terms},
+    held::{GrantInfo, LeaseStart, Terms},
     metrics::Metrics,
     pending::Pending,
     reentry::Entry,
+    shutdown::Phase,
 };
 
 /// How long after its deadline a call waits for a request in flight, or for its withdrawal. With a healthy
@@ -34,6 +35,8 @@ pub(crate) struct Acquisition<'a> {
     pub(crate) mode: Mode,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) ttl: Ttl,
+    /// The length of the first lease, which also covers `min_hold`.
+    pub(crate) first_ttl: Ttl,
     pub(crate) asker: Arc<Asker>,
     pub(crate) wait: Wait,
     pub(crate) max_hold: Option<Duration>,
@@ -41,7 +44,10 @@ pub(crate) struct Acquisition<'a> {
     pub(crate) manual: bool,
     /// An owner that may hold the lock already; `None` for a new one.
     pub(crate) owner: Option<OwnerId>,
-    pub(crate) is_upgrade: bool,
+    /// An end of the hold that applies besides `max_hold`.
+    pub(crate) not_after: Moment,
+    /// Whether the owner is known to hold the lock in this client. Such a call goes on during a drain.
+    pub(crate) is_holder: bool,
     pub(crate) started: Moment,
 }
 
@@ -53,7 +59,7 @@ impl<'a> Acquisition<'a> {
             match self.owner {
                 None => {
                     let owner = OwnerId::from_u128(self.inner.random_ids.next());
-                    self.compete(owner, self.started, pass).await
+                    self.compete(owner, self.started, pass, false).await
                 }
                 // Boxed, like everything that a free lock does not need: this future is moved several
                 // times, and should stay small.
@@ -80,7 +86,7 @@ impl<'a> Acquisition<'a> {
         if !self.inner.admission.is_congested(&self.key, self.started) {
             return Ok(None);
         }
-        let mut pass = self.arrive()?;
+        let mut pass = self.arrive(false)?;
         if let Some(pass) = &mut pass {
             self.wait_for_admission(pass).await?;
         }
@@ -88,7 +94,7 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Registers the call with admission control, unless it does not wait.
-    fn arrive(&self) -> Result<Option<Pass<'a>>> {
+    fn arrive(&self, is_holder: bool) -> Result<Option<Pass<'a>>> {
         if self.wait == Wait::No {
             return Ok(None);
         }
@@ -97,7 +103,7 @@ impl<'a> Acquisition<'a> {
             deadline: self.deadline(),
             mode: self.mode,
             owner: self.owner,
-            is_holder: self.is_upgrade,
+            is_holder: is_holder || self.is_holder,
         };
         let pass = self.inner.admission.arrive(&self.key, call);
         pass.map(Some).map_err(|busy| {
@@ -130,8 +136,9 @@ impl<'a> Acquisition<'a> {
                     return Ok(LockGuard::new(inner.clone(), held, self.wait, waited, 0));
                 }
                 Entry::First(permit) => {
-                    let guard = self.compete(owner, now, pass).await?;
+                    let guard = self.compete(owner, now, pass, permit.is_holder).await?;
                     permit.complete(guard.held());
+                    self.refresh_tickets(&guard).await;
                     return Ok(guard);
                 }
                 // Another task of the same owner is acquiring the lock; then this one can enter it.
@@ -145,12 +152,39 @@ impl<'a> Acquisition<'a> {
         }
     }
 
+    /// An exclusive grant to a member gives the group a new ticket. The owner's shared holds in this client get
+    /// it by a renewal, which also proves that they still exist; otherwise a fence would refuse them from now on.
+    async fn refresh_tickets(&self, guard: &LockGuard) {
+        if !self.mode.is_exclusive() || guard.held().others == 0 {
+            return;
+        }
+        for held in self.inner.watchdog.holds_of(guard.owner(), &self.key) {
+            if !held.mode().is_exclusive() && held.token() != guard.token() {
+                // After a failure, the next renewal brings the ticket.
+                let renewal = self.inner.renew(&held, held.claim().ttl);
+                timeout(self.limit(self.inner.clock.now()), renewal)
+                    .await
+                    .ok();
+            }
+        }
+    }
+
+    /// From this phase of the client on, the call fails.
+    fn open_until(&self) -> Phase {
+        if self.is_holder {
+            Phase::Closed
+        } else {
+            Phase::Draining
+        }
+    }
+
     /// Waits for admission, then tries and waits for its turn until the lock is granted or the wait is over.
     async fn compete(
         &self,
         owner: OwnerId,
         mut now: Moment,
         mut pass: Option<Pass<'a>>,
+        is_holder: bool,
     ) -> Result<LockGuard> {
         // Before the first request, so that every grant is renewed.
         self.inner
@@ -158,7 +192,7 @@ impl<'a> Acquisition<'a> {
             .start()
             .map_err(|why| self.failed(why))?;
         if pass.is_none() {
-            pass = self.arrive()?;
+            pass = self.arrive(is_holder)?;
         }
         let mut is_full = matches!(self.wait, Wait::AtMost(wait) if wait < SHORT_WAIT);
         if let Some(pass) = &mut pass
@@ -202,7 +236,7 @@ impl<'a> Acquisition<'a> {
                 // A handover may grant a short lease: the same claim again gets the full lease,
                 // before there is a guard.
                 Ok(SharedAttempt::Admitted(grant))
-                    if grant.ttl < self.ttl && !asked_for_full_lease =>
+                    if grant.ttl < self.first_ttl && !asked_for_full_lease =>
                 {
                     (sent, asked_for_full_lease) = (self.inner.clock.now(), true);
                     continue;
@@ -276,7 +310,7 @@ impl<'a> Acquisition<'a> {
     }
 
     /// How long a request that is sent at `now` may take.
-    fn limit(&self, now: Moment) -> Duration {
+    pub(crate) fn limit(&self, now: Moment) -> Duration {
         let end = match self.wait {
             Wait::No => self.deadline(),
             _ => self.deadline() + GRACE,
@@ -293,7 +327,7 @@ impl<'a> Acquisition<'a> {
                 None => HoldId::from_u128(owner.as_u128()),
                 Some(_) => HoldId::from_u128(self.inner.random_ids.next()),
             },
-            ttl: self.ttl,
+            ttl: self.first_ttl,
             queue: self.wait != Wait::No,
             asker: self.asker.clone(),
         }
@@ -328,7 +362,9 @@ impl<'a> Acquisition<'a> {
                 founder: grant.founder,
             },
             others: grant.holds.saturating_sub(1),
+            ttl: self.ttl,
             max_hold: self.max_hold,
+            not_after: self.not_after,
             min_hold_end: now + self.min_hold,
             manual: self.manual,
             renew_every: inner.options.renew_every,
@@ -336,14 +372,7 @@ impl<'a> Acquisition<'a> {
             attempt_in_flight: pending.has_attempt_in_flight(),
             holding: self.metrics.holding(sent),
         };
-        let id = inner.watchdog.next_id();
-        let held = Arc::new(Held::new(id, pending.claim().clone(), granted, terms));
-        inner.watchdog.watch(held.clone(), granted);
-        // After `watch`, so that a lock is either released by a shutdown or refused here.
-        if let Err(closed) = inner.check_open() {
-            inner.watchdog.forget(id);
-            return Err(closed);
-        }
+        let held = inner.register(pending.claim().clone(), granted, terms, self.open_until())?;
         pending.granted(now);
         let waited = now.since(self.started);
         tracing::debug!(key = %self.key, token = %grant.token, owner = %held.claim.owner, ?waited, "lock acquired");
@@ -411,7 +440,7 @@ impl<'a> Acquisition<'a> {
         }
         tokio::select! {
             biased;
-            () = self.inner.closed() => false,
+            () = self.inner.lifecycle.reached(self.open_until()) => false,
             () = future => true,
             () = self.inner.clock.sleep_until(self.deadline()) => false,
         }
@@ -419,7 +448,7 @@ impl<'a> Acquisition<'a> {
 
     /// The error of a call whose wait is over, from the last refusal that is known.
     fn refused(&self, last: Option<Refusal>) -> Error {
-        if let Err(closed) = self.inner.check_open() {
+        if let Err(closed) = self.inner.check_open(self.open_until()) {
             return closed;
         }
         let key = self.key.clone();

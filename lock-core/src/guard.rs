@@ -3,19 +3,17 @@
 use std::{
     fmt,
     future::Future,
-    pin::pin,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use tracing::Instrument;
-
 use crate::{
-    Claim, Error, FencingToken, Handoff, LockKey, LostReason, Mode, Moment, OwnerId, Release,
-    Renewal, Result, RunError, StoreError, Wait,
+    Error, FencingToken, Handoff, LockKey, LostReason, Mode, Moment, OwnerId, Release, Result,
+    RunError, StoreError, Wait,
     client::Inner,
-    held::{Held, LeaseStart},
-    ttl, verbs,
+    held::Held,
+    run::{Guards, supervise},
+    ttl,
     watchdog::Withdrawal,
 };
 
@@ -42,6 +40,8 @@ pub struct LockGuard {
     pub(crate) shared: Mode,
     waited: Duration,
     attempts: u32,
+    /// Whether `min_hold` applies: not in a set that is still incomplete.
+    pub(crate) keeps_min_hold: bool,
     /// Whether it has given up its hold.
     left: bool,
 }
@@ -61,6 +61,7 @@ impl LockGuard {
             wait,
             waited,
             attempts,
+            keeps_min_hold: true,
             left: false,
         }
     }
@@ -149,12 +150,9 @@ impl LockGuard {
     ///
     /// May be dropped at any time.
     pub async fn lost(&self) -> LostReason {
-        loop {
-            let changed = self.held.changed.notified();
-            if let Some(reason) = self.lost_reason() {
-                return reason;
-            }
-            changed.await;
+        match self.lost_reason() {
+            Some(reason) => reason,
+            None => self.held.lost(&*self.inner.clock).await,
         }
     }
 
@@ -244,40 +242,7 @@ impl LockGuard {
         if let Some(reason) = self.lost_reason() {
             return Err(self.lost_error(reason));
         }
-        let claim = Claim {
-            ttl,
-            ..self.held.claim.clone()
-        };
-        let sent = self.inner.clock.now();
-        let answer = tokio::select! {
-            biased;
-            answer = self.inner.send(verbs::renew(&*self.inner.store, &self.held, claim)) => answer,
-            _ = self.lost() => Err(StoreError::transient("no answer before the lease ended")),
-        };
-        let now = self.inner.clock.now();
-        self.held
-            .holding
-            .metrics()
-            .renewed(&answer, now.since(sent));
-        let failure = match answer {
-            Ok(Renewal::Renewed {
-                ttl: granted,
-                revocation,
-            }) => {
-                self.held.set_release_request(revocation);
-                let granted = LeaseStart { sent, ttl: granted };
-                if self.held.renewed(now, granted) {
-                    self.held.set_ttl(ttl);
-                    self.inner.watchdog.renewed(self.held.id, granted);
-                }
-                None
-            }
-            Ok(Renewal::Gone { taken_over }) => {
-                self.held.gone(taken_over, now);
-                None
-            }
-            Err(why) => Some(why),
-        };
+        let failure = self.inner.renew(&self.held, ttl).await.err();
         match (self.lost_reason(), failure) {
             (Some(reason), _) => Err(self.lost_error(reason)),
             (None, Some(why)) => Err(Error::store("renew", self.key(), why)),
@@ -319,7 +284,7 @@ impl LockGuard {
 
     /// Does `work`, and stops it when the lock is lost.
     ///
-    /// The work stops at its next await point; work that blocks its thread cannot be stopped. Its
+    /// The work is never polled after a loss, but a step that blocks its thread cannot be stopped. Its
     /// `tracing` events are in the span `work`, which has the key, the owner and the token.
     ///
     /// # Errors
@@ -330,22 +295,7 @@ impl LockGuard {
     ///
     /// When dropped, so is the work.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, RunError<T>> {
-        let (key, owner, token) = (self.key(), self.owner(), self.token());
-        let span = tracing::debug_span!("work", %key, %owner, %token);
-        let work = pin!(work.instrument(span));
-        let finished = tokio::select! {
-            biased;
-            done = work => Some(done),
-            _ = self.lost() => None,
-        };
-        match (finished, self.lost_reason()) {
-            (Some(done), None) => Ok(done),
-            (finished, reason) => Err(RunError::Lost {
-                key: self.key().clone(),
-                reason: reason.unwrap_or(LostReason::Expired),
-                finished,
-            }),
-        }
+        supervise(self.as_slice(), work).await
     }
 
     /// Releases the lock and returns the result. If the owner has entered more than once, this ends
@@ -414,6 +364,7 @@ impl LockGuard {
             claim: self.held.claim(),
             token: self.token(),
             mode: self.held.mode(),
+            downgrade_to: Some(self.shared).filter(|mode| *mode != Mode::READ),
         })
     }
 
@@ -429,8 +380,9 @@ impl LockGuard {
         self.inner.watchdog.forget(self.held.id);
         self.held.holding.ended(now);
         Some(Leaving {
-            sends: self.held.is_releasable(),
-            min_hold_end: Some(self.held.min_hold_end).filter(|until| *until > now),
+            sends: self.held.take_release(),
+            min_hold_end: Some(self.held.min_hold_end)
+                .filter(|until| self.keeps_min_hold && *until > now),
             inner: self.inner.clone(),
             held: self.held.clone(),
         })

@@ -1,14 +1,15 @@
 //! Moving a lock from one process to another.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
     Claim, Error, FencingToken, LockClient, LockGuard, LockKey, LostReason, Membership, Mode,
-    Renewal, Result, SharedRenewal, StoreError,
+    Moment, OwnerId, Renewal, Result, SharedRenewal, StoreError,
     client::Inner,
-    held::{GrantInfo, Held, LeaseStart, Terms},
+    held::{GrantInfo, LeaseStart, Terms},
+    shutdown::Phase,
 };
 
 /// What another process needs to take over a lock: [`LockGuard::detach`] makes it,
@@ -21,6 +22,9 @@ pub struct Handoff {
     pub(crate) token: FencingToken,
     #[serde(default, skip_serializing_if = "is_exclusive")]
     pub(crate) mode: Mode,
+    /// The permits that an upgraded guard returns to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) downgrade_to: Option<Mode>,
 }
 
 fn is_exclusive(mode: &Mode) -> bool {
@@ -53,21 +57,24 @@ impl LockClient {
     /// When dropped, the lock may have been renewed, and can be attached again.
     pub async fn attach(&self, handoff: &Handoff, max_hold: Option<Duration>) -> Result<LockGuard> {
         let inner = &self.inner;
-        inner.check_open()?;
+        inner.check_open(Phase::Draining)?;
         let claim = &handoff.claim;
         let failed = |why| Error::store("attach", &claim.key, why);
         inner.watchdog.start().map_err(failed)?;
 
         let started = inner.clock.now();
-        let membership = handoff.renew_and_check(inner).await.map_err(failed)?;
-        let membership = membership.map_err(|taken_over| Error::Lost {
-            key: claim.key.clone(),
-            reason: if taken_over {
-                LostReason::TakenOver
-            } else {
-                LostReason::Expired
-            },
-        })?;
+        let membership = match handoff.renew_and_check(inner).await.map_err(failed)? {
+            SharedRenewal::Renewed(membership) => membership,
+            SharedRenewal::Gone { taken_over } => {
+                let key = claim.key.clone();
+                let reason = if taken_over {
+                    LostReason::TakenOver
+                } else {
+                    LostReason::Expired
+                };
+                return Err(Error::Lost { key, reason });
+            }
+        };
         let granted = LeaseStart {
             sent: started,
             ttl: membership.ttl,
@@ -79,7 +86,9 @@ impl LockClient {
                 founder: membership.founder,
             },
             others: membership.holds.saturating_sub(1),
+            ttl: claim.ttl,
             max_hold,
+            not_after: Moment::NEVER,
             min_hold_end: started,
             manual: false,
             renew_every: inner.options.renew_every,
@@ -87,45 +96,48 @@ impl LockClient {
             attempt_in_flight: false,
             holding: inner.metrics.of(&claim.key).holding(started),
         };
-        let held = Arc::new(Held::new(
-            inner.watchdog.next_id(),
-            claim.clone(),
-            granted,
-            terms,
-        ));
+        let held = inner.register(claim.clone(), granted, terms, Phase::Draining)?;
         held.set_release_request(membership.revocation);
-        inner.watchdog.watch(held.clone(), granted);
         let waited = inner.clock.now().since(started);
-        let wait = inner.options.wait;
-        Ok(LockGuard::new(inner.clone(), held, wait, waited, 2))
+        let mut guard = LockGuard::new(inner.clone(), held, inner.options.wait, waited, 2);
+        if let Some(mode) = handoff.downgrade_to.filter(|mode| !mode.is_exclusive()) {
+            guard.shared = mode;
+        }
+        Ok(guard)
     }
 }
 
 impl Handoff {
-    /// Renews the hold, and checks that it is the one that was detached. The inner error says whether
-    /// another owner has the lock.
-    async fn renew_and_check(&self, inner: &Inner) -> Result<Result<Membership, bool>, StoreError> {
-        let Self { claim, token, mode } = self;
-        if !mode.is_exclusive() {
-            let claims = [(claim.clone(), *mode)];
-            let renewal = async { inner.store.renew_shared(&claims).await.remove(0) };
-            return Ok(match inner.send(renewal).await? {
-                SharedRenewal::Renewed(membership) => Ok(membership),
-                SharedRenewal::Gone { taken_over } => Err(taken_over),
-            });
+    /// Renews the hold, and checks that it is the one that was detached.
+    async fn renew_and_check(&self, inner: &Inner) -> Result<SharedRenewal, StoreError> {
+        let (claim, store) = (&self.claim, &inner.store);
+        if !self.mode.is_exclusive() {
+            let claims = [(claim.clone(), self.mode)];
+            let renewal = async { store.renew_shared(&claims).await.remove(0) };
+            return inner.send(renewal).await;
         }
-        let (ttl, revocation) = match inner.send(inner.store.renew(claim)).await? {
+        let (ttl, revocation) = match inner.send(store.renew(claim)).await? {
             Renewal::Renewed { ttl, revocation } => (ttl, revocation),
-            Renewal::Gone { taken_over } => return Ok(Err(taken_over)),
+            Renewal::Gone { taken_over } => return Ok(SharedRenewal::Gone { taken_over }),
         };
-        let info = inner.send(inner.store.inspect(&claim.key)).await?;
+        let info = inner.send(store.inspect(&claim.key)).await?;
         let holder = info.and_then(|info| info.holder);
-        let Some(holder) = holder.filter(|h| h.owner == claim.owner && h.token == *token) else {
-            return Ok(Err(true));
+        let holds = match holder.filter(|holder| holder.token == self.token) {
+            Some(holder) if holder.owner == claim.owner => Some(holder.holds),
+            // An owner that also has a shared hold may be stored as a group.
+            Some(holder) if holder.owner == OwnerId::GROUP => {
+                let members = inner.send(store.inspect_group(&claim.key)).await?.members;
+                let own = members.iter().find(|member| member.owner == claim.owner);
+                own.map(|member| member.holds)
+            }
+            _ => None,
         };
-        Ok(Ok(Membership {
-            revocation,
-            ..Membership::new(ttl, holder.holds, *token, claim.owner)
-        }))
+        Ok(match holds {
+            Some(holds) => SharedRenewal::Renewed(Membership {
+                revocation,
+                ..Membership::new(ttl, holds, self.token, claim.owner)
+            }),
+            None => SharedRenewal::Gone { taken_over: true },
+        })
     }
 }

@@ -13,9 +13,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    Claim, FencingToken, LostReason, Mode, Moment, OwnerId, Renewal, SharedRenewal, StoreError,
-    Ttl, lease::Lease, metrics::Holding,
+    Claim, Clock, FencingToken, LostReason, Mode, Moment, OwnerId, Renewal, SharedRenewal,
+    StoreError, Ttl, lease::Lease, metrics::Holding,
 };
+
+/// How much earlier than by the client's clock a timer of tokio might fire.
+const ROUNDING: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(crate) struct Held {
@@ -28,6 +31,12 @@ pub(crate) struct Held {
     pub(crate) lease: Lease,
     /// The guards in this process; more than one by re-entry.
     pub(crate) guards: AtomicU32,
+    /// How many calls of `run` supervise work under it.
+    pub(crate) runs: AtomicU32,
+    /// How many of them are polling their work right now.
+    pub(crate) steps: AtomicU32,
+    /// Whether the last guard or a shutdown has taken responsibility for the release.
+    release_taken: AtomicBool,
     /// Notified when the lease is about to end or has ended, and when the holder is asked to release.
     pub(crate) changed: Notify,
     /// The reason of a release request.
@@ -85,7 +94,11 @@ impl LeaseStart {
 pub(crate) struct Terms {
     pub(crate) grant_info: GrantInfo,
     pub(crate) others: u32,
+    /// What renewals ask for.
+    pub(crate) ttl: Ttl,
     pub(crate) max_hold: Option<Duration>,
+    /// An end that applies besides `max_hold`.
+    pub(crate) not_after: Moment,
     pub(crate) min_hold_end: Moment,
     pub(crate) manual: bool,
     pub(crate) renew_every: Option<Duration>,
@@ -98,23 +111,27 @@ impl Held {
     pub(crate) fn new(id: u64, claim: Claim, granted: LeaseStart, terms: Terms) -> Self {
         let max_hold_end = terms
             .max_hold
-            .map_or(Moment::NEVER, |max| granted.sent + max);
+            .map_or(Moment::NEVER, |max| granted.sent + max)
+            .min(terms.not_after);
         Self {
             id,
             grant_info: Mutex::new(terms.grant_info),
             others: terms.others,
             lease: Lease::until(granted.deadline().min(max_hold_end)),
             guards: AtomicU32::new(1),
+            runs: AtomicU32::new(0),
+            steps: AtomicU32::new(0),
+            release_taken: AtomicBool::new(false),
             changed: Notify::new(),
             release_request: OnceLock::new(),
             max_hold_end,
             min_hold_end: terms.min_hold_end,
-            max_hold: terms.max_hold.unwrap_or(Duration::MAX),
+            max_hold: max_hold_end.since(granted.sent),
             manual: terms.manual,
             renew_every: terms.renew_every,
             reentrant: terms.reentrant,
             attempt_in_flight: terms.attempt_in_flight,
-            next_ttl: AtomicU64::new(claim.ttl.as_millis()),
+            next_ttl: AtomicU64::new(terms.ttl.as_millis()),
             granted_ttl: AtomicU64::new(granted.ttl.as_millis()),
             failing: AtomicBool::new(false),
             holding: terms.holding,
@@ -214,6 +231,27 @@ impl Held {
         self.lease.state().err()
     }
 
+    /// Returns when the lock is lost. The watchdog announces that, and in case it cannot, this has a timer too.
+    pub(crate) async fn lost(&self, clock: &dyn Clock) -> LostReason {
+        // Outside a runtime there are no timers.
+        let mut has_timer = tokio::runtime::Handle::try_current().is_ok();
+        loop {
+            let changed = self.changed.notified();
+            if let Some(reason) = self.check_lost(clock.now()) {
+                return reason;
+            }
+            let Some(deadline) = self.lease.state().ok().filter(|_| has_timer) else {
+                changed.await;
+                continue;
+            };
+            tokio::select! {
+                () = changed => {}
+                // While tokio's time is paused, every sleep ends early: another one would spin.
+                () = clock.sleep_until(deadline + ROUNDING) => has_timer = clock.now() >= deadline,
+            }
+        }
+    }
+
     /// Why a lease that has ended by `now` was not renewed.
     pub(crate) fn expiry_reason(&self, now: Moment) -> LostReason {
         if now >= self.max_hold_end {
@@ -266,12 +304,27 @@ impl Held {
         }
     }
 
-    /// Whether the store may still have this hold, so that a release is worth sending.
-    pub(crate) fn is_releasable(&self) -> bool {
-        !matches!(
+    /// Whether the caller must send the release: the store may still have this hold, and no other caller does.
+    pub(crate) fn take_release(&self) -> bool {
+        let is_gone = matches!(
             self.lease.state(),
-            Err(LostReason::TakenOver | LostReason::ForceReleased | LostReason::Closed)
-        )
+            Err(LostReason::TakenOver | LostReason::ForceReleased)
+        );
+        !is_gone && !self.release_taken.swap(true, Ordering::SeqCst)
+    }
+
+    pub(crate) fn has_guards(&self) -> bool {
+        self.guards.load(Ordering::SeqCst) > 0
+    }
+
+    /// Whether work under the lock is executing right now.
+    pub(crate) fn is_stepping(&self) -> bool {
+        self.steps.load(Ordering::SeqCst) > 0
+    }
+
+    /// Whether the work of every guard is in `run`, and so takes no step after a loss.
+    pub(crate) fn is_supervised(&self) -> bool {
+        self.runs.load(Ordering::SeqCst) >= self.guards.load(Ordering::SeqCst)
     }
 }
 

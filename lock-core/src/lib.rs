@@ -45,8 +45,10 @@ mod owner;
 mod pending;
 mod random_ids;
 mod reentry;
+mod run;
 mod several;
 mod sharing;
+mod shutdown;
 pub mod store;
 mod ticket;
 mod token;
@@ -65,7 +67,7 @@ pub use answer::{Busy, Holder};
 pub use builder::LockClientBuilder;
 pub use capabilities::{Capabilities, Durability, Fairness, Sharing, TokenSource};
 pub use claim::Asker;
-pub use client::{LockClient, ShutdownReport};
+pub use client::LockClient;
 pub use clock::{Clock, ManualClock, Moment, SystemClock};
 pub use error::{Error, RunError, StoreError, StoreErrorKind};
 pub use fence::{FenceGate, Passage};
@@ -82,6 +84,7 @@ pub use mode::Mode;
 pub use once::Outcome;
 pub use owner::Owner;
 pub use several::{AcquireAll, GuardSet};
+pub use shutdown::ShutdownReport;
 #[doc(inline)]
 pub use store::DistributedLock;
 #[doc(no_inline)]

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::{Acquire, Busy, Error, LockGuard, RunError, Wait};
+use crate::{Acquire, AcquireAll, Busy, Error, GuardSet, LockGuard, RunError, Wait};
 
 /// The result of [`run_once`](Acquire::run_once).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,16 +57,39 @@ impl Acquire {
                 done
             })
             .await;
-        match done {
-            Ok(done) => Ok(Outcome::Done(done)),
-            Err(RunError::NotAcquired(Error::Busy { key, busy })) => {
-                tracing::info!(%key, "job skipped, since somebody else has the lock");
-                Ok(Outcome::Skipped(busy))
-            }
-            Err(why) => {
-                tracing::warn!(%why, took = ?started.elapsed(), "job not done, or not under its lock");
-                Err(why)
-            }
+        outcome(done, started)
+    }
+}
+
+impl AcquireAll {
+    /// Does `work` if all locks are free now, and skips it otherwise; see [`Acquire::run_once`].
+    ///
+    /// # Errors
+    ///
+    /// As [`AcquireAll::run`], except for a lock that is busy.
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`Acquire::run_once`].
+    pub async fn run_once<T>(
+        self,
+        work: impl AsyncFnOnce(&GuardSet) -> T,
+    ) -> Result<Outcome<T>, RunError<T>> {
+        let started = Instant::now();
+        outcome(self.wait(Wait::No).run(work).await, started)
+    }
+}
+
+fn outcome<T>(done: Result<T, RunError<T>>, started: Instant) -> Result<Outcome<T>, RunError<T>> {
+    match done {
+        Ok(done) => Ok(Outcome::Done(done)),
+        Err(RunError::NotAcquired(Error::Busy { key, busy })) => {
+            tracing::info!(%key, "job skipped, since another owner has the lock");
+            Ok(Outcome::Skipped(busy))
+        }
+        Err(why) => {
+            tracing::warn!(%why, took = ?started.elapsed(), "job not done, or not under its lock");
+            Err(why)
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    Asker, Error, LockKey, Mode, OwnerId, Result, Ttl, Wait, client::Inner, compete::Acquisition,
-    ttl,
+    Asker, Error, LockKey, Mode, Moment, OwnerId, Result, Ttl, Wait, client::Inner,
+    compete::Acquisition, shutdown::Phase, ttl,
 };
 
 /// The options as the caller has set them; the client's apply where nothing is set.
@@ -17,8 +17,8 @@ pub(crate) struct AcquireOptions {
     pub(crate) label: Option<String>,
     pub(crate) owner: Option<OwnerId>,
     pub(crate) manual: bool,
-    /// Whether the owner holds the lock in this process and asks for more of it.
-    pub(crate) is_upgrade: bool,
+    /// For an upgrade, when the `max_hold` of the shared hold ends.
+    pub(crate) upgrade_until: Option<Moment>,
 }
 
 impl AcquireOptions {
@@ -31,7 +31,7 @@ impl AcquireOptions {
             label: None,
             owner: None,
             manual: false,
-            is_upgrade: false,
+            upgrade_until: None,
         }
     }
 
@@ -42,9 +42,13 @@ impl AcquireOptions {
         key: LockKey,
         mode: Mode,
     ) -> Result<Acquisition<'a>> {
-        inner.check_open()?;
-        let ttl = self.checked_ttl()?;
+        inner.check_open(Phase::Closed)?;
+        let is_holder = self.upgrade_until.is_some() || self.reenters_in_drain(inner, &key)?;
+        let ttl = ttl::checked(self.ttl)?;
         inner.check_ttl(ttl)?;
+        let first_ttl = self
+            .checked_min_hold(inner)?
+            .map_or(ttl, |min| min.max(ttl));
         let asker = match &self.label {
             Some(label) => Arc::new(Asker::this_process(Some(label))?),
             None => inner.asker.clone(),
@@ -56,6 +60,7 @@ impl AcquireOptions {
             key,
             mode,
             ttl,
+            first_ttl,
             asker,
             wait: match self.wait {
                 Wait::AtMost(limit) => limit.into(), // `Wait::No` if it is zero
@@ -65,31 +70,42 @@ impl AcquireOptions {
             min_hold: self.min_hold.unwrap_or_default(),
             manual: self.manual,
             owner: self.owner,
-            is_upgrade: self.is_upgrade,
+            not_after: self.upgrade_until.unwrap_or(Moment::NEVER),
+            is_holder,
             started: inner.clock.now(),
         })
     }
 
-    fn checked_ttl(&self) -> Result<Ttl> {
+    /// `false` unless the client is draining. Then only an owner that holds the lock here may acquire it.
+    fn reenters_in_drain(&self, inner: &Inner, key: &LockKey) -> Result<bool> {
+        if !inner.lifecycle.has_reached(Phase::Draining) {
+            return Ok(false);
+        }
+        match self.owner {
+            Some(owner) if !inner.watchdog.holds_of(owner, key).is_empty() => Ok(true),
+            _ => Err(Error::Closed),
+        }
+    }
+
+    /// Checks `max_hold` and `min_hold`, and returns the lease that `min_hold` needs.
+    fn checked_min_hold(&self, inner: &Inner) -> Result<Option<Ttl>> {
+        let invalid = |what| Err(Error::InvalidConfig { what });
         if self.max_hold.is_some_and(|max| max.is_zero()) {
-            return Err(Error::InvalidConfig {
-                what: "max_hold is zero; it must be longer".into(),
-            });
+            return invalid("max_hold is zero; it must be longer".into());
         }
-        let ttl = ttl::checked(self.ttl)?;
         let Some(min) = self.min_hold else {
-            return Ok(ttl);
+            return Ok(None);
         };
-        let longest = Ttl::MAX.as_duration();
-        let longest = self.max_hold.unwrap_or(longest).min(longest);
-        if min.is_zero() || min > longest {
-            return Err(Error::InvalidConfig {
-                what: format!(
-                    "min_hold is {min:?}; it must be above zero and at most {longest:?}, \
-                     the longest time that the lock may be held"
-                ),
-            });
+        let longest_lease = inner.max_ttl.as_duration();
+        match self.max_hold {
+            _ if min.is_zero() => invalid("min_hold is zero; it must be longer".into()),
+            Some(max) if min > max => invalid(format!(
+                "min_hold is {min:?}; it must be at most max_hold, {max:?}"
+            )),
+            _ if min > longest_lease => invalid(format!(
+                "min_hold is {min:?}; it must be at most this store's longest lease, {longest_lease:?}"
+            )),
+            _ => Ok(Some(Ttl::new(min)?)),
         }
-        Ok(ttl.max(Ttl::new(min)?))
     }
 }

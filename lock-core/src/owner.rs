@@ -1,6 +1,6 @@
 //! An owner that can enter its locks again.
 
-use crate::{Acquire, Error, LockClient, LockKey, OwnerId};
+use crate::{Acquire, AcquireAll, Error, LockClient, LockKey, OwnerId};
 
 /// An owner that can enter a lock it holds again, from any task, thread or process.
 ///
@@ -44,6 +44,15 @@ impl Owner {
         Error: From<K::Error>,
     {
         self.client.lock(key).owner(self.id)
+    }
+
+    /// Describes an acquisition of several locks by this owner; see [`LockClient::lock_all`].
+    pub fn lock_all<K>(&self, keys: impl IntoIterator<Item = K>) -> AcquireAll
+    where
+        K: TryInto<LockKey>,
+        Error: From<K::Error>,
+    {
+        self.client.lock_all(keys).owner(self.id)
     }
 }
 

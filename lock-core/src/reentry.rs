@@ -44,12 +44,15 @@ impl ReentryTable {
         now: Moment,
     ) -> Result<Entry> {
         let mut slots = self.0.lock();
-        if !mode.is_exclusive()
-            && let Some(Slot::Held(held)) = slots.get(&(owner, key.clone(), Mode::Exclusive))
-        {
-            enter_again(held, inner, now)?;
-            return Ok(Entry::Reentered(held.clone()));
+        if let Some(Slot::Held(held)) = slots.get(&(owner, key.clone(), Mode::Exclusive)) {
+            check_held(held, now)?;
         }
+        // Each mode has its own hold in the store. So a read inside a write outlasts it as a read.
+        let holds_as = |other| {
+            let slot = || slots.get(&(owner, key.clone(), other));
+            other != mode && matches!(slot(), Some(Slot::Held(_)))
+        };
+        let is_holder = holds_as(Mode::Exclusive) || holds_as(Mode::READ);
         match slots.entry((owner, key.clone(), mode)) {
             hash_map::Entry::Vacant(vacant) => {
                 let decided = Arc::new(Notify::new());
@@ -60,6 +63,7 @@ impl ReentryTable {
                     inner,
                     key,
                     decided,
+                    is_holder,
                 }))
             }
             hash_map::Entry::Occupied(slot) => match slot.get() {
@@ -75,6 +79,7 @@ impl ReentryTable {
     /// One guard less; `true` when it was the last.
     pub(crate) fn leave(&self, held: &Arc<Held>) -> bool {
         if !held.reentrant {
+            held.guards.store(0, Ordering::Release);
             return true;
         }
         let mut slots = self.0.lock();
@@ -114,14 +119,16 @@ fn forget(slots: &mut HashMap<SlotKey, Slot>, held: &Arc<Held>) {
     }
 }
 
+fn check_held(held: &Held, now: Moment) -> Result<()> {
+    held.check_lost(now).map_or(Ok(()), |reason| {
+        let key = held.claim.key.clone();
+        Err(Error::Lost { key, reason })
+    })
+}
+
 fn enter_again(held: &Held, inner: &Inner, now: Moment) -> Result<()> {
+    check_held(held, now)?;
     let key = &held.claim.key;
-    if let Some(reason) = held.check_lost(now) {
-        return Err(Error::Lost {
-            key: key.clone(),
-            reason,
-        });
-    }
     let limit = inner.options.max_holds;
     let holds = held
         .guards
@@ -142,6 +149,8 @@ pub(crate) struct AcquirePermit {
     inner: Arc<Inner>,
     key: SlotKey,
     decided: Arc<Notify>,
+    /// Whether the owner is known to hold the lock in another mode.
+    pub(crate) is_holder: bool,
 }
 
 impl AcquirePermit {

@@ -1,20 +1,22 @@
 //! Several locks at once, under one guard.
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, pin::Pin, sync::Arc, time::Duration};
 
-use futures_util::future::{join_all, select_all};
+use futures_util::future::join_all;
 
 use crate::{
-    Error, LockClient, LockGuard, LockKey, LostReason, Mode, Result, RunError, Wait,
+    Error, LockClient, LockGuard, LockKey, LostReason, Mode, OwnerId, Result, RunError, Wait,
+    backend::timeout,
     options::AcquireOptions,
+    run::{Guards, any_lost, conclude, first_lost, spawned, supervise},
 };
 
-/// The options of an acquisition of several locks; [`acquire`](AcquireAll::acquire) starts it.
+/// The options of an acquisition of several locks; `.await` or [`acquire`](AcquireAll::acquire) starts it.
 ///
 /// The locks are acquired one after the other in the order of their keys, so that no two clients wait for
 /// each other. Code that acquires some of them one by one must keep to this order too.
 #[derive(Debug)]
-#[must_use = "nothing is acquired before `acquire`, `try_acquire` or `run` is called"]
+#[must_use = "nothing is acquired before `.await`, `acquire`, `try_acquire` or `run`"]
 pub struct AcquireAll {
     client: LockClient,
     /// The mode of each lock, or why a key is invalid.
@@ -30,7 +32,7 @@ impl LockClient {
     /// # use lock_core::{LockClient, MemoryLock};
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
     /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
-    /// let guards = locks.lock_all(["account/2", "account/1"]).read("rates").acquire().await?;
+    /// let guards = locks.lock_all(["account/2", "account/1"]).read("rates").await?;
     /// assert!(guards.is_held());
     /// guards.release().await?;
     /// # Ok::<(), lock_core::Error>(()) })?;
@@ -80,12 +82,43 @@ impl AcquireAll {
         self
     }
 
+    /// The longest time that each lock may be held, as [`Acquire::max_hold`](crate::Acquire::max_hold).
+    pub fn max_hold(mut self, limit: Duration) -> Self {
+        self.options.max_hold = Some(limit);
+        self
+    }
+
+    /// The shortest time that each lock stays held, as [`Acquire::min_hold`](crate::Acquire::min_hold). It applies
+    /// only if all locks are acquired.
+    pub fn min_hold(mut self, time: Duration) -> Self {
+        self.options.min_hold = Some(time);
+        self
+    }
+
+    /// A name for operators who inspect the locks, instead of the client's label.
+    pub fn label(mut self, label: impl Into<String>) -> Self {
+        self.options.label = Some(label.into());
+        self
+    }
+
+    /// Acquires for an owner that may hold some of the locks already, as [`Acquire::owner`](crate::Acquire::owner).
+    pub fn owner(mut self, owner: impl Into<OwnerId>) -> Self {
+        self.options.owner = Some(owner.into());
+        self
+    }
+
+    /// The watchdog does not renew these locks; [`LockGuard::renew`] does, for each.
+    pub fn manual_renewal(mut self) -> Self {
+        self.options.manual = true;
+        self
+    }
+
     /// Acquires the locks, and waits for those that are busy.
     ///
     /// # Errors
     ///
     /// As [`Acquire::acquire`](crate::Acquire::acquire) for the first lock that could not be acquired; the
-    /// others are then released. [`Error::Lost`] when one was lost during the wait for the next ones.
+    /// others are released first. [`Error::Lost`] when one was lost during the wait for the next ones.
     ///
     /// # Cancel safety
     ///
@@ -100,14 +133,30 @@ impl AcquireAll {
         for one in &all {
             passes.push(one.pass_if_congested().await?);
         }
-        let mut set = GuardSet(Vec::with_capacity(all.len()));
+        let count = all.len();
+        let mut set = GuardSet(Vec::with_capacity(count));
         for (one, pass) in all.into_iter().zip(passes) {
-            set.0.push(one.resume().acquire(pass).await?);
+            let one = one.resume();
+            let failure = match one.acquire(pass).await {
+                Ok(mut guard) => {
+                    guard.keeps_min_hold = false;
+                    set.0.push(guard);
+                    let is_complete = set.0.len() == count;
+                    is_complete.then(|| set.lost_error()).flatten()
+                }
+                Err(error) => Some(error),
+            };
+            if let Some(error) = failure {
+                // So that a retry does not find the caller's own locks in its way.
+                let limit = one.limit(inner.clock.now());
+                timeout(limit, set.release()).await.ok();
+                return Err(error);
+            }
         }
-        match set.lost_one() {
-            Some(why) => Err(why),
-            None => Ok(set),
+        for guard in &mut set.0 {
+            guard.keeps_min_hold = true;
         }
+        Ok(set)
     }
 
     /// Acquires the locks if all of them are free now.
@@ -128,33 +177,49 @@ impl AcquireAll {
     /// # Errors
     ///
     /// [`RunError::NotAcquired`] as [`AcquireAll::acquire`]; [`RunError::Lost`] when a lock was lost before the
-    /// work was done.
+    /// work was done and the locks were released.
     ///
     /// # Cancel safety
     ///
     /// When the future is dropped, so is the work, and the locks are released in the background.
     pub async fn run<T>(self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<T, RunError<T>> {
         let set = self.acquire().await.map_err(RunError::NotAcquired)?;
-        let finished = tokio::select! {
-            biased;
-            done = work(&set) => Some(done),
-            _ = set.lost() => None,
-        };
-        match (set.lost_one(), finished) {
-            (None, Some(done)) => {
-                if let Err(why) = set.release().await {
-                    // No error: the work was done under the locks.
-                    tracing::warn!(%why, "locks are released in the background");
-                }
-                Ok(done)
-            }
-            (Some(Error::Lost { key, reason }), finished) => Err(RunError::Lost {
-                key,
-                reason,
-                finished,
-            }),
-            (why, _) => Err(RunError::NotAcquired(why.unwrap_or(Error::Closed))),
-        }
+        let done = set.run(work(&set)).await?;
+        conclude(done, set.release().await)
+    }
+
+    /// Like [`run`](Self::run), but the work finishes even if this future is dropped; see
+    /// [`Acquire::run_spawned`](crate::Acquire::run_spawned).
+    ///
+    /// # Errors
+    ///
+    /// As [`run`](Self::run).
+    ///
+    /// # Panics
+    ///
+    /// If the work panics. The locks are released.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future while it waits for the locks cancels the call. Afterwards it only discards the result.
+    pub async fn run_spawned<F>(
+        self,
+        work: impl FnOnce(Arc<GuardSet>) -> F + Send + 'static,
+    ) -> Result<F::Output, RunError<F::Output>>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        spawned(self.acquire().await, work).await
+    }
+}
+
+/// Awaiting an acquisition is the same as [`AcquireAll::acquire`].
+impl IntoFuture for AcquireAll {
+    type Output = Result<GuardSet>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.acquire())
     }
 }
 
@@ -183,33 +248,53 @@ impl GuardSet {
     ///
     /// May be dropped at any time.
     pub async fn lost(&self) -> (&LockKey, LostReason) {
-        if self.0.is_empty() {
-            return std::future::pending().await;
-        }
-        let lost = self
-            .0
-            .iter()
-            .map(|guard| Box::pin(async move { (guard.key(), guard.lost().await) }));
-        select_all(lost).await.0
+        any_lost(&self.0).await
+    }
+
+    /// Does `work`, and stops it when one of the locks is lost, as [`LockGuard::run`].
+    ///
+    /// # Errors
+    ///
+    /// [`RunError::Lost`], with the result of the work if it had finished anyway.
+    ///
+    /// # Cancel safety
+    ///
+    /// When dropped, so is the work.
+    pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, RunError<T>> {
+        supervise(&self.0, work).await
     }
 
     /// Releases all locks.
     ///
     /// # Errors
     ///
-    /// As [`LockGuard::release`], for the first lock that could not be released; the others are released.
+    /// As [`LockGuard::release`], for the first lock that was lost, or else the first that could not be
+    /// released. The others are released.
     ///
     /// # Cancel safety
     ///
     /// When dropped, the locks are released in the background.
     pub async fn release(self) -> Result<()> {
         let released = join_all(self.0.into_iter().map(LockGuard::release)).await;
-        released.into_iter().collect()
+        let errors = released.into_iter().filter_map(Result::err);
+        let worst = errors.min_by_key(|error| !matches!(error, Error::Lost { .. }));
+        worst.map_or(Ok(()), Err)
     }
 
-    fn lost_one(&self) -> Option<Error> {
-        let lost = |guard: &LockGuard| Some(guard.lost_error(guard.lost_reason()?));
-        self.0.iter().find_map(lost)
+    fn lost_error(&self) -> Option<Error> {
+        let (key, reason) = first_lost(&self.0)?;
+        let key = key.clone();
+        Some(Error::Lost { key, reason })
+    }
+}
+
+impl Guards for GuardSet {
+    fn as_slice(&self) -> &[LockGuard] {
+        &self.0
+    }
+
+    fn release_all(self) -> impl Future<Output = Result<()>> + Send {
+        self.release()
     }
 }
 

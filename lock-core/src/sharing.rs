@@ -3,7 +3,7 @@
 use std::{mem, num::NonZeroU32};
 
 use crate::{
-    Acquire, Error, GroupInfo, LockClient, LockGuard, LockKey, Mode, Moment, OwnerId, Result, Wait,
+    Acquire, Error, GroupInfo, LockClient, LockGuard, LockKey, Mode, OwnerId, Result, Wait,
 };
 
 impl LockClient {
@@ -156,11 +156,13 @@ impl LockGuard {
     /// * [`Error::Deadlock`], at once, when a waiter is ahead in the queue, which waits for this guard.
     ///   So if two readers upgrade, one succeeds. Release the guard, acquire the lock exclusively, and
     ///   read again.
-    /// * [`Error::Lost`] when it is lost; otherwise as [`Acquire::acquire`].
+    /// * [`Error::Lost`] when the shared lock is lost, also during the wait: a writer may have changed what
+    ///   was read. Otherwise as [`Acquire::acquire`].
     ///
     /// # Cancel safety
     ///
-    /// When dropped, the guard holds what it held before.
+    /// When dropped, the guard is still shared. If the store had already granted the upgrade, the guard gets the
+    /// new ticket with its next renewal.
     pub async fn upgrade(&mut self) -> Result<()> {
         self.upgrade_within(self.wait).await
     }
@@ -186,12 +188,32 @@ impl LockGuard {
             return Ok(());
         }
         // An exclusive hold of the same owner; once it is granted, the shared one is released.
-        let mut alone = self.acquire_again().wait(wait).acquire().await?;
-        (alone.wait, alone.shared) = (self.wait, self.mode());
-        let shared = mem::replace(self, alone);
-        if let Err(why) = shared.release().await {
-            tracing::debug!(key = %self.key(), %why, "the watchdog releases the shared hold");
+        let mut upgrade = Upgrade {
+            guard: self,
+            is_done: false,
+        };
+        let this = &mut *upgrade.guard;
+        let exclusive = tokio::select! {
+            biased;
+            reason = this.lost() => return Err(this.lost_error(reason)),
+            exclusive = this.acquire_again().wait(wait).acquire() => exclusive,
+        };
+        // A pause can end the wait and the lease at once.
+        if let Some(reason) = this.lost_reason() {
+            return Err(this.lost_error(reason));
         }
+        let mut exclusive = exclusive?;
+        // Only a shared hold that outlived the grant proves that no writer came in between. A renewal shows
+        // that, and so does the new token, which the shared hold can only have got from one.
+        if this.token() != exclusive.token() {
+            this.renew(this.held().claim().ttl.as_duration()).await?;
+        }
+        (exclusive.wait, exclusive.shared) = (this.wait, this.mode());
+        let shared = mem::replace(this, exclusive);
+        if let Err(why) = shared.release().await {
+            tracing::debug!(key = %this.key(), %why, "the watchdog releases the shared hold");
+        }
+        upgrade.is_done = true;
         Ok(())
     }
 
@@ -206,10 +228,8 @@ impl LockGuard {
             .lock(claim.key)
             .owner(claim.owner)
             .ttl(claim.ttl.as_duration());
-        acquire.options.is_upgrade = true;
-        if held.max_hold_end != Moment::NEVER {
-            acquire = acquire.max_hold(held.max_hold_end.since(inner.clock.now()));
-        }
+        acquire.options.max_hold = None;
+        acquire.options.upgrade_until = Some(held.max_hold_end);
         if held.manual {
             acquire = acquire.manual_renewal();
         }
@@ -232,6 +252,9 @@ impl LockGuard {
     ///
     /// When dropped, the lock is shared at the next renewal at the latest.
     pub async fn downgrade(&mut self) -> Result<()> {
+        if let Some(reason) = self.lost_reason() {
+            return Err(self.lost_error(reason));
+        }
         if !self.mode().is_exclusive() {
             return Ok(());
         }
@@ -243,5 +266,25 @@ impl LockGuard {
             });
         }
         self.renew(self.held().claim().ttl.as_duration()).await
+    }
+}
+
+/// An upgrade in progress. If it does not complete, the guard stays shared.
+struct Upgrade<'a> {
+    guard: &'a mut LockGuard,
+    is_done: bool,
+}
+
+impl Drop for Upgrade<'_> {
+    fn drop(&mut self) {
+        let (inner, held) = (self.guard.inner(), self.guard.held());
+        if self.is_done || inner.is_forked() {
+            return;
+        }
+        if held.mode().is_exclusive() {
+            inner.reentry.downgrade(held, self.guard.shared);
+        }
+        // The renewal tells the store the mode, and brings the current ticket.
+        inner.watchdog.renew_soon(held.id);
     }
 }

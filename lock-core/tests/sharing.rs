@@ -12,15 +12,16 @@ fn client() -> LockClient {
     LockClient::new(Arc::new(MemoryLock::new()))
 }
 
-/// An owner that has the lock exclusively may also read it, and a reader may read again, without a
-/// request.
+/// A reader may read again without a request. A writer that reads gets a hold of its own, which can outlast
+/// the write.
 #[tokio::test]
-async fn an_owner_enters_again_for_free_if_it_asks_for_no_more() {
+async fn an_owner_reenters_for_free_in_the_same_mode() {
     let client = client();
     let owner = client.owner();
     let writes = owner.lock("k").acquire().await.unwrap();
     let reads = owner.lock("k").shared().try_acquire().await.unwrap();
-    assert_eq!((reads.attempts(), reads.mode()), (0, Mode::Exclusive));
+    assert_eq!((reads.attempts(), reads.mode()), (1, Mode::READ));
+    assert_eq!(reads.token(), writes.token());
     drop((writes, reads));
 
     let read = || owner.lock("prices").shared().try_acquire();
@@ -29,8 +30,9 @@ async fn an_owner_enters_again_for_free_if_it_asks_for_no_more() {
     assert_eq!((second.mode(), second.holds()), (Mode::READ, 2));
 
     // Writing is more: it is an upgrade, which ends with its guard.
+    let before = first.token();
     let writes = owner.lock("prices").try_acquire().await.unwrap();
-    assert!(writes.token() > first.token());
+    assert!(writes.token() > before && first.ticket() == writes.ticket());
     assert!(client.read("prices").try_acquire().await.is_err());
     writes.release().await.unwrap();
     assert!(client.read("prices").try_acquire().await.is_ok());

@@ -287,7 +287,7 @@ pub async fn min_hold_is_leased_after_a_wait(subject: &dyn Subject) {
     .await;
     holder.leaves().await;
     let guard = waiting.await.expect("no panic").expect("its turn comes");
-    assert!(guard.ttl() >= time, "{:?}", guard.ttl());
+    assert!(guard.valid_for() > time / 2, "{guard:?}");
     drop(guard);
     drop(client);
     holder.is_refused().await;

@@ -51,6 +51,7 @@
 //! | 12 | drop anything, any time | [`cancel`], [`guard`] |
 //! | 13 | errors keep their kinds | [`errors`] |
 //! | 1, 12 | several locks at once | [`several`] |
+//! | 1, 3, 6 | features in combination | [`matrix`], [`lifecycle`] |
 //! |  | what an operator sees and does | [`operator`], [`revocation`] |
 //! |  | shared locks, in stores that have them | [`sharing`], [`upgrade`], [`limits`] |
 
@@ -62,7 +63,9 @@ pub mod exclusion;
 pub mod guard;
 pub mod holds;
 pub mod lease;
+pub mod lifecycle;
 pub mod limits;
+pub mod matrix;
 pub mod names;
 pub mod operator;
 pub mod overload;
@@ -266,6 +269,15 @@ macro_rules! __with_behaviours {
             limits::a_limit_replaces_those_of_the_claims,
             limits::a_crashed_user_gives_its_permits_back,
             limits::many_users_stay_within_the_limit,
+
+            matrix::every_loss_is_observed_however_the_lock_is_held,
+            lifecycle::run_reports_a_loss_between_two_renewals,
+            lifecycle::a_refused_set_can_be_retried_at_once,
+            lifecycle::an_owner_reenters_through_a_set,
+            lifecycle::reads_and_writes_of_one_owner_nest_either_way,
+            lifecycle::an_upgrade_dropped_at_any_step_leaves_a_reader,
+            lifecycle::a_handoff_keeps_what_its_owner_shares,
+            lifecycle::min_hold_is_not_the_ttl,
 
             several::several_locks_are_held_together,
             several::a_set_that_is_refused_leaves_nothing,

@@ -253,6 +253,20 @@ impl Agenda {
         self.watched.len()
     }
 
+    /// Makes the automatic renewal of one lock due at `at`.
+    pub(crate) fn renew_at(&mut self, id: u64, at: Moment) {
+        self.plan_new();
+        if let Some(watched) = self.watched.get_mut(&id).filter(|it| !it.held.manual) {
+            watched.renew_at = at;
+            watched.index(id, &mut self.due);
+        }
+    }
+
+    pub(crate) fn locks(&self) -> impl Iterator<Item = &Arc<Held>> {
+        let new = self.new.values().map(|(held, _)| held);
+        new.chain(self.watched.values().map(|watched| &watched.held))
+    }
+
     /// Removes all locks, for a shutdown.
     pub(crate) fn forget_all(&mut self) -> Vec<Arc<Held>> {
         self.plan_new();
@@ -328,7 +342,7 @@ impl Agenda {
                 && self.due.is_empty()
                 && self.withdrawals.is_empty()
                 && self.withdrawing == 0,
-            connect: connect.and_then(|_| Some(self.watched.values().next()?.held.clone())),
+            connect: connect.and_then(|_| self.locks().find(|held| !held.manual).cloned()),
             renew,
             withdraw,
             next,

@@ -199,6 +199,8 @@ impl Stage {
                 founder: claim.owner,
             },
             others: 0,
+            ttl: claim.ttl,
+            not_after: Moment::NEVER,
             max_hold: None,
             min_hold_end: NOW,
             manual: false,

@@ -14,7 +14,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    thread,
     time::{Duration, Instant},
 };
 
@@ -25,7 +24,7 @@ use agenda::Agenda;
 pub(crate) use agenda::Withdrawal;
 
 use crate::{
-    Clock, DistributedLock, StoreError,
+    Clock, DistributedLock, LockKey, OwnerId, StoreError,
     admission::Admission,
     held::{Held, LeaseStart},
     metrics::Metrics,
@@ -36,6 +35,8 @@ use crate::{
 pub(crate) struct Watchdog {
     shared: Arc<Shared>,
     started: AtomicBool,
+    /// Held while the thread is being started.
+    starting: Mutex<()>,
     next_id: AtomicU64,
     fork: forkguard::Guard,
 }
@@ -77,6 +78,7 @@ impl Watchdog {
                 answered_blocking: Condvar::new(),
             }),
             started: AtomicBool::new(false),
+            starting: Mutex::new(()),
             next_id: AtomicU64::new(0),
             fork: forkguard::new(),
         }
@@ -85,18 +87,17 @@ impl Watchdog {
     /// Starts the thread if it does not run: called before the first request, so that every grant is
     /// renewed.
     pub(crate) fn start(&self) -> Result<(), StoreError> {
-        if self.started.load(Ordering::Acquire) || self.started.swap(true, Ordering::AcqRel) {
+        if self.started.load(Ordering::Acquire) {
             return Ok(());
         }
-        let shared = self.shared.clone();
-        thread::Builder::new()
-            .name("distlock-watchdog".into())
-            .spawn(move || rounds::run(&shared))
-            .map(drop)
-            .map_err(|why| {
-                self.started.store(false, Ordering::Release);
-                StoreError::transient("the watchdog's thread cannot be started").with_source(why)
-            })
+        let _starting = self.starting.lock();
+        if !self.started.load(Ordering::Acquire) {
+            rounds::spawn(self.shared.clone()).map_err(|why| {
+                StoreError::transient("the renewal thread cannot be started").with_source(why)
+            })?;
+            self.started.store(true, Ordering::Release);
+        }
+        Ok(())
     }
 
     /// Whether this is a copy in a forked child process, which has no thread.
@@ -128,6 +129,20 @@ impl Watchdog {
     /// The guard has renewed the lock `id` itself.
     pub(crate) fn renewed(&self, id: u64, granted: LeaseStart) {
         self.shared.agenda.lock().renewed(id, granted);
+    }
+
+    /// Makes the renewal of the lock `id` due now, unless renewal is manual.
+    pub(crate) fn renew_soon(&self, id: u64) {
+        let now = self.shared.clock.now();
+        self.shared.agenda.lock().renew_at(id, now);
+        self.shared.wake.notify_one();
+    }
+
+    /// The holds of an owner on a lock. This searches all locks of the client.
+    pub(crate) fn holds_of(&self, owner: OwnerId, key: &LockKey) -> Vec<Arc<Held>> {
+        let agenda = self.shared.agenda.lock();
+        let is_own = |held: &&Arc<Held>| held.claim.owner == owner && held.claim.key == *key;
+        agenda.locks().filter(is_own).cloned().collect()
     }
 
     /// Returns when every withdrawal is confirmed by the store, or given up.

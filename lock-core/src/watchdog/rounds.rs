@@ -1,6 +1,13 @@
 //! The watchdog's thread: sleeps until something is due, and sends it.
 
-use std::{panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Duration};
+use std::{
+    io,
+    panic::AssertUnwindSafe,
+    pin::pin,
+    sync::{Arc, mpsc},
+    thread,
+    time::Duration,
+};
 
 use futures_util::{
     FutureExt,
@@ -8,21 +15,25 @@ use futures_util::{
     stream::{FuturesUnordered, StreamExt},
 };
 use parking_lot::Mutex;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::{runtime, sync::Semaphore, time::timeout};
 
 use super::{Shared, Withdrawal};
 use crate::{DistributedLock, LockKey, Moment, Renewal, StoreError, held::Held, verbs};
 
-/// Runs until the client is gone and nothing is left to do.
-pub(super) fn run(shared: &Shared) {
-    match tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-    {
-        Ok(runtime) => runtime.block_on(rounds(shared)),
-        // Guards still notice the end of their leases, which needs no thread.
-        Err(why) => tracing::error!(%why, "the watchdog has no runtime; locks will not be renewed"),
-    }
+/// Starts the thread, which runs until the client is gone and nothing is left to do. Returns once it has a
+/// runtime, which needs file descriptors.
+pub(super) fn spawn(shared: Arc<Shared>) -> io::Result<()> {
+    let (report, started) = mpsc::sync_channel(1);
+    let run = move || match runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => {
+            report.send(Ok(())).ok();
+            runtime.block_on(rounds(&shared));
+        }
+        Err(why) => drop(report.send(Err(why))),
+    };
+    let thread = thread::Builder::new().name("distlock-watchdog".into());
+    thread.spawn(run)?;
+    started.recv().map_err(io::Error::other)?
 }
 
 /// How many locks are renewed at once. With more than a store can answer in time, all requests would time out

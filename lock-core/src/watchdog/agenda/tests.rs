@@ -32,6 +32,16 @@ fn claim() -> Claim {
 
 /// Takes a lock under watch that asked for 30 s and was granted `length` at `sent`.
 fn watch(agenda: &mut Agenda, id: u64, sent: Moment, length: Duration) -> (Arc<Held>, bool) {
+    watch_with(agenda, id, sent, length, false)
+}
+
+fn watch_with(
+    agenda: &mut Agenda,
+    id: u64,
+    sent: Moment,
+    length: Duration,
+    manual: bool,
+) -> (Arc<Held>, bool) {
     let granted = LeaseStart {
         sent,
         ttl: ttl(length),
@@ -44,9 +54,11 @@ fn watch(agenda: &mut Agenda, id: u64, sent: Moment, length: Duration) -> (Arc<H
             founder: claim.owner,
         },
         others: 0,
+        ttl: claim.ttl,
+        not_after: Moment::NEVER,
         max_hold: None,
         min_hold_end: sent,
-        manual: false,
+        manual,
         renew_every: None,
         reentrant: false,
         attempt_in_flight: false,
@@ -313,4 +325,15 @@ fn a_client_that_is_gone_finishes_soon() {
         now = agenda.round(now).next.min(now + SECOND);
     }
     assert_eq!(tries, [0, 50, 250, 700, 1500]);
+}
+
+#[test]
+fn a_lock_with_manual_renewal_is_not_renewed_to_warm_up_the_connection() {
+    let mut agenda = Agenda::default();
+    watch(&mut agenda, 0, NOW, 30 * SECOND);
+    for id in 1..100 {
+        watch_with(&mut agenda, id, NOW, 30 * SECOND, true);
+    }
+    let connect = agenda.round(NOW + 3 * SECOND).connect;
+    assert_eq!(connect.map(|held| held.id), Some(0));
 }
