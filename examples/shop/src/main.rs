@@ -39,7 +39,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     axum::serve(listener, routes::routes(shop))
         .with_graceful_shutdown(asked_to_stop())
         .await?;
-    // All requests have ended, and no lock is held.
+    // Sales of buyers who have disconnected may still be running.
     locks.drain(Duration::from_secs(5)).await;
     Ok(())
 }

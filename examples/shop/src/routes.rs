@@ -51,13 +51,11 @@ async fn front(State(shop): State<Arc<Shop>>) -> Response {
 
 /// The body of the form is empty; reading it enforces the limit.
 async fn buy(State(shop): State<Arc<Shop>>, Path(item): Path<String>, _: String) -> Response {
-    let sold = shop
-        .locks
-        .lock(format!("shop/{item}"))
-        .wait(PATIENCE)
-        .run(async |guard| shop.stock.sell(&item, &guard.ticket()).await)
-        .await;
-    match sold.map_err(Error::from) {
+    // axum drops this handler when the buyer disconnects. The lock must not be released during a commit.
+    let lock = shop.locks.lock(format!("shop/{item}")).wait(PATIENCE);
+    let sale =
+        lock.run_spawned(|guard| async move { shop.stock.sell(&item, &guard.ticket()).await });
+    match sale.await.map_err(Error::from) {
         Ok(Ok(Sale::Sold(left))) => page::message(&format!("Yours. {left} left.")).into_response(),
         Ok(Ok(Sale::SoldOut)) => (StatusCode::GONE, page::message("Sold out.")).into_response(),
         Ok(Ok(Sale::Unknown)) | Err(Error::InvalidKey(_)) => {

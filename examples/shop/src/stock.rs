@@ -84,26 +84,34 @@ impl Stock {
     /// Sells one item: reads the stock, takes the money and writes. Without the lock, it could sell
     /// an item that others have sold.
     pub(crate) async fn sell(&self, id: &str, ticket: &Ticket) -> sqlx::Result<Sale> {
-        let left = sqlx::query_scalar::<_, i64>("SELECT items FROM stock WHERE id = $1")
-            .bind(id)
-            .fetch_optional(&self.0)
-            .await?;
-        let left = match left {
+        let (token, owner) = (ticket.token.as_u64() as i64, ticket.owner.to_string());
+        // Pass the fence and read in one statement. It waits for an earlier holder's commit in flight, and
+        // that holder's later writes are refused.
+        let left = sqlx::query_scalar::<_, i64>(
+            "UPDATE stock SET fence_token = $1, fence_owner = $2
+             WHERE id = $3 AND (fence_token < $1 OR fence_token = $1 AND fence_owner = $2)
+             RETURNING items",
+        )
+        .bind(token)
+        .bind(&owner)
+        .bind(id)
+        .fetch_all(&self.0)
+        .await?;
+        let left = match left.first() {
+            None if ARTICLES.iter().any(|(known, _)| *known == id) => return Ok(Sale::TooLate),
             None => return Ok(Sale::Unknown),
             Some(..=0) => return Ok(Sale::SoldOut),
             Some(left) => left - 1,
         };
         take_the_money().await;
 
-        let token = ticket.token.as_u64() as i64;
         let mut transaction = self.0.begin().await?;
         let written = sqlx::query(
-            "UPDATE stock SET items = $1, fence_token = $2, fence_owner = $3
-             WHERE id = $4 AND (fence_token < $2 OR fence_token = $2 AND fence_owner = $3)",
+            "UPDATE stock SET items = $1 WHERE fence_token = $2 AND fence_owner = $3 AND id = $4",
         )
         .bind(left)
         .bind(token)
-        .bind(ticket.owner.to_string())
+        .bind(&owner)
         .bind(id)
         .execute(&mut *transaction)
         .await?;

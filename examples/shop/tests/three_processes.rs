@@ -4,7 +4,8 @@
 #![allow(clippy::unwrap_used)]
 
 use std::{
-    io::{BufRead, BufReader},
+    io::{BufRead, BufReader, Read, Write},
+    net::TcpStream,
     process::{Command, Stdio},
     sync::{
         Arc,
@@ -157,6 +158,46 @@ async fn behind_postgres() {
 async fn behind_etcd() {
     let (locks, stock) = (EtcdCluster::one(), PostgresServer::start());
     sells_exactly(&locks.url(), &stock.url()).await;
+}
+
+/// Half of the buyers disconnect at a random moment, and commits are slow.
+#[tokio::test]
+async fn buyers_who_disconnect_cause_no_overselling() {
+    let (locks, stock) = (RedisServer::start(), PostgresServer::start());
+    let shops = [(); 2].map(|()| Shop::start(&locks.url(), &stock.url()));
+    let slow_commits = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN PERFORM pg_sleep(0.02); RETURN NULL; END';
+        CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON sale INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION slow()";
+    stock.sql(slow_commits).await;
+    let disconnected = AtomicU32::new(0);
+    let buy_until_sold_out = |seed| {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut status = [0; 12];
+        while status != *b"HTTP/1.1 410" {
+            let address = shops[random.usize(..2)].url.trim_start_matches("http://");
+            let mut stream = TcpStream::connect(address).unwrap();
+            let request = b"POST /buy/lamp HTTP/1.1\r\nHost: shop\r\nContent-Length: 0\r\n\r\n";
+            stream.write_all(request).unwrap();
+            if random.bool() {
+                stream.read_exact(&mut status).unwrap();
+                assert_ne!(status, *b"HTTP/1.1 500");
+            } else {
+                thread::sleep(Duration::from_millis(random.u64(..100)));
+                disconnected.fetch_add(1, SeqCst);
+            }
+        }
+    };
+    thread::scope(|scope| {
+        for seed in 0..4 {
+            scope.spawn(move || buy_until_sold_out(seed));
+        }
+    });
+    assert!(disconnected.load(SeqCst) > ITEMS / 4);
+    sqlx::any::install_default_drivers();
+    let mut stock = AnyConnection::connect(&stock.url()).await.unwrap();
+    let sales = sqlx::query_scalar::<_, i64>("SELECT COUNT(*) FROM sale");
+    assert_eq!(sales.fetch_one(&mut stock).await.unwrap(), i64::from(ITEMS));
 }
 
 /// Requests from other sites are refused, and no page contains a secret.
