@@ -238,6 +238,11 @@ impl AtRest {
             // Not every contender shows whether all waiters are in the queue.
             tokio::time::sleep(pause).await;
         }
+        if size.waiters > size.locks {
+            // distlock paces a burst beyond 64 waiters: its queue grows by a factor of e each second.
+            let pacing = (size.waiters as f64 / 64.0).ln().max(0.0);
+            tokio::time::sleep(Duration::from_secs_f64(pacing)).await;
+        }
         if size.locks > 1 {
             // Renewals come in waves: in the middle of what is measured, not at its edge.
             tokio::time::sleep(pause / 2).await;
