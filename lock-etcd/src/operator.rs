@@ -7,6 +7,7 @@ use lock_core::{FencingToken, LockKey, OwnerId, StoreError};
 
 use crate::{
     error::contended,
+    group::Snapshot,
     handle::Handle,
     record::Entry,
     statements::{TRIES, change, delete, is_unchanged, put},
@@ -19,7 +20,7 @@ impl Handle {
         key: &LockKey,
         token: Option<FencingToken>,
     ) -> Result<bool, StoreError> {
-        self.change_grant(key, token, |entry| Some(delete(entry)))
+        self.change_grant(key, token, |_, entry| Some(delete(entry)))
             .await
     }
 
@@ -30,7 +31,7 @@ impl Handle {
         token: Option<FencingToken>,
         reason: &str,
     ) -> Result<bool, StoreError> {
-        let request = |entry: &Entry| {
+        let request = |_: &Snapshot, entry: &Entry| {
             let mut changed = entry.clone();
             let before = changed.value.revocation.replace(reason.into());
             before.is_none().then(|| put(&changed, None))
@@ -45,20 +46,25 @@ impl Handle {
         if !lock.members().any(is_its) {
             return Ok(false);
         }
-        let end = |entry: &Entry| is_its(entry).then(|| delete(entry));
+        // A later key belongs to the owner's next membership.
+        let end = |first: &Snapshot, entry: &Entry| {
+            (is_its(entry) && entry.created <= first.revision).then(|| delete(entry))
+        };
         self.change_grant(key, None, end).await
     }
 
     /// Applies `to` to each key that holds the lock, until it returns `None` for all of them. With a token,
-    /// only to the grant with that token. Returns whether there was such a grant.
+    /// only to the grant with that token. Returns whether there was such a grant. `to` also gets the lock as
+    /// it was first read.
     async fn change_grant(
         &self,
         key: &LockKey,
         token: Option<FencingToken>,
-        to: impl Fn(&Entry) -> Option<TxnOp>,
+        to: impl Fn(&Snapshot, &Entry) -> Option<TxnOp>,
     ) -> Result<bool, StoreError> {
         let mut meant = token;
         let mut is_done = false;
+        let mut first = None;
         for _ in 0..TRIES {
             let lock = self.read_lock(key).await?;
             let ticket = lock.ticket().map(|(token, _)| token);
@@ -66,9 +72,10 @@ impl Handle {
                 return Ok(is_done);
             };
             meant = Some(ticket);
+            let first = first.get_or_insert_with(|| lock.clone());
             let changes = lock.members().filter_map(|entry| {
                 let change = Txn::new().when([is_unchanged(entry)]);
-                Some(TxnOp::txn(change.and_then([to(entry)?])))
+                Some(TxnOp::txn(change.and_then([to(first, entry)?])))
             });
             let changes: Vec<_> = changes.collect();
             if changes.is_empty() {

@@ -5,9 +5,10 @@ use std::{num::NonZeroU32, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use lock_core::{
     Asker, Attempt, Busy, Capabilities, Claim, DistributedLock, Durability, Error, FencingToken,
-    Finding, GroupInfo, HoldId, LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal,
-    Result, SharedAttempt, SharedRenewal, Sharing, StoreError, StoreErrorKind, TokenSource, Ttl,
-    backend::{RowEngine, may_be_member},
+    Finding, GroupInfo, HoldId, Holder, LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release,
+    Renewal, Result, SharedAttempt, SharedRenewal, Sharing, StoreError, StoreErrorKind,
+    TokenSource, Ttl,
+    backend::{RowEngine, change_grant, may_be_member},
 };
 use sqlx::{AssertSqlSafe, PgPool, postgres::PgConnectOptions};
 use tokio::{select, time::sleep};
@@ -359,11 +360,14 @@ impl DistributedLock for PostgresLock {
         key: &LockKey,
         token: Option<FencingToken>,
     ) -> Result<bool, StoreError> {
-        let request = Request::new(Verb::Force(token), claim_for(key, None)?);
-        match self.task.request(request, Delay::None).await? {
-            Answer::Release(release) => Ok(release != Release::NotHeld),
-            other => Err(unexpected_reply(&other)),
-        }
+        let force = |holder: Holder| async move {
+            let request = Request::new(Verb::Force(Some(holder.token)), claim_for(key, None)?);
+            match self.task.request(request, Delay::None).await? {
+                Answer::Release(release) => Ok(release != Release::NotHeld),
+                other => Err(unexpected_reply(&other)),
+            }
+        };
+        change_grant(token, || self.inspect(key), force).await
     }
 
     async fn request_release(
@@ -372,12 +376,16 @@ impl DistributedLock for PostgresLock {
         token: Option<FencingToken>,
         reason: &str,
     ) -> Result<bool, StoreError> {
-        let request = Request::new(Verb::RequestRelease(token), claim_for(key, Some(reason))?);
-        match self.task.request(request, Delay::None).await? {
-            Answer::Requested => Ok(true),
-            Answer::Release(Release::NotHeld) => Ok(false),
-            other => Err(unexpected_reply(&other)),
-        }
+        let claim = &claim_for(key, Some(reason))?;
+        let ask = |holder: Holder| async move {
+            let request = Request::new(Verb::RequestRelease(Some(holder.token)), claim.clone());
+            match self.task.request(request, Delay::None).await? {
+                Answer::Requested => Ok(true),
+                Answer::Release(Release::NotHeld) => Ok(false),
+                other => Err(unexpected_reply(&other)),
+            }
+        };
+        change_grant(token, || self.inspect(key), ask).await
     }
 
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {

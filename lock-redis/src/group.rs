@@ -36,6 +36,16 @@ enum Action {
     Renew,
 }
 
+/// Which holds of a member leave.lua ends.
+#[derive(Clone, Copy, Debug)]
+enum Holds {
+    One(HoldId),
+    /// All, if the owner joined at this time: a resent request must not end its next membership.
+    All {
+        since: u64,
+    },
+}
+
 /// The reply of enter.lua. The error says whether another owner has the lock.
 type Entered = Result<Membership, bool>;
 
@@ -271,21 +281,24 @@ impl Node {
             claim: claim.clone(),
             verb: Verb::Leave,
         };
-        let alone = || self.end_holds(&claim.key, claim.owner, Some(claim.hold));
+        let alone = || self.end_holds(&claim.key, claim.owner, Holds::One(claim.hold));
         read_release(&self.batcher.send(&request, alone).await?)
     }
 
-    /// Ends one hold of a member, or all of them; returns the reply of leave.lua.
+    /// Ends holds of a member; returns the reply of leave.lua.
     fn end_holds<'a>(
         &'a self,
         key: &'a LockKey,
         owner: OwnerId,
-        hold: Option<HoldId>,
+        holds: Holds,
     ) -> BoxFuture<'a, Result<Reply, Failure>> {
         let script = &self.batcher.scripts.leave;
         self.batcher.run(script, key, &Part::GROUP, move |command| {
-            let hold = hold.map(|hold| hold.to_string());
-            command.arg(owner.to_string()).arg(hold.unwrap_or_default());
+            command.arg(owner.to_string());
+            match holds {
+                Holds::One(hold) => command.arg(hold.to_string()),
+                Holds::All { since } => command.arg("").arg(since),
+            };
         })
     }
 
@@ -294,8 +307,11 @@ impl Node {
         key: &LockKey,
         owner: OwnerId,
     ) -> Result<bool, Failure> {
-        if read_release(&self.end_holds(key, owner, None).await?)? != Release::NotHeld {
-            return Ok(true);
+        while let Some(since) = member_since(&self.read_members(key).await?, owner) {
+            let reply = self.end_holds(key, owner, Holds::All { since }).await?;
+            if read_release(&reply)? != Release::NotHeld {
+                return Ok(true);
+            }
         }
         // An owner that holds the lock alone is in no group.
         let holder = self.inspect(key).await?.and_then(|info| info.holder);
@@ -318,6 +334,12 @@ impl Node {
     }
 
     pub(crate) async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, Failure> {
+        let reply = self.read_members(key).await?;
+        read_group(&reply).ok_or_else(|| unexpected_reply(&reply).into())
+    }
+
+    /// The reply of members.lua.
+    async fn read_members(&self, key: &LockKey) -> Result<Value, Failure> {
         const PARTS: [Part; 6] = [
             Part::Claim,
             Part::Queue,
@@ -328,8 +350,7 @@ impl Node {
         ];
         let batcher = &self.batcher;
         let reply = batcher.run(&batcher.scripts.members, key, &PARTS, |_| ());
-        let reply = reply.await?.value;
-        read_group(&reply).ok_or_else(|| unexpected_reply(&reply).into())
+        Ok(reply.await?.value)
     }
 }
 
@@ -353,6 +374,15 @@ fn read_release(reply: &Reply) -> Result<Release, Failure> {
         }),
         _ => Err(unexpected_reply(&reply.value).into()),
     }
+}
+
+/// When an owner joined the group, from the reply of members.lua.
+fn member_since(reply: &Value, owner: OwnerId) -> Option<u64> {
+    let members = reply.as_sequence()?.get(4)?.as_sequence()?;
+    let owner = owner.to_string();
+    let mut members = members.chunks_exact(3);
+    let member = members.find(|member| text(&member[0]) == Some(&owner))?;
+    text(&member[2])?.lines().nth(1)?.parse().ok()
 }
 
 fn read_group(reply: &Value) -> Option<GroupInfo> {

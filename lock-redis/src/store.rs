@@ -6,8 +6,8 @@ use std::{
 };
 
 use lock_core::{
-    Attempt, Busy, Capabilities, Claim, FencingToken, Finding, Grant, HoldId, LockInfo, LockKey,
-    LockPage, Page, Release, Renewal, StoreError, Ttl,
+    Attempt, Busy, Capabilities, Claim, FencingToken, Finding, Grant, HoldId, Holder, LockInfo,
+    LockKey, LockPage, Page, Release, Renewal, StoreError, Ttl, backend::change_grant,
 };
 use redis::Value;
 
@@ -144,8 +144,7 @@ impl Node {
         ttl.max(self.capabilities.min_ttl)
     }
 
-    /// Runs a script that changes the current grant. First reads its token, so that a request that is
-    /// repeated after a lost reply does not change the next grant.
+    /// Runs a script that changes the current grant, with its token as the first argument.
     async fn change_grant(
         &self,
         key: &LockKey,
@@ -154,24 +153,17 @@ impl Node {
         parts: &[Part],
         arguments: &[&str],
     ) -> Result<bool, Failure> {
-        loop {
-            let holder = self.inspect(key).await?.and_then(|info| info.holder);
-            let current = holder.map(|holder| holder.token);
-            let Some(current) = current.filter(|now| token.is_none_or(|token| token == *now))
-            else {
-                return Ok(false);
-            };
+        let change = |holder: Holder| async move {
             let changed = self.batcher.run(script, key, parts, |command| {
-                command.arg(current.to_string()).arg(arguments);
+                command.arg(holder.token.to_string()).arg(arguments);
             });
             let reply = changed.await?;
             match int(&reply.value) {
-                // That grant has ended; there may be another one.
-                Some(0) if !reply.resent => {}
-                Some(_) => return Ok(true),
-                None => return Err(unexpected_reply(&reply.value).into()),
+                Some(changed) => Ok(changed != 0 || reply.resent),
+                None => Err(unexpected_reply(&reply.value).into()),
             }
-        }
+        };
+        change_grant(token, || self.inspect(key), change).await
     }
 
     /// One attempt, with the reply of acquire.lua. With a channel, the claim queues; `queued_since` is when it

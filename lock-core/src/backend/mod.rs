@@ -2,6 +2,7 @@
 //! use it.
 
 mod batcher;
+mod grant;
 mod group;
 mod key_batcher;
 mod rows;
@@ -11,6 +12,7 @@ mod text;
 mod time;
 
 pub use batcher::{Batcher, QueuedRequest, Transport};
+pub use grant::change_grant;
 pub use group::{Group, GroupMember, fits, larger, next, shared_asker};
 pub use key_batcher::KeyBatcher;
 pub use rows::{FRONT, Focus, RowEngine, Rows, Update, Written};

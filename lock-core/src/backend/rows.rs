@@ -147,6 +147,15 @@ fn entering(change: &Change) -> Option<&Claim> {
     }
 }
 
+/// Whether a change applies to whoever holds the lock, and not to one hold.
+fn is_override(change: &Change) -> bool {
+    matches!(change, Change::Remove(_))
+}
+
+fn outcome_unknown() -> StoreError {
+    StoreError::transient("the connection broke during the request, which may have been applied")
+}
+
 /// Applies changes to a lock, and retries while others change it at the same time.
 async fn apply<R: Rows>(
     rows: &R,
@@ -162,8 +171,7 @@ async fn apply<R: Rows>(
         let outcomes: Vec<_> = changes.iter().map(|change| state.change(change)).collect();
         if state.group == before {
             if may_be_applied && outcomes.contains(&Outcome::NotHeld) {
-                let why = "the connection broke during the request, which may have been applied";
-                return Err(StoreError::transient(why));
+                return Err(outcome_unknown());
             }
             return Ok(outcomes);
         }
@@ -182,6 +190,8 @@ async fn apply<R: Rows>(
         may_be_applied |= repeated;
         match written {
             Written::Done => return Ok(outcomes),
+            // Another try could reach an owner that has joined since the first copy was applied.
+            _ if repeated && changes.iter().any(is_override) => return Err(outcome_unknown()),
             // No new grant is possible, but other changes are, so each is tried by itself.
             Written::Pinned if changes.len() > 1 => {
                 let mut outcomes = Vec::new();

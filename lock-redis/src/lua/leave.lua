@@ -1,7 +1,7 @@
 -- Ends one hold of a member, or all of them. Follows part.lua and group.lua.
 --
 -- KEYS  as group.lua
--- ARGV  1 owner  2 hold; "" for all
+-- ARGV  1 owner  2 hold; "" for all  3 for all: when the member joined, in µs
 --
 -- Replies
 --   0, 1, …     ended; so many holds are left
@@ -19,6 +19,9 @@ if not member or hold ~= '' and not member.holds[hold] then
 	return -2
 end
 if hold == '' then
+	if string.match(member.rest, '^\n(%d+)') ~= ARGV[3] then
+		return -2
+	end
 	member.holds = {}
 else
 	member.holds[hold] = nil
