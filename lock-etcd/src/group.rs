@@ -68,6 +68,11 @@ fn is_in(entries: &[Entry], index: usize) -> bool {
     }
 }
 
+/// The ticket of a grant that begins with this key.
+fn own_ticket(entry: &Entry) -> Option<(FencingToken, OwnerId)> {
+    Some((token(entry.created).ok()?, entry.value.owner))
+}
+
 impl Snapshot {
     pub(crate) fn new(mut entries: Vec<Entry>) -> Self {
         entries.sort_unstable_by_key(|entry| entry.created);
@@ -123,11 +128,19 @@ impl Snapshot {
 
     /// The token of the grant, and the owner to whom it was given. An owner that has become the only one
     /// has a newer token than the group had.
+    ///
+    /// A shared key without a group founds one only if no member names another: it may be a waiter that became
+    /// the first key before it could join.
     pub(crate) fn ticket(&self) -> Option<(FencingToken, OwnerId)> {
-        let own = |entry: &Entry| Some((token(entry.created).ok()?, entry.value.owner));
-        self.members()
-            .filter_map(|entry| entry.value.group.or_else(|| own(entry)))
-            .max_by_key(|(token, _)| *token)
+        let named = |entry: &Entry| match entry.value.group {
+            None if !entry.is_shared() => own_ticket(entry),
+            group => group,
+        };
+        let newest = self
+            .members()
+            .filter_map(named)
+            .max_by_key(|(token, _)| *token);
+        newest.or_else(|| own_ticket(self.entries.first()?))
     }
 
     /// Converts it for the rules that all stores share; `remaining` returns what is left of a key's lease.
@@ -174,10 +187,14 @@ impl Snapshot {
         if let Some(entry) = self.members().find(|entry| entry.has(claim)) {
             let mut entry = entry.clone();
             let had = entry.value.mode_of(claim.hold);
-            if had == mode || !had.covers(mode) {
+            // It must record its group, or its ticket would change when the others leave.
+            let must_join =
+                entry.is_shared() && entry.value.group.is_none() && own_ticket(&entry) != ticket;
+            if had != mode && had.covers(mode) {
+                entry.value.set_mode(claim.hold, mode);
+            } else if !must_join {
                 return Step::Entered(entry);
             }
-            entry.value.set_mode(claim.hold, mode);
             entry.value.group = ticket;
             return Step::Write(entry);
         }
@@ -199,6 +216,10 @@ impl Snapshot {
             let mut entry = entry.clone();
             entry.value.holds.push(claim.hold);
             entry.value.set_mode(claim.hold, mode);
+            if !mode.is_exclusive() {
+                // The key stays a member when its exclusive holds end.
+                entry.value.group = ticket;
+            }
             return Step::Write(entry);
         }
         let group = ticket.filter(|_| !mode.is_exclusive());
