@@ -23,6 +23,9 @@ use crate::{
 /// How many waiters are notified at once that they may enter. Each of them notifies the next ones.
 const MAX_NOTIFIED: usize = 8;
 
+/// How often a notification is tried while other sessions change the row. After that, waiters rely on their timers.
+const NOTIFY_TRIES: usize = 3;
+
 type Answer<T> = Result<T, StoreError>;
 
 /// Reads and writes the rows of shared locks. Concurrent reads share a statement, and so do writes.
@@ -187,16 +190,21 @@ impl PostgresLock {
     /// Notifies the waiters that may join the group of a lock, if it has one.
     pub(crate) async fn notify_next(&self, key: &LockKey) -> Result<(), StoreError> {
         let rows = self.groups.rows();
-        let (state, was) = rows.load(key, Some(Focus::default())).await?;
-        let before = state.group.as_ref();
-        if before.is_some_and(|group| group.is_shared()) && state.next().next().is_some() {
-            // Writing the same row again notifies them. If another session changes it first, that does.
+        for _ in 0..NOTIFY_TRIES {
+            let (state, was) = rows.load(key, Some(Focus::default())).await?;
+            let before = state.group.as_ref();
+            if !before.is_some_and(|group| group.is_shared()) || state.next().next().is_none() {
+                break;
+            }
+            // Writing the same row again notifies them.
             let update = Update {
                 before,
                 state: &state,
                 entered: Vec::new(),
             };
-            rows.store_if_unchanged(key, was, update).await?;
+            if rows.store_if_unchanged(key, was, update).await?.0 == Written::Done {
+                break;
+            }
         }
         Ok(())
     }

@@ -319,6 +319,13 @@ impl DistributedLock for PostgresLock {
             Answer::Release(Release::NotHeld) if self.may_be_member(claim) => {
                 self.groups.leave(claim).await
             }
+            Answer::Release(Release::Withdrawn) if self.capabilities.sharing == Sharing::Full => {
+                // The waiters behind it may now fit into a group.
+                if let Err(error) = self.notify_next(&claim.key).await {
+                    tracing::debug!(%error, "waiters were not notified; they poll");
+                }
+                Ok(Release::Withdrawn)
+            }
             Answer::Release(release) => Ok(release),
             other => Err(unexpected_reply(&other)),
         }
