@@ -29,7 +29,8 @@ impl Mode {
     /// The mode of a reader: together with any number of others.
     pub const READ: Self = Self::shared(NonZeroU32::MIN, NonZeroU32::MAX);
 
-    /// `permits` of `limit`; more than the limit means all of them.
+    /// `permits` of `limit`. More than `limit` means `limit`, also if the lock has a larger
+    /// [limit of its own](crate::LockClient::set_limit).
     pub const fn shared(permits: NonZeroU32, limit: NonZeroU32) -> Self {
         let permits = if permits.get() > limit.get() {
             limit
@@ -59,20 +60,40 @@ impl Mode {
 /// Stores that decide in this process call it; the others have the same rule in their own language.
 /// `limit` is the lock's own, and replaces those of the claims.
 pub fn admitted(claims: impl IntoIterator<Item = Mode>, limit: Option<NonZeroU32>) -> usize {
-    let (mut count, mut in_use) = (0, 0_u64);
-    for mode in claims {
-        let Mode::Shared {
+    admitted_beside([], claims, limit)
+}
+
+/// As [`admitted`], for claims on a lock that has `holders`. Those count with their permits; their own limits were
+/// checked when they entered.
+pub(crate) fn admitted_beside(
+    holders: impl IntoIterator<Item = Mode>,
+    claims: impl IntoIterator<Item = Mode>,
+    limit: Option<NonZeroU32>,
+) -> usize {
+    // The permits that a mode takes, and the limit that applies to it.
+    let demand = |mode| match mode {
+        Mode::Shared {
             permits,
             limit: own,
-        } = mode
-        else {
-            // An exclusive claim holds the lock only if it is the first.
-            return count.max(1);
+        } => {
+            let limit = limit.unwrap_or(own);
+            Some((u64::from(permits.min(limit).get()), u64::from(limit.get())))
+        }
+        Mode::Exclusive => None,
+    };
+    let held = holders.into_iter().map(|mode| Some(demand(mode)?.0));
+    let Some(mut in_use) = held.sum::<Option<u64>>() else {
+        return 0;
+    };
+    let mut count = 0;
+    for mode in claims {
+        let Some((permits, limit)) = demand(mode) else {
+            // An exclusive claim holds the lock only if nothing is ahead of it.
+            return if in_use == 0 { 1 } else { count };
         };
-        let limit = u64::from(limit.unwrap_or(own).get());
-        in_use += u64::from(permits.get()).min(limit);
+        in_use += permits;
         if in_use > limit {
-            return count;
+            break;
         }
         count += 1;
     }

@@ -115,11 +115,9 @@ impl Queue {
         let Some(index) = self.waiters().iter().position(|node| node.name == name) else {
             return self.is_held_by(name);
         };
-        let holders = self.holders().iter();
-        let before = holders
-            .chain(&self.waiters()[..index])
-            .map(|node| node.mode);
-        fits(before, self.waiters()[index].mode, self.limit)
+        let holders = self.holders().iter().map(|node| node.mode);
+        let ahead = self.waiters()[..index].iter().map(|node| node.mode);
+        fits(holders, ahead, self.waiters()[index].mode, self.limit)
     }
 
     /// The queue position of a waiter, from 1, and the node before it.

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use crate::{
     Asker, Claim, FencingToken, HoldId, Holder, Member, Membership, Mode, Moment, OwnerId, Ttl,
-    admitted,
+    mode::admitted_beside,
 };
 
 /// One grant of a lock, with all its members.
@@ -97,7 +97,7 @@ impl Group {
             return true;
         }
         let others = self.members.iter().filter(|part| part.owner != owner);
-        fits(others.map(GroupMember::mode).chain(ahead), mode, limit)
+        fits(others.map(GroupMember::mode), ahead, mode, limit)
     }
 
     /// Adds the hold of an admitted claim. A member that becomes the exclusive owner gets `token`.
@@ -280,9 +280,8 @@ pub fn next(
     limit: Option<NonZeroU32>,
 ) -> usize {
     let inside = group.into_iter().flat_map(Group::modes);
-    let members = inside.clone().count();
-    let all = inside.chain(waiting.clone().map(|(_, _, mode)| mode));
-    match admitted(all, limit).saturating_sub(members) {
+    let modes = waiting.clone().map(|(_, _, mode)| mode);
+    match admitted_beside(inside, modes, limit) {
         0 => {
             let mut first = group.into_iter().zip(waiting);
             let wants_more =
@@ -293,15 +292,17 @@ pub fn next(
     }
 }
 
-/// Whether a claim fits next to others that hold the lock or wait ahead of it.
+/// Whether a claim fits next to the other holders and the waiters ahead of it.
 pub fn fits(
-    mut before: impl Iterator<Item = Mode> + Clone,
+    holders: impl IntoIterator<Item = Mode>,
+    ahead: impl Iterator<Item = Mode> + Clone,
     mode: Mode,
     limit: Option<NonZeroU32>,
 ) -> bool {
     // This reads no further than the first claim that does not fit.
-    let count = admitted(before.clone().chain([mode]), limit);
-    before.nth(count.saturating_sub(1)).is_none()
+    let mut claims = ahead.chain([mode]);
+    let count = admitted_beside(holders, claims.clone(), limit);
+    claims.nth(count).is_none()
 }
 
 /// The asker that is shown for a group: "shared", with the host and the process of its first member.

@@ -282,7 +282,7 @@ impl LockState {
         let ahead = ahead.map(|(_, mode)| mode);
         match &self.group {
             Some(group) => group.admits((claim.owner, claim.hold, mode), ahead, self.limit),
-            None => fits(ahead, mode, self.limit),
+            None => fits([], ahead, mode, self.limit),
         }
     }
 

@@ -83,7 +83,7 @@ impl Lock {
         let ahead = ahead.map(|queued| queued.mode);
         match &self.group {
             Some(group) => group.admits(claim, ahead, self.limit),
-            None => fits(ahead, mode, self.limit),
+            None => fits([], ahead, mode, self.limit),
         }
     }
 
