@@ -4,7 +4,7 @@
 //! does so if its value names the group that it has joined. So clients that know no groups, such as those
 //! of version 0.1, wait until all members have left.
 
-use std::{num::NonZeroU32, time::Duration};
+use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
 use etcd_client::{Compare, CompareOp, GetResponse, TxnOp, TxnOpResponse};
 use lock_core::{
@@ -158,11 +158,11 @@ impl Snapshot {
                 since: moment(entry.value.since),
                 // A key that still exists counts, even if its lease should have ended.
                 expires: now + remaining(entry).max(LEAST),
+                revocation: entry.value.revocation.clone(),
             }
         };
         let group = self.entries.first().map(|first| {
-            let mut group = Group::new(token, founder, moment(first.value.since));
-            group.revocation = self.members().find_map(|it| it.value.revocation.clone());
+            let group = Group::new(token, founder, moment(first.value.since));
             group.with_members(self.members().map(member))
         });
         let waiters = self.waiters().filter_map(|entry| {
@@ -223,7 +223,7 @@ impl Snapshot {
             return Step::Write(entry);
         }
         let group = ticket.filter(|_| !mode.is_exclusive());
-        let revocation = state.group.and_then(|group| group.revocation);
+        let revocation = self.revocation(claim);
         match own {
             Some(entry) => {
                 let mut entry = entry.clone();
@@ -268,16 +268,19 @@ impl Snapshot {
         let own = self.members().filter(|entry| entry.is_of(claim));
         let holds = own.map(|entry| entry.value.holds.len() as u32).sum();
         let mut membership = Membership::new(ttl, holds, token, founder);
-        let mut members = self.members();
-        membership.revocation = members.find_map(|entry| entry.value.revocation.clone());
+        membership.revocation = self.revocation(claim);
         Ok(membership)
+    }
+
+    /// The release request to the owner of a claim.
+    fn revocation(&self, claim: &Claim) -> Option<Arc<str>> {
+        let mut own = self.members().filter(|entry| entry.is_of(claim));
+        own.find_map(|entry| entry.value.revocation.clone())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use lock_core::{Asker, HoldId};
 
     use super::*;

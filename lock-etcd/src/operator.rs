@@ -31,7 +31,11 @@ impl Handle {
         token: Option<FencingToken>,
         reason: &str,
     ) -> Result<bool, StoreError> {
-        let request = |_: &Snapshot, entry: &Entry| {
+        let request = |first: &Snapshot, entry: &Entry| {
+            // Owners that join meanwhile are not asked.
+            first
+                .members()
+                .find(|member| member.value.owner == entry.value.owner)?;
             let mut changed = entry.clone();
             let before = changed.value.revocation.replace(reason.into());
             before.is_none().then(|| put(&changed, None))

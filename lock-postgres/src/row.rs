@@ -131,6 +131,7 @@ fn group(row: &PgRow, owner: OwnerId) -> Result<Group, sqlx::Error> {
         asker: asker(row.try_get(6)?, row.try_get(7)?, row.try_get(8)?)?,
         since,
         expires: moment(row.try_get(10)?),
+        revocation: group.revocation.clone(),
     });
     Ok(group)
 }

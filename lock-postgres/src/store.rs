@@ -385,6 +385,9 @@ impl DistributedLock for PostgresLock {
     ) -> Result<bool, StoreError> {
         let claim = &claim_for(key, Some(reason))?;
         let ask = |holder: Holder| async move {
+            if holder.owner == OwnerId::GROUP && self.capabilities.sharing == Sharing::Full {
+                return self.groups.request_release(key, holder.token, reason).await;
+            }
             let request = Request::new(Verb::RequestRelease(Some(holder.token)), claim.clone());
             match self.task.request(request, Delay::None).await? {
                 Answer::Requested => Ok(true),

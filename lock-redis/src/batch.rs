@@ -167,13 +167,16 @@ impl Batch for Shared {
             let Value::Array(parts) = reply else {
                 return None;
             };
-            let [done, token, founder, reason @ ..] = parts.as_slice() else {
+            let [done, token, founder] = parts.as_slice() else {
                 return None;
             };
             let joined = || {
-                let mut reply = vec![Value::Int(1), token.clone(), founder.clone(), Value::Int(1)];
-                reply.extend_from_slice(reason);
-                Value::Array(reply)
+                Value::Array(vec![
+                    Value::Int(1),
+                    token.clone(),
+                    founder.clone(),
+                    Value::Int(1),
+                ])
             };
             let done = text(done)?.bytes().zip(lock);
             answers.extend(done.map(|(done, request)| match (done, request.verb) {

@@ -439,7 +439,7 @@ impl Node {
         reason: &str,
     ) -> Result<bool, Failure> {
         let script = &self.batcher.scripts.request_release;
-        let parts = [Part::Claim];
+        let parts = [Part::Claim, Part::Members, Part::Leases];
         self.change_grant(key, token, script, &parts, &[reason])
             .await
     }

@@ -96,6 +96,7 @@ fn read_group(row: &SqliteRow, owner: &str, holds: &str) -> Result<Group, Foreig
         asker: rows::asker(row, "label", "host", "pid")?,
         since,
         expires: moment(get(row, "expires")?),
+        revocation: group.revocation.clone(),
     });
     Ok(group)
 }

@@ -177,7 +177,7 @@ pub(crate) const REQUEST_RELEASE: &str = "
     UPDATE locks SET revocation = ifnull(revocation, ?3)
     WHERE key = ?1 AND owner IS NOT NULL AND expires > (SELECT now FROM clock)
       AND (?2 IS NULL OR token = ?2)
-    RETURNING key";
+    RETURNING token, owner";
 
 macro_rules! select_info {
     ($which:literal) => {

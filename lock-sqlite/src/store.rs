@@ -534,7 +534,19 @@ impl DistributedLock for SqliteLock {
             .bind(key.as_str().to_owned())
             .bind(token.map(token_number))
             .bind(reason.to_owned());
-        Ok(self.writer.row(statement).await?.is_some())
+        let Some(row) = self.writer.row(statement).await? else {
+            return Ok(false);
+        };
+        let owner: String = get(&row, "owner").map_err(|why| self.foreign(why))?;
+        if owner
+            .parse()
+            .is_ok_and(|owner: OwnerId| owner == OwnerId::GROUP)
+        {
+            // Members that joined after an earlier request do not follow the row's.
+            let token = rows::token(&row).map_err(|why| self.foreign(why))?;
+            self.groups.request_release(key, token, reason).await?;
+        }
+        Ok(true)
     }
 
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {

@@ -108,12 +108,12 @@ async fn write(
         return Ok(Vec::new());
     };
     // Former members must not write beside the exclusive owner, with the same token.
-    let (created, founder, revocation) = if one.mode.is_exclusive() && queue.is_shared() {
-        (one.node.created, one.claim.owner, None)
+    let is_upgrade = one.mode.is_exclusive() && queue.is_shared();
+    let (created, founder) = if is_upgrade {
+        (one.node.created, one.claim.owner)
     } else {
         let founder = queue.founder().unwrap_or(first.owner);
-        let created = queue.token.unwrap_or(stat.czxid);
-        (created, founder, theirs.revocation)
+        (queue.token.unwrap_or(stat.czxid), founder)
     };
     let names = holders.iter().map(|node| node.name.as_str());
     let names = names.chain(claims.iter().map(|one| one.node.name()));
@@ -129,11 +129,23 @@ async fn write(
             holders.len()
         )));
     }
-    let data = claims.iter().map(|one| Data {
-        revocation: revocation.clone(),
-        ..one.data.clone()
-    });
-    let data: Vec<_> = data.collect();
+    let mut data = Vec::with_capacity(claims.len());
+    for one in claims {
+        // A hold inherits the release request of its owner, and no other member's.
+        let own = holders.iter().find(|node| node.owner == one.claim.owner);
+        let revocation = match own.filter(|_| !is_upgrade) {
+            None => None,
+            Some(own) if own == first => theirs.revocation.clone(),
+            Some(own) => match read_data(session, &format!("{lock}/{}", own.name)).await? {
+                Some((own, _)) => own.revocation,
+                None => return Ok(Vec::new()),
+            },
+        };
+        data.push(Data {
+            revocation,
+            ..one.data.clone()
+        });
+    }
     let mut change = session.new_multi_writer();
     let changed = change
         .add_check_version(&first_path, -1)

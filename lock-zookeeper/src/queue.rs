@@ -180,6 +180,7 @@ impl Queue {
                 asker,
                 since: NOW - held,
                 expires: NOW + left.max(Duration::from_millis(1)),
+                revocation: None,
             }
         });
         let group = |founder| Group::new(NO_TOKEN, founder, NOW).with_members(members);

@@ -17,7 +17,7 @@ pub struct Group {
     /// The owner that was granted the token.
     pub founder: OwnerId,
     pub since: Moment,
-    /// The reason of a release request.
+    /// The release request that is shown for the group: that of the first member that has one.
     pub revocation: Option<Arc<str>>,
     /// In the order of their arrival.
     pub members: SmallVec<[GroupMember; 1]>,
@@ -32,6 +32,8 @@ pub struct GroupMember {
     pub asker: Arc<Asker>,
     pub since: Moment,
     pub expires: Moment,
+    /// The reason of the first release request since it joined.
+    pub revocation: Option<Arc<str>>,
 }
 
 impl Group {
@@ -55,13 +57,34 @@ impl Group {
                 self.members.push(record);
                 continue;
             };
+            member.revocation = member.revocation.take().or(record.revocation);
             for hold in record.holds {
                 if member.holds.iter().all(|(other, _)| *other != hold.0) {
                     member.holds.push(hold);
                 }
             }
         }
+        self.update_revocation();
         self
+    }
+
+    /// Asks the current members to release the lock; with a token, only if the grant has it. Returns whether it has.
+    pub fn request_release(&mut self, token: Option<FencingToken>, reason: &Arc<str>) -> bool {
+        if token.is_some_and(|token| token != self.token) {
+            return false;
+        }
+        for member in &mut self.members {
+            member.revocation.get_or_insert_with(|| reason.clone());
+        }
+        self.update_revocation();
+        true
+    }
+
+    fn update_revocation(&mut self) {
+        self.revocation = self
+            .members
+            .iter()
+            .find_map(|member| member.revocation.clone());
     }
 
     /// The mode of each member.
@@ -117,6 +140,7 @@ impl Group {
                 asker: claim.asker.clone(),
                 since: now,
                 expires: now,
+                revocation: None,
             });
             self.members.len() - 1
         });
@@ -124,6 +148,7 @@ impl Group {
         if mode.is_exclusive() && !part.holds.is_empty() && !part.mode().is_exclusive() {
             // Former members must not write beside the exclusive owner, with the same token.
             (self.token, self.founder, self.revocation) = (token, claim.owner, None);
+            part.revocation = None;
         }
         part.enter(claim.hold, mode);
         self.extend(place, ttl, now)
@@ -148,7 +173,7 @@ impl Group {
         part.expires = part.expires.max(now + ttl.as_duration());
         let holds = part.holds.len() as u32;
         Membership {
-            revocation: self.revocation.clone(),
+            revocation: part.revocation.clone(),
             ..Membership::new(ttl, holds, self.token, self.founder)
         }
     }
@@ -165,7 +190,7 @@ impl Group {
             .position(|(hold, _)| *hold == claim.hold)?;
         part.holds.swap_remove(place);
         let left = part.holds.len() as u32;
-        self.members.retain(|part| !part.holds.is_empty());
+        self.retain(|part| !part.holds.is_empty());
         Some(left)
     }
 
@@ -182,7 +207,11 @@ impl Group {
     fn retain(&mut self, keep: impl Fn(&GroupMember) -> bool) -> bool {
         let before = self.members.len();
         self.members.retain(|part| keep(part));
-        self.members.len() < before
+        let has_removed = self.members.len() < before;
+        if has_removed && self.revocation.is_some() {
+            self.update_revocation();
+        }
+        has_removed
     }
 
     /// When the last lease ends.

@@ -9,7 +9,9 @@ use std::{
 use async_trait::async_trait;
 
 use super::{Change, Group, KeyBatcher, LockState, Outcome, jitter, may_be_member};
-use crate::{Claim, HoldId, LockKey, Mode, OwnerId, Release, SharedRenewal, StoreError, Ttl};
+use crate::{
+    Claim, FencingToken, HoldId, LockKey, Mode, OwnerId, Release, SharedRenewal, StoreError, Ttl,
+};
 
 /// How many waiters at the front of a queue are loaded for a change.
 pub const FRONT: usize = 64;
@@ -127,6 +129,17 @@ impl<R: Rows> RowEngine<R> {
     pub async fn remove(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         Ok(self.change(key, Change::Remove(owner)).await? != Outcome::NotHeld)
     }
+
+    /// Asks the current members of a grant to release it. Returns whether that grant still exists.
+    pub async fn request_release(
+        &self,
+        key: &LockKey,
+        token: FencingToken,
+        reason: &str,
+    ) -> Result<bool, StoreError> {
+        let request = Change::RequestRelease(token, reason.into());
+        Ok(self.change(key, request).await? == Outcome::Requested)
+    }
 }
 
 impl Focus {
@@ -149,7 +162,7 @@ fn entering(change: &Change) -> Option<&Claim> {
 
 /// Whether a change applies to whoever holds the lock, and not to one hold.
 fn is_override(change: &Change) -> bool {
-    matches!(change, Change::Remove(_))
+    matches!(change, Change::Remove(_) | Change::RequestRelease(..))
 }
 
 fn outcome_unknown() -> StoreError {

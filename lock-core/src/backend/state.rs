@@ -47,6 +47,8 @@ pub enum Change {
     Leave(Claim),
     /// All holds of an owner end.
     Remove(OwnerId),
+    /// The current members of the grant with this token are asked to release it, for this reason.
+    RequestRelease(FencingToken, Arc<str>),
 }
 
 /// The result of a [`Change`].
@@ -68,7 +70,9 @@ pub enum Outcome {
     },
     /// The hold, or all holds of the owner, have ended; how many the owner has left.
     Left(u32),
-    /// There was nothing to end.
+    /// The members are asked to release the lock.
+    Requested,
+    /// There was nothing to end, or no such grant.
     NotHeld,
 }
 
@@ -113,6 +117,9 @@ struct MemberRecord {
     asker: Arc<Asker>,
     since: i64,
     expires: i64,
+    /// Its release request where that differs from the row's; empty if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    revocation: Option<Arc<str>>,
 }
 
 /// Added to the store's time, which is rounded down: no lease must end early.
@@ -162,6 +169,8 @@ impl GroupRecord {
             asker: part.asker.clone(),
             since: millis(part.since),
             expires: millis(part.expires),
+            revocation: (part.revocation != group.revocation)
+                .then(|| part.revocation.clone().unwrap_or_default()),
         };
         Some(Self {
             founder: group.founder,
@@ -169,7 +178,7 @@ impl GroupRecord {
         })
     }
 
-    /// Gives a grant its members.
+    /// Gives a grant its members. It must already have the release request of its row.
     pub fn restore(self, group: &mut Group) {
         group.founder = self.founder;
         let part = |member: MemberRecord| GroupMember {
@@ -182,6 +191,10 @@ impl GroupRecord {
             asker: member.asker,
             since: moment(member.since),
             expires: moment(member.expires),
+            revocation: match member.revocation {
+                Some(own) => (!own.is_empty()).then_some(own),
+                None => group.revocation.clone(),
+            },
         };
         group.members = self.members.into_iter().map(part).collect();
     }
@@ -245,6 +258,11 @@ impl LockState {
                 let removed = self.end(|group| group.remove(*owner).then_some(()));
                 removed.map(|()| Outcome::Left(0))
             }
+            Change::RequestRelease(token, reason) => self.group.as_mut().and_then(|group| {
+                group
+                    .request_release(Some(*token), reason)
+                    .then_some(Outcome::Requested)
+            }),
         };
         changed.unwrap_or_else(|| self.refusal(change))
     }
@@ -261,7 +279,7 @@ impl LockState {
                 let taken_over = group.is_some_and(|group| group.mode_of(claim.owner).is_none());
                 Outcome::Gone { taken_over }
             }
-            Change::Leave(_) | Change::Remove(_) => Outcome::NotHeld,
+            Change::Leave(_) | Change::Remove(_) | Change::RequestRelease(..) => Outcome::NotHeld,
         }
     }
 

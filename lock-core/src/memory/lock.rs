@@ -185,12 +185,7 @@ impl Lock {
     /// Asks the holder to release the lock. Returns whether there is one.
     pub(super) fn request_release(&mut self, token: Option<FencingToken>, reason: &str) -> bool {
         let group = self.group.as_mut();
-        let group = group.filter(|group| token.is_none_or(|token| token == group.token));
-        let is_held = group.is_some();
-        if let Some(group) = group {
-            group.revocation.get_or_insert_with(|| reason.into());
-        }
-        is_held
+        group.is_some_and(|group| group.request_release(token, &reason.into()))
     }
 
     /// Notifies a waiter of its turn.

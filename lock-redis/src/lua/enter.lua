@@ -125,7 +125,12 @@ if had and permits == ALL and had < ALL or given and is_only and is_less(claim.t
 		return set
 	end
 	redis.call('HSET', MEMBERS, 'token', token)
+	redis.call('HDEL', MEMBERS, 'request:' .. owner)
 	claim = read_claim(redis.call('GET', CLAIM))
+end
+if not member and reason_of(claim) then
+	-- The release request was made before it joined.
+	redis.call('HSET', MEMBERS, 'request:' .. owner, '')
 end
 member = member or { holds = {}, count = 0, permits = 0, rest = '\n' .. micros() .. '\n' .. asker }
 local before = member.holds[hold]
@@ -148,5 +153,4 @@ if waited or dropped or had and had ~= member.permits then
 else
 	set_end()
 end
-local first, reason = claim.holds, string.match(claim.rest, '^\n%d+\n%d+\n%d+\n[^\n]*\n[^\n]*\n(.+)$')
-return { 1, claim.token, first, member.count, reason }
+return { 1, claim.token, claim.holds, member.count, request_to(owner, claim) }

@@ -55,7 +55,7 @@ local function write_member(owner, member)
 		holds[member.count] = hold .. ':' .. digits(its[1]) .. ':' .. digits(its[2])
 	end
 	if member.count == 0 then
-		redis.call('HDEL', MEMBERS, owner)
+		redis.call('HDEL', MEMBERS, owner, 'request:' .. owner)
 		redis.call('ZREM', LEASES, owner)
 	else
 		redis.call('HSET', MEMBERS, owner, table.concat(holds, ',') .. member.rest)
@@ -71,18 +71,59 @@ local function is_group(claim)
 	return claim and claim.owner == GROUP and redis.call('HGET', MEMBERS, 'token') == claim.token
 end
 
+-- The release request in a claim, if it has one.
+local function reason_of(claim)
+	return string.match(claim.rest, '^\n%d+\n%d+\n%d+\n[^\n]*\n[^\n]*\n(.+)$')
+end
+
+-- The release request to a member. It is that of the claim, unless the member joined later.
+local function request_to(owner, claim)
+	local reason = reason_of(claim)
+	reason = reason and redis.call('HGET', MEMBERS, 'request:' .. owner) or reason
+	return reason ~= '' and reason or nil
+end
+
+-- After members have left: if no other has the claim's release request, replaces it with one that a member has, or
+-- removes it.
+local function update_request(claim)
+	local reason = reason_of(claim)
+	if not reason then
+		return
+	end
+	local owners, other = redis.call('ZRANGE', LEASES, 0, -1), nil
+	for _, owner in ipairs(owners) do
+		local own = request_to(owner, claim)
+		if own == reason then
+			return
+		end
+		other = other or own
+	end
+	for _, owner in ipairs(other and {} or owners) do
+		redis.call('HDEL', MEMBERS, 'request:' .. owner)
+	end
+	local function replaced(text)
+		return string.sub(text, 1, -#reason - 2) .. (other and '\n' .. other or '')
+	end
+	claim.rest = replaced(claim.rest)
+	redis.call('SET', CLAIM, replaced(redis.call('GET', CLAIM)), 'KEEPTTL')
+end
+
 -- The claim as from read_claim, after removing the members whose lease has ended.
 local function current()
 	local claim, foreign = read_claim(redis.call('GET', CLAIM))
 	if not is_group(claim) then
 		return claim, foreign
 	end
-	for _, owner in ipairs(redis.call('ZRANGE', LEASES, '-inf', time, 'BYSCORE', 'LIMIT', 0, 100)) do
+	local expired = redis.call('ZRANGE', LEASES, '-inf', time, 'BYSCORE', 'LIMIT', 0, 100)
+	for _, owner in ipairs(expired) do
 		local member = read_member(redis.call('HGET', MEMBERS, owner)) or { permits = 0 }
 		member.holds = {}
 		write_member(owner, member)
 	end
 	if redis.call('EXISTS', LEASES) == 1 then
+		if #expired > 0 then
+			update_request(claim)
+		end
 		return claim
 	end
 	redis.call('DEL', MEMBERS)
@@ -176,6 +217,7 @@ local function settle(claim, from)
 		return
 	end
 	set_end()
+	update_request(claim)
 	if #owners == 1 then
 		local member = read_member(redis.call('HGET', MEMBERS, owners[1]))
 		local holds = {}

@@ -1,11 +1,11 @@
--- Many claims that leave or join shared locks at once, as long as nobody waits for these locks.
+-- Many claims that leave or join shared locks at once, as long as these have no waiters or release requests.
 --
 -- KEYS  for each lock: claim, token, members, leases, limit
 -- ARGV  for each lock: how many claims leave it, and how many join it;
 --       then for each that leaves: owner, hold;
 --       then for each that joins: owner, "HOLD:PERMITS:LIMIT\n", ttl in ms, asker; "" repeats the previous one's
 --
--- Replies for each lock with {answers, token, first member, why it was asked to release}. The answers are a
+-- Replies for each lock with {answers, token, first member}. The answers are a
 -- digit for each claim, in their order:
 --   1  done
 --   0  nothing was done: this one has to be sent alone
@@ -31,10 +31,10 @@ for key = 1, #KEYS, 5 do
 	-- The group: its token, its first member, the permits in use, and the entries of these owners.
 	-- A key that holds something else must not end the script, which may have changed other locks.
 	local value = pcall('GET', CLAIM)
-	local token, founder, reason, used
+	local token, founder, used
 	local entries = {}
 	if type(value) == 'string' and string.sub(value, 1, 33) == '-' .. GROUP then
-		founder, token, reason = string.match(value, '^.%x+\n(%x+)\n(%d+)\n%d+\n%d+\n[^\n]*\nshared\n?(.*)$')
+		founder, token = string.match(value, '^.%x+\n(%x+)\n(%d+)\n%d+\n%d+\n[^\n]*\nshared$')
 		local fields = { 'token', 'used' }
 		for i = first_leave, first_join - 1, 2 do
 			fields[#fields + 1] = ARGV[i]
@@ -119,6 +119,6 @@ for key = 1, #KEYS, 5 do
 			call('DEL', CLAIM, MEMBERS, LEASES)
 		end
 	end
-	replies[#replies + 1] = { table.concat(answers), token or '', founder or '', reason ~= '' and reason or nil }
+	replies[#replies + 1] = { table.concat(answers), token or '', founder or '' }
 end
 return replies

@@ -1,5 +1,6 @@
--- The first part of enter.lua, for locks without waiters: the first claim creates a group, and others join
--- it if there is room. It comes before the functions of queue.lua, since defining them takes time.
+-- The first part of enter.lua, for locks without waiters or a release request: the first claim creates a
+-- group, and others join it if there is room. It comes before the functions of queue.lua, since defining
+-- them takes time.
 local owner, hold, ttl, asker = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
 local clock = redis.call('TIME')
 local time = clock[1] * 1000 + math.floor(clock[2] / 1000)
@@ -26,7 +27,7 @@ if is_plain and not value then
 		return { 1, token, owner, 1 }
 	end
 elseif value and string.sub(value, 1, 33) == '-' .. GROUP then
-	local first, token, reason = string.match(value, '^.%x+\n(%x+)\n(%d+)\n%d+\n%d+\n[^\n]*\nshared\n?(.*)$')
+	local first, token = string.match(value, '^.%x+\n(%x+)\n(%d+)\n%d+\n%d+\n[^\n]*\nshared$')
 	local group = redis.call('HMGET', KEYS[5], 'token', 'used', owner)
 	if token and group[1] == token and not group[3] then
 		local limit = tonumber(redis.call('GET', KEYS[7]) or ARGV[6])
@@ -39,7 +40,7 @@ elseif value and string.sub(value, 1, 33) == '-' .. GROUP then
 				redis.call('PEXPIRE', KEYS[5], ttl + 1000)
 				redis.call('PEXPIRE', KEYS[6], ttl + 1000)
 			end
-			return { 1, token, first, 1, reason ~= '' and reason or nil }
+			return { 1, token, first, 1 }
 		end
 	end
 end

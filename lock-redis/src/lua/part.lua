@@ -1,10 +1,10 @@
--- The first part of leave.lua, for a single hold of a lock without waiters.
+-- The first part of leave.lua, for a single hold of a lock without waiters or a release request.
 local owner, hold = ARGV[1], ARGV[2]
 local value = redis.call('GET', KEYS[1])
 if value and hold ~= '' and string.sub(value, 1, 33) == '-' .. string.rep('f', 32) then
 	local group = redis.call('HMGET', KEYS[5], 'token', 'used', owner)
 	local permits = string.match(group[3] or '', '^' .. hold .. ':(%d+):%d+\n')
-	if permits and group[1] == string.match(value, '^.%x+\n%x+\n(%d+)\n') then
+	if permits and group[1] == string.match(value, '^.%x+\n%x+\n(%d+)\n%d+\n%d+\n[^\n]*\nshared$') then
 		local ends = redis.call('ZRANGE', KEYS[6], -2, -1)
 		if #ends == 1 then
 			redis.call('DEL', KEYS[1], KEYS[5], KEYS[6])

@@ -1,6 +1,6 @@
 -- Asks the holder to release the lock. Follows queue.lua.
 --
--- KEYS  1 claim
+-- KEYS  1 claim  2 members  3 leases
 -- ARGV  1 the token of the grant; "" for any  2 the reason
 --
 -- Replies
@@ -19,5 +19,12 @@ end
 local _, lines = string.gsub(value, '\n', '')
 if lines == 6 then
 	redis.call('SET', CLAIM, value .. '\n' .. ARGV[2], 'KEEPTTL')
+elseif claim.owner == string.rep('f', 32) then
+	-- Members that joined after the earlier request get this one.
+	for _, owner in ipairs(redis.call('ZRANGE', KEYS[3], 0, -1)) do
+		if redis.call('HGET', KEYS[2], 'request:' .. owner) == '' then
+			redis.call('HSET', KEYS[2], 'request:' .. owner, ARGV[2])
+		end
+	end
 end
 return 1
