@@ -4,7 +4,7 @@
 //! does so if its value names the group that it has joined. So clients that know no groups, such as those
 //! of version 0.1, wait until all members have left.
 
-use std::{num::NonZeroU32, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
 use etcd_client::{Compare, CompareOp, GetResponse, TxnOp, TxnOpResponse};
 use lock_core::{
@@ -158,6 +158,7 @@ impl Snapshot {
                 since: moment(entry.value.since),
                 // A key that still exists counts, even if its lease should have ended.
                 expires: now + remaining(entry).max(LEAST),
+                write_leases: BTreeMap::new(),
                 revocation: entry.value.revocation.clone(),
             }
         };

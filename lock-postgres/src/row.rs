@@ -1,6 +1,6 @@
 //! Reads and writes the row of a lock that several owners may hold.
 
-use std::{num::NonZeroU32, sync::Arc};
+use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc};
 
 use async_trait::async_trait;
 use lock_core::{
@@ -131,6 +131,7 @@ fn group(row: &PgRow, owner: OwnerId) -> Result<Group, sqlx::Error> {
         asker: asker(row.try_get(6)?, row.try_get(7)?, row.try_get(8)?)?,
         since,
         expires: moment(row.try_get(10)?),
+        write_leases: BTreeMap::new(),
         revocation: group.revocation.clone(),
     });
     Ok(group)

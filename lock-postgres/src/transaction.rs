@@ -107,7 +107,8 @@ impl PostgresLock {
     ///
     /// For a shared guard, it checks that member's own lease, and keeps writers out until the transaction
     /// ends. Other members can still join, so a permit that expires after the check can be granted again
-    /// before the commit. With a semaphore, call it last.
+    /// before the commit. With a semaphore, call it last. Likewise, readers can join once an exclusive
+    /// guard has expired whose owner also holds a read lock.
     ///
     /// ```no_run
     /// # async fn example(
@@ -162,10 +163,14 @@ impl PostgresLock {
             // A group keeps its token when a member's lease ends.
             Some(holder) if holder.owner == OwnerId::GROUP => {
                 let members = self.inspect_group(key).await.map_err(failed)?.members;
-                match members.iter().any(|member| member.owner == guard.owner()) {
-                    true => Ok(()),
-                    false if members.is_empty() => lost(LostReason::Expired),
-                    false => lost(LostReason::TakenOver),
+                match members.iter().find(|member| member.owner == guard.owner()) {
+                    // An exclusive hold can expire while its owner still reads.
+                    Some(own) if guard.mode().is_exclusive() && !own.mode.is_exclusive() => {
+                        lost(LostReason::Expired)
+                    }
+                    Some(_) => Ok(()),
+                    None if members.is_empty() => lost(LostReason::Expired),
+                    None => lost(LostReason::TakenOver),
                 }
             }
             Some(_) => lost(LostReason::TakenOver),

@@ -3,7 +3,7 @@
 //! A group is in the row of its lock, which then has a reserved owner: for version 0.1, which has no
 //! groups, somebody holds the lock. The row is written only if it has not changed since it was read.
 
-use std::{num::NonZeroU32, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use lock_core::{
@@ -96,6 +96,7 @@ fn read_group(row: &SqliteRow, owner: &str, holds: &str) -> Result<Group, Foreig
         asker: rows::asker(row, "label", "host", "pid")?,
         since,
         expires: moment(get(row, "expires")?),
+        write_leases: BTreeMap::new(),
         revocation: group.revocation.clone(),
     });
     Ok(group)

@@ -180,6 +180,7 @@ impl Queue {
                 asker,
                 since: NOW - held,
                 expires: NOW + left.max(Duration::from_millis(1)),
+                write_leases: BTreeMap::new(),
                 revocation: None,
             }
         });

@@ -1,7 +1,13 @@
 //! The holders of a lock: one owner alone, or several together. Plain state for stores that decide in this
 //! process; callers pass the time.
 
-use std::{collections::HashMap, iter, num::NonZeroU32, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    iter,
+    num::NonZeroU32,
+    sync::Arc,
+    time::Duration,
+};
 
 use smallvec::SmallVec;
 
@@ -32,6 +38,11 @@ pub struct GroupMember {
     pub asker: Arc<Asker>,
     pub since: Moment,
     pub expires: Moment,
+    /// While it also has shared holds: when its exclusive holds end, however long the others are renewed.
+    ///
+    /// A hold is listed once it enters or renews in that state. Until then it may belong to an older client, which
+    /// would not extend its entry.
+    pub write_leases: BTreeMap<HoldId, Moment>,
     /// The reason of the first release request since it joined.
     pub revocation: Option<Arc<str>>,
 }
@@ -140,6 +151,7 @@ impl Group {
                 asker: claim.asker.clone(),
                 since: now,
                 expires: now,
+                write_leases: BTreeMap::new(),
                 revocation: None,
             });
             self.members.len() - 1
@@ -150,8 +162,7 @@ impl Group {
             (self.token, self.founder, self.revocation) = (token, claim.owner, None);
             part.revocation = None;
         }
-        part.enter(claim.hold, mode);
-        self.extend(place, ttl, now)
+        self.grant(place, claim.hold, mode, ttl, now)
     }
 
     /// Extends the lease of a hold, and downgrades it if `mode` is smaller.
@@ -164,13 +175,19 @@ impl Group {
     ) -> Option<Membership> {
         let is_it = |part: &GroupMember| part.owner == claim.owner && part.has(claim.hold, mode);
         let place = self.members.iter().position(is_it)?;
-        self.members[place].enter(claim.hold, mode);
-        Some(self.extend(place, ttl, now))
+        Some(self.grant(place, claim.hold, mode, ttl, now))
     }
 
-    fn extend(&mut self, place: usize, ttl: Ttl, now: Moment) -> Membership {
-        let part = &mut self.members[place];
-        part.expires = part.expires.max(now + ttl.as_duration());
+    fn grant(
+        &mut self,
+        index: usize,
+        hold: HoldId,
+        mode: Mode,
+        ttl: Ttl,
+        now: Moment,
+    ) -> Membership {
+        let part = &mut self.members[index];
+        part.grant(hold, mode, now + ttl.as_duration());
         let holds = part.holds.len() as u32;
         Membership {
             revocation: part.revocation.clone(),
@@ -189,6 +206,7 @@ impl Group {
             .iter()
             .position(|(hold, _)| *hold == claim.hold)?;
         part.holds.swap_remove(place);
+        part.prune_write_leases();
         let left = part.holds.len() as u32;
         self.retain(|part| !part.holds.is_empty());
         Some(left)
@@ -199,9 +217,13 @@ impl Group {
         self.retain(|part| part.owner != owner)
     }
 
-    /// Removes the members whose lease has ended by `now`. Returns whether there were any.
+    /// Removes the members and the exclusive holds whose lease has ended by `now`. Returns whether there were any.
     pub fn expire(&mut self, now: Moment) -> bool {
-        self.retain(|part| part.expires > now)
+        let mut has_expired = self.retain(|member| member.expires > now);
+        for member in &mut self.members {
+            has_expired |= member.expire_writes(now);
+        }
+        has_expired
     }
 
     fn retain(&mut self, keep: impl Fn(&GroupMember) -> bool) -> bool {
@@ -223,7 +245,7 @@ impl Group {
     /// How long it keeps out a claim in this mode if nobody renews. The end of one lease may make room for
     /// another member, but an exclusive claim needs the end of all.
     pub fn remaining(&self, mode: Mode, now: Moment) -> Duration {
-        let first = self.members.iter().map(|part| part.expires).min();
+        let first = self.members.iter().map(GroupMember::next_expiry).min();
         match first {
             Some(first) if !mode.is_exclusive() => first.since(now),
             _ => self.expires().since(now),
@@ -289,6 +311,49 @@ impl GroupMember {
     fn has(&self, hold: HoldId, mode: Mode) -> bool {
         let mut holds = self.holds.iter();
         holds.any(|(its, had)| *its == hold && (!mode.is_exclusive() || had.is_exclusive()))
+    }
+
+    /// When the first of its leases ends.
+    pub(super) fn next_expiry(&self) -> Moment {
+        let writes = self.write_leases.values().copied();
+        writes.fold(self.expires, Moment::min)
+    }
+
+    /// Adds or renews a hold, so that it lasts at least `until`.
+    fn grant(&mut self, hold: HoldId, mode: Mode, until: Moment) {
+        if mode.is_exclusive() && self.has_shared_hold() {
+            // An existing hold was promised the member's lease, which must not be shortened.
+            let is_new = self.holds.iter().all(|(other, _)| *other != hold);
+            let promised = if is_new { until } else { self.expires };
+            let lease = self.write_leases.entry(hold).or_insert(promised);
+            *lease = until.max(*lease);
+        }
+        self.enter(hold, mode);
+        self.expires = self.expires.max(until);
+        self.prune_write_leases();
+    }
+
+    fn has_shared_hold(&self) -> bool {
+        self.holds.iter().any(|(_, mode)| !mode.is_exclusive())
+    }
+
+    /// Keeps only the leases of holds that are exclusive beside a shared one.
+    fn prune_write_leases(&mut self) {
+        if self.write_leases.is_empty() {
+            return;
+        }
+        let (is_mixed, holds) = (self.has_shared_hold(), &self.holds);
+        self.write_leases
+            .retain(|hold, _| is_mixed && holds.contains(&(*hold, Mode::Exclusive)));
+    }
+
+    /// Removes the exclusive holds whose own lease has ended by `now`. Returns whether there were any.
+    fn expire_writes(&mut self, now: Moment) -> bool {
+        let (before, leases) = (self.holds.len(), &self.write_leases);
+        self.holds
+            .retain(|(hold, _)| leases.get(hold).is_none_or(|end| *end > now));
+        self.prune_write_leases();
+        self.holds.len() < before
     }
 
     /// Adds a hold, or changes its mode: to a smaller one, or to the exclusive one.

@@ -3,7 +3,7 @@
 //! This module decides who may enter. The store writes the result if its row has not changed meanwhile.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     num::NonZeroU32,
     sync::Arc,
     time::Duration,
@@ -117,6 +117,8 @@ struct MemberRecord {
     asker: Arc<Asker>,
     since: i64,
     expires: i64,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    write_leases: BTreeMap<HoldId, i64>,
     /// Its release request where that differs from the row's; empty if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     revocation: Option<Arc<str>>,
@@ -169,6 +171,11 @@ impl GroupRecord {
             asker: part.asker.clone(),
             since: millis(part.since),
             expires: millis(part.expires),
+            write_leases: part
+                .write_leases
+                .iter()
+                .map(|(hold, end)| (*hold, millis(*end)))
+                .collect(),
             revocation: (part.revocation != group.revocation)
                 .then(|| part.revocation.clone().unwrap_or_default()),
         };
@@ -191,6 +198,11 @@ impl GroupRecord {
             asker: member.asker,
             since: moment(member.since),
             expires: moment(member.expires),
+            write_leases: member
+                .write_leases
+                .into_iter()
+                .map(|(hold, end)| (hold, moment(end)))
+                .collect(),
             revocation: match member.revocation {
                 Some(own) => (!own.is_empty()).then_some(own),
                 None => group.revocation.clone(),
@@ -375,7 +387,7 @@ impl LockState {
     /// How long until the end of a lease, or of a waiter that does not report, may change whose turn it is.
     pub fn next_change(&self) -> Option<Duration> {
         let members = self.group.iter().flat_map(|group| &group.members);
-        let ends = members.map(|part| part.expires);
+        let ends = members.map(GroupMember::next_expiry);
         let ends = ends.chain(self.queue().next().map(|first| moment(first.alive_until)));
         Some(ends.min()?.since(self.now) + MILLISECOND)
     }

@@ -137,6 +137,13 @@ local before = member.holds[hold]
 if not before or permits == ALL or permits <= before[1] then
 	member.holds[hold] = { permits, limit }
 end
+if permits == ALL and has_shared_hold(member) then
+	local leases = read_write_leases(member, redis.call('HGET', MEMBERS, 'writes'))
+	-- An existing hold was promised the member's lease, which must not be shortened.
+	local promised = before and (leases[hold] or tonumber(redis.call('ZSCORE', LEASES, owner)))
+	leases[hold] = math.max(promised or 0, time + ttl)
+	store_write_leases(leases)
+end
 write_member(owner, member)
 redis.call('ZADD', LEASES, 'GT', digits(time + ttl), owner)
 local waited = not renews and redis.call('ZREM', QUEUE, hold) == 1

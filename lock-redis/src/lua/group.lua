@@ -108,29 +108,6 @@ local function update_request(claim)
 	redis.call('SET', CLAIM, replaced(redis.call('GET', CLAIM)), 'KEEPTTL')
 end
 
--- The claim as from read_claim, after removing the members whose lease has ended.
-local function current()
-	local claim, foreign = read_claim(redis.call('GET', CLAIM))
-	if not is_group(claim) then
-		return claim, foreign
-	end
-	local expired = redis.call('ZRANGE', LEASES, '-inf', time, 'BYSCORE', 'LIMIT', 0, 100)
-	for _, owner in ipairs(expired) do
-		local member = read_member(redis.call('HGET', MEMBERS, owner)) or { permits = 0 }
-		member.holds = {}
-		write_member(owner, member)
-	end
-	if redis.call('EXISTS', LEASES) == 1 then
-		if #expired > 0 then
-			update_request(claim)
-		end
-		return claim
-	end
-	redis.call('DEL', MEMBERS)
-	hand_over(claim.token)
-	return read_claim(redis.call('GET', CLAIM))
-end
-
 -- The lock is held until the last lease of a member ends.
 local function set_end()
 	local last = redis.call('ZRANGE', LEASES, -1, -1, 'WITHSCORES')[2]
@@ -188,6 +165,85 @@ local function tell_next(from)
 			end
 		end
 	end
+end
+
+local function has_shared_hold(member)
+	for _, mode in pairs(member.holds) do
+		if mode[1] < ALL then
+			return true
+		end
+	end
+	return false
+end
+
+-- When the exclusive holds of a member end, however long its shared ones are renewed. A hold is listed once it
+-- enters or renews beside those. Until then it may belong to an older client, which would not extend its entry.
+local function read_write_leases(member, text)
+	local leases = {}
+	for hold, ends in string.gmatch(text or '', '(%x+):(%d+)') do
+		if member.holds[hold] and member.holds[hold][1] == ALL then
+			leases[hold] = tonumber(ends)
+		end
+	end
+	return leases
+end
+
+local function store_write_leases(leases)
+	local items = {}
+	for hold, ends in pairs(leases) do
+		items[#items + 1] = hold .. ':' .. digits(ends)
+	end
+	if #items == 0 then
+		redis.call('HDEL', MEMBERS, 'writes')
+	else
+		redis.call('HSET', MEMBERS, 'writes', table.concat(items, ','))
+	end
+end
+
+-- Removes the exclusive holds whose own lease has ended. Their owner is the only member.
+local function expire_writes()
+	local text = redis.call('HGET', MEMBERS, 'writes')
+	if not text then
+		return
+	end
+	local owner = redis.call('ZRANGE', LEASES, 0, 0)[1]
+	local member = read_member(redis.call('HGET', MEMBERS, owner))
+	local leases = member and has_shared_hold(member) and read_write_leases(member, text) or {}
+	local has_expired = false
+	for hold, ends in pairs(leases) do
+		if ends <= time then
+			member.holds[hold], leases[hold], has_expired = nil, nil, true
+		end
+	end
+	store_write_leases(leases)
+	if has_expired then
+		write_member(owner, member)
+		tell_next(1)
+	end
+end
+
+-- The claim as from read_claim, after removing the members and the exclusive holds whose lease has ended.
+local function current()
+	local claim, foreign = read_claim(redis.call('GET', CLAIM))
+	if not is_group(claim) then
+		return claim, foreign
+	end
+	local expired = redis.call('ZRANGE', LEASES, '-inf', time, 'BYSCORE', 'LIMIT', 0, 100)
+	for _, owner in ipairs(expired) do
+		local member = read_member(redis.call('HGET', MEMBERS, owner)) or { permits = 0 }
+		member.holds = {}
+		write_member(owner, member)
+	end
+	if redis.call('EXISTS', LEASES) == 1 then
+		if #expired > 0 then
+			update_request(claim)
+		end
+		expire_writes()
+		return claim
+	end
+	redis.call('DEL', MEMBERS)
+	hand_over(claim.token)
+	return read_claim(redis.call('GET', CLAIM))
 end
 
 -- Turns the grant of a single owner into a group, with all its holds.
