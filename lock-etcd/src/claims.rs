@@ -40,9 +40,12 @@ impl Claims {
         Some(known.clone())
     }
 
-    pub(crate) fn set(&self, id: &Id, state: State, entry: Entry) {
-        let seen = SystemClock.now();
-        self.0.lock().insert(id.clone(), ((state, entry), seen));
+    pub(crate) fn set(&self, id: &Id, state: State, mut entry: Entry) {
+        let mut claims = self.0.lock();
+        if let Some(((State::Held, known), _)) = claims.get(id) {
+            entry.has_siblings |= known.has_siblings;
+        }
+        claims.insert(id.clone(), ((state, entry), SystemClock.now()));
     }
 
     /// Replaces the key of a held claim with a newer read of it, unless the claim was released meanwhile.
@@ -50,7 +53,10 @@ impl Claims {
         if let Some(((State::Held, known), _)) = self.0.lock().get_mut(id)
             && known.modified < entry.modified
         {
-            *known = entry.clone();
+            *known = Entry {
+                has_siblings: known.has_siblings,
+                ..entry.clone()
+            };
         }
     }
 

@@ -122,7 +122,7 @@ impl Handle {
             };
             let lease = self.shared.leases.find(entry.lease);
             let entered = self.secure(claim, ttl, began, entry, lease, lock.term);
-            let Some(entry) = entered.await? else {
+            let Some(mut entry) = entered.await? else {
                 claims.forget(&name.id);
                 *lock = self.read_lock(&claim.key).await?;
                 continue;
@@ -135,6 +135,8 @@ impl Handle {
             if mode.is_exclusive() {
                 self.renew_tickets(claim, lock).await?;
             }
+            let is_sibling = |other: &Entry| other.is_of(claim) && !other.has(claim);
+            entry.has_siblings = lock.members().any(is_sibling);
             claims.set(&name.id, State::Held, entry);
             return Ok(Ok(lock.membership(claim, ttl)?));
         }

@@ -107,6 +107,7 @@ impl Names {
             created: kv.create_revision(),
             modified: kv.mod_revision(),
             refused: 0,
+            has_siblings: false,
         })
     }
 }
@@ -183,6 +184,8 @@ pub(crate) struct Entry {
     pub(crate) modified: i64,
     /// The revision of the lock when this claim, which wants to share it, was last refused.
     pub(crate) refused: i64,
+    /// Whether its owner held the lock by other keys too when this one entered.
+    pub(crate) has_siblings: bool,
 }
 
 impl Entry {
@@ -195,6 +198,7 @@ impl Entry {
             created: 0,
             modified: 0,
             refused: 0,
+            has_siblings: false,
         }
     }
 

@@ -24,7 +24,8 @@ impl Handle {
             // How many holds the owner has in other keys.
             let mut others_left = 0;
             let (mut own, holds) = match known.take() {
-                Some((State::Held, own)) => (vec![own], true),
+                // The holds in the owner's other keys have to be read.
+                Some((State::Held, own)) if !own.has_siblings => (vec![own], true),
                 Some((State::Queued(_), own)) => (vec![own], false),
                 _ => {
                     let lock = self.read_lock(&claim.key).await?;
