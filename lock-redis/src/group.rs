@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use lock_core::{
     Attempt, Busy, Claim, FencingToken, Grant, GroupInfo, GroupWaiter, HoldId, LockKey, Member,
     Membership, Mode, OwnerId, Release, Renewal, SharedAttempt, SharedRenewal, StoreError,
-    backend::larger,
+    backend::{larger, may_be_member},
 };
 use redis::Value;
 
@@ -165,10 +165,17 @@ impl Node {
         }
     }
 
-    /// Whether an exclusive claim may belong to a member of a group: its owner has entered more than once,
-    /// and this store shares locks. This saves a request for all others.
-    fn may_be_member(&self, claim: &Claim) -> bool {
-        claim.owner.as_u128() != claim.hold.as_u128() && self.shares.load(Ordering::Relaxed)
+    /// Whether an exclusive claim that was not found may belong to a member of a group: its owner may have begun to
+    /// read in another process. Only then does a client without shared locks need the permissions for them.
+    async fn may_be_member(&self, claim: &Claim) -> Result<bool, Failure> {
+        if !may_be_member(claim) {
+            return Ok(false);
+        }
+        if self.shares.load(Ordering::Relaxed) {
+            return Ok(true);
+        }
+        let holder = self.inspect(&claim.key).await?.and_then(|info| info.holder);
+        Ok(holder.is_some_and(|holder| holder.owner == OwnerId::GROUP))
     }
 
     pub(crate) async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, Failure> {
@@ -229,23 +236,31 @@ impl Node {
     pub(crate) async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, Failure>> {
         let mut answers: Vec<_> = self.renew_alone(claims).await.collect();
         for (answer, claim) in answers.iter_mut().zip(claims) {
-            if matches!(answer, Ok(Renewal::Gone { taken_over: true })) && self.may_be_member(claim)
-            {
-                let entered = self.enter(claim, Mode::Exclusive, Action::Renew).await;
-                *answer = entered.map(|entered| match entered {
-                    Ok(Membership {
-                        ttl, revocation, ..
-                    }) => Renewal::Renewed { ttl, revocation },
-                    Err(taken_over) => Renewal::Gone { taken_over },
-                });
+            if matches!(answer, Ok(Renewal::Gone { taken_over: true })) {
+                *answer = self.renew_in_group(claim).await;
             }
         }
         answers
     }
 
+    /// Renews an exclusive hold of a lock that shows another holder, which may be a group of its owner.
+    async fn renew_in_group(&self, claim: &Claim) -> Result<Renewal, Failure> {
+        if !self.may_be_member(claim).await? {
+            return Ok(Renewal::Gone { taken_over: true });
+        }
+        Ok(
+            match self.enter(claim, Mode::Exclusive, Action::Renew).await? {
+                Ok(Membership {
+                    ttl, revocation, ..
+                }) => Renewal::Renewed { ttl, revocation },
+                Err(taken_over) => Renewal::Gone { taken_over },
+            },
+        )
+    }
+
     pub(crate) async fn release(&self, claim: &Claim) -> Result<Release, Failure> {
         let answer = self.withdraw(claim).await?;
-        if answer == Release::NotHeld && self.may_be_member(claim) {
+        if answer == Release::NotHeld && self.may_be_member(claim).await? {
             return self.leave(claim).await;
         }
         Ok(answer)
@@ -357,8 +372,7 @@ impl Node {
 /// Whether an exclusive claim that was refused may be that of a member of the group.
 fn is_of_member(claim: &Claim, busy: &Busy) -> bool {
     let holder = busy.holder.as_ref();
-    holder.is_some_and(|holder| holder.owner == OwnerId::GROUP)
-        && claim.owner.as_u128() != claim.hold.as_u128()
+    holder.is_some_and(|holder| holder.owner == OwnerId::GROUP) && may_be_member(claim)
 }
 
 /// Reads the reply of leave.lua.
