@@ -112,12 +112,12 @@ pub struct Membership {
     pub token: FencingToken,
     /// The first member.
     pub founder: OwnerId,
-    /// The reason of a release request to the group, if there is one.
+    /// The reason of a release request to this member, if there is one.
     pub revocation: Option<Arc<str>>,
 }
 
 impl Membership {
-    /// A membership in a group without a release request.
+    /// A membership without a release request.
     pub fn new(ttl: Ttl, holds: u32, token: FencingToken, founder: OwnerId) -> Self {
         Self {
             ttl,

@@ -128,7 +128,8 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
     ///
     /// With a token it asks only the holder of that grant. Returns whether a holder was asked. Lease
     /// and queue stay as they are: the answer to each renewal has the reason, and the holder decides.
-    /// A second request to the same grant changes nothing; a new grant starts without one.
+    /// An owner keeps its first request. A new grant starts without one, and so does an owner that joins a
+    /// group later.
     async fn request_release(
         &self,
         key: &LockKey,
