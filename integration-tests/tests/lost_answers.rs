@@ -10,9 +10,12 @@
 
 #![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{cell::Cell, fmt, sync::Arc, time::Duration};
 
-use futures_util::stream::{self, StreamExt};
+use futures_util::{
+    future::join_all,
+    stream::{self, StreamExt},
+};
 use integration_tests::{
     proxy::Proxy,
     servers::{
@@ -86,6 +89,68 @@ async fn check_zookeeper(all: &[Cases]) {
     for cases in all {
         check(&server.addresses()[0], url, cases).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resent_override_spares_the_next_holder_in_etcd() {
+    let cluster = EtcdCluster::one();
+    check_overrides(&cluster.address(0), |address| format!("etcd://{address}")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resent_override_spares_the_next_holder_in_redis() {
+    let server = RedisServer::start();
+    check_overrides(&server.address(), |address| format!("redis://{address}")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resent_override_spares_the_next_holder_in_postgres() {
+    let server = PostgresServer::with(&["max_connections=300"]);
+    let url = |address: &str| server.url().replace(&server.address(), address);
+    check_overrides(&server.address(), url).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resent_override_spares_the_next_holder_in_zookeeper() {
+    let server = ZooKeeper::of(1);
+    check_overrides(&server.addresses()[0], |address| format!("zk://{address}")).await;
+}
+
+/// Loses each reply of an operator's call in turn. As soon as the call has taken effect, and before a slow
+/// connection can resend it, the holder's owner acquires the lock again. That grant must stay untouched.
+async fn check_overrides(server: &str, url: impl Fn(&str) -> String) {
+    let others = distlock::open(&url(server)).await.unwrap();
+    let cases: [(Verb, &[Who], &[Who]); 3] = [
+        (Verb::ForceRelease(Token::Any), &[Twin], &[]),
+        (Verb::RequestRelease(Token::Any), &[Twin], &[]),
+        (Verb::Remove(Twin), &[First, Twin], &[First, Twin]),
+    ];
+    let check = async |(verb, scene, readers)| {
+        // The first round is undisturbed, and has the server cache what it needs for the call.
+        for reply in 0.. {
+            let proxy = Proxy::start(server).await.unwrap();
+            let store = distlock::open(&url(&proxy.address().to_string())).await;
+            let stage = Stage::set(scene, readers, store.unwrap(), others.clone()).await;
+            proxy.faults().delay_requests(Duration::from_millis(40));
+            if reply > 0 {
+                proxy.faults().lose_reply(reply);
+            }
+            let is_over = Cell::new(false);
+            let call = async {
+                stage.call(verb, None).await;
+                is_over.set(true);
+            };
+            let ((), next) = tokio::join!(call, stage.acquire_again(&is_over));
+            if let Some(next) = next {
+                assert!(stage.is_untouched(&next).await, "{verb:?}, reply {reply}");
+            }
+            if reply > 0 && proxy.faults().cuts() == 0 {
+                assert!(reply > 1, "{verb:?} was never disturbed");
+                break;
+            }
+        }
+    };
+    join_all(cases.map(check)).await;
 }
 
 /// Who has come to the lock.
@@ -460,6 +525,51 @@ impl Stage {
             Err(why) if why.is_transient() => None,
             Err(why) => panic!("{verb:?}: {why}"),
         }
+    }
+
+    /// Whether a hold of [`Twin`]'s owner has the lock, without a release request.
+    async fn is_untouched(&self, claim: &Claim) -> bool {
+        let renew = async || match self.mode(Twin) {
+            Mode::Exclusive => Ok(matches!(
+                self.others.renew(claim).await?,
+                Renewal::Renewed {
+                    revocation: None,
+                    ..
+                }
+            )),
+            mode => {
+                let mut answers = self.others.renew_shared(&[(claim.clone(), mode)]).await;
+                Ok(
+                    matches!(answers.remove(0)?, SharedRenewal::Renewed(it) if it.revocation.is_none()),
+                )
+            }
+        };
+        answered(renew).await
+    }
+
+    /// Replaces the hold of [`Twin`] once it was ended or asked to release; `None` if a call `is_over` before.
+    async fn acquire_again(&self, is_over: &Cell<bool>) -> Option<Claim> {
+        let old = self.claim(Twin);
+        loop {
+            let group = answered(async || self.others.inspect_group(&old.key).await).await;
+            let holder = self.look().await.and_then(|info| info.holder);
+            let is_asked = holder.is_some_and(|holder| holder.revocation.is_some());
+            if is_asked || group.members.iter().all(|it| it.owner != old.owner) {
+                break;
+            }
+            if is_over.get() {
+                return None;
+            }
+            sleep(Duration::from_millis(2)).await;
+        }
+        answered(async || self.others.release(old).await).await;
+        let next = Claim {
+            hold: HoldId::random(),
+            ..old.clone()
+        };
+        let attempt = answered(async || self.attempt(Twin, &next).await).await;
+        assert!(matches!(attempt, Attempt::Granted(_)), "{attempt:?}");
+        Some(next)
     }
 
     /// Renews the claim as a reader.

@@ -17,7 +17,7 @@ use super::{
     actor::{Actor, SHORT, assert_not_early, client, key},
     sharing::can,
 };
-use crate::{LockKey, Mode};
+use crate::{Error, LockKey, Mode};
 
 fn number(number: u32) -> NonZeroU32 {
     NonZeroU32::new(number).expect("a number above 0")
@@ -169,6 +169,46 @@ pub async fn a_limit_replaces_those_of_the_claims(subject: &dyn Subject) {
     set(None).await;
     let wide = user(subject, &key, 1, 2).await;
     wide.enters().await;
+}
+
+/// Holders count with their permits only: being over their own limit keeps out no claim with a larger one.
+pub async fn the_limits_of_holders_block_no_claim(subject: &dyn Subject) {
+    if !can(subject, permits(1, 3)).await {
+        return;
+    }
+    let key = key("over-own-limit");
+    let wide = user(subject, &key, 1, 3).await;
+    let set = async |limit| wide.store.set_limit(&key, limit).await.expect("a limit");
+    set(Some(number(2))).await;
+    let narrow = [(); 2].map(|()| wide.rival("narrow").sharing(permits(1, 1)));
+    for holder in &narrow {
+        holder.enters().await;
+    }
+    set(None).await;
+    wide.rival("full").sharing(permits(1, 2)).is_refused().await;
+    wide.enters().await;
+    let next = user(subject, &key, 1, 3).await.queueing();
+    next.queues_at(1).await;
+    let waiting = tokio::spawn(async move { next.waits_with(PATIENCE * 10).await });
+    wide.leaves().await;
+    let woken = timeout(PATIENCE, waiting).await.expect("it is woken");
+    woken.expect("no panic");
+}
+
+/// A request takes at most as many permits as its own limit, also under a larger limit for all, and its guard
+/// says how many.
+pub async fn permits_are_capped_by_the_limit_of_their_request(subject: &dyn Subject) {
+    if !can(subject, permits(1, 3)).await {
+        return;
+    }
+    let key = key("capped");
+    let client = client(subject).await;
+    client.set_limit(&key, Some(5)).await.expect("a limit");
+    let take = || client.semaphore(&key, 2).permits(5).try_acquire();
+    for guard in &[take().await, take().await] {
+        assert_eq!(guard.as_ref().expect("it fits").mode(), permits(2, 2));
+        assert!(matches!(take().await, Err(Error::Busy { .. })));
+    }
 }
 
 /// The permits of a user that crashed are free when its lease ends, and not before. Clause 5.

@@ -243,6 +243,11 @@ macro_rules! __with_behaviours {
 
             sharing::readers_hold_a_lock_together,
             sharing::a_group_has_one_ticket,
+            sharing::a_late_reader_gets_the_ticket_of_its_group,
+            sharing::readers_behind_a_canceled_writer_are_notified,
+            sharing::an_abandoned_write_hold_of_a_reader_expires,
+            sharing::a_writer_keeps_its_hold_beside_its_own_reader,
+            sharing::a_renewed_write_hold_of_a_reader_stays,
             sharing::no_reader_overtakes_a_writer,
             sharing::readers_behind_a_writer_enter_together,
             sharing::each_reader_has_its_own_lease,
@@ -250,6 +255,7 @@ macro_rules! __with_behaviours {
             sharing::a_dead_writer_does_not_keep_readers_out,
             sharing::a_group_ends_as_a_whole_or_one_by_one,
             sharing::a_group_is_asked_to_release,
+            sharing::later_members_are_not_asked,
             sharing::readers_and_writers_never_meet,
             sharing::a_reader_is_renewed,
             sharing::a_reader_is_handed_over,
@@ -267,6 +273,8 @@ macro_rules! __with_behaviours {
             limits::more_than_there_is_means_all,
             limits::each_claim_is_judged_by_its_own_limit,
             limits::a_limit_replaces_those_of_the_claims,
+            limits::the_limits_of_holders_block_no_claim,
+            limits::permits_are_capped_by_the_limit_of_their_request,
             limits::a_crashed_user_gives_its_permits_back,
             limits::many_users_stay_within_the_limit,
 

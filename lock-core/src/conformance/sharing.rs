@@ -92,6 +92,123 @@ pub async fn a_group_has_one_ticket(subject: &dyn Subject) {
     assert_eq!(next.founder, second.claim.owner);
 }
 
+/// A reader that wakes up late, after others have joined and the founder has left, gets the group's ticket
+/// and keeps it. Clause 4.
+pub async fn a_late_reader_gets_the_ticket_of_its_group(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("late-ticket");
+    let founder = reader(subject, &key, "founder").await;
+    let writer = Actor::open(subject, &key, "writer").await.queueing();
+    let late = reader(subject, &key, "late").await.queueing();
+    let quick = reader(subject, &key, "quick").await;
+    let expected = (founder.enters().await.token, founder.claim.owner);
+    writer.queues_at(1).await;
+    late.queues_at(2).await;
+    writer.release().await;
+    quick.enters().await;
+    founder.leaves().await;
+    assert_eq!(late.waits().await.token, expected.0);
+    for member in [&quick, &late] {
+        let membership = member.is_member().await;
+        assert_eq!((membership.token, membership.founder), expected);
+        member.leaves().await;
+    }
+}
+
+/// When a waiting writer gives up, the store notifies the readers behind it. Clause 9.
+pub async fn readers_behind_a_canceled_writer_are_notified(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("canceled-writer");
+    let holder = reader(subject, &key, "holder").await;
+    let writer = Actor::open(subject, &key, "writer").await.queueing();
+    let behind = reader(subject, &key, "behind").await.queueing();
+    let token = holder.enters().await.token;
+    writer.queues_at(1).await;
+    behind.queues_at(2).await;
+    // Uses up the hints that a store gives while it starts to listen. One that polls never stops.
+    let mut busy = behind.is_refused().await;
+    for _ in 0..3 {
+        let hint = behind.store.wait(&behind.claim, &busy);
+        if timeout(Duration::from_secs(1), hint).await.is_err() {
+            break;
+        }
+        busy = behind.is_refused().await;
+    }
+    writer.release().await;
+    let hint = behind.store.wait(&behind.claim, &busy);
+    timeout(PATIENCE, hint).await.expect("it is notified");
+    assert_eq!(behind.waits().await.token, token);
+}
+
+/// An abandoned write hold ends with its own lease, although its owner keeps renewing a read hold.
+/// Clause 5.
+pub async fn an_abandoned_write_hold_of_a_reader_expires(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("abandoned-write");
+    let read = reader(subject, &key, "read").await;
+    let write = read.second_hold("write").elsewhere(subject).await;
+    let write = write.with_ttl(SHORT);
+    let other = reader(subject, &key, "other").await.queueing();
+    read.enters().await;
+    let sent = Instant::now();
+    let ttl = write.enters().await.ttl;
+    read.renews().await;
+    other.waits().await;
+    assert_not_early(sent, ttl);
+    assert!(matches!(write.renew().await, Renewal::Gone { .. }));
+    assert_eq!(read.is_member().await.holds, 1);
+}
+
+/// A writer renews and releases its hold although its owner has begun to read in another process. Clause 3.
+pub async fn a_writer_keeps_its_hold_beside_its_own_reader(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("read-in-write");
+    let write = Actor::open(subject, &key, "write").await;
+    let [here, there] = [
+        write.elsewhere(subject).await,
+        write.elsewhere(subject).await,
+    ];
+    let read = write.second_hold("read").elsewhere(subject).await;
+    write.enters().await;
+    read.sharing(Mode::READ).enters().await;
+    here.renews().await;
+    assert_eq!(there.leaves().await, 1);
+    reader(subject, &key, "other").await.enters().await;
+}
+
+/// A renewal extends the lease of a write hold whose owner also reads, and never shortens it. Clause 5.
+pub async fn a_renewed_write_hold_of_a_reader_stays(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("renewed-write");
+    let read = reader(subject, &key, "read").await;
+    let write = read.second_hold("write");
+    let other = reader(subject, &key, "other").await;
+    read.enters().await;
+    write.clone().with_ttl(WATCHED).enters().await;
+    write.renews().await;
+    write.clone().with_ttl(SHORT).renews().await;
+    // A lease on another key shows when the shorter leases are over.
+    let clock = Actor::open(subject, &self::key("clock"), "clock").await;
+    clock.clone().with_ttl(WATCHED).enters().await;
+    until("the shorter leases end", async || {
+        clock.looks().await.is_none()
+    })
+    .await;
+    other.is_refused().await;
+    assert_eq!(write.leaves().await, 1);
+    other.enters().await;
+}
+
 /// A writer that waits gets its turn, however many readers come after it. Clause 8.
 pub async fn no_reader_overtakes_a_writer(subject: &dyn Subject) {
     if !can(subject, Mode::READ).await {
@@ -246,6 +363,48 @@ pub async fn a_group_is_asked_to_release(subject: &dyn Subject) {
     }
     first.enters().await;
     assert_eq!(first.is_asked().await, None);
+}
+
+/// A release request reaches the owners that are members at that time, with their later holds. Owners that
+/// join afterwards see only a later request.
+pub async fn later_members_are_not_asked(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("asked-members");
+    let first = reader(subject, &key, "first").await;
+    let again = first.second_hold("again").sharing(Mode::READ);
+    let second = reader(subject, &key, "second").await;
+    let third = reader(subject, &key, "third").await;
+    let shown = async || third.sees().await.holder.expect("a holder").revocation;
+    first.enters().await;
+    assert!(third.asks(None, "one").await);
+    second.enters().await;
+    again.enters().await;
+    assert_eq!(second.is_asked().await, None);
+    assert_eq!(again.is_asked().await.as_deref(), Some("one"));
+    assert_eq!(shown().await.as_deref(), Some("one"));
+
+    assert!(third.asks(None, "two").await);
+    third.enters().await;
+    assert_eq!(first.is_asked().await.as_deref(), Some("one"));
+    assert_eq!(second.is_asked().await.as_deref(), Some("two"));
+    assert_eq!(third.is_asked().await, None);
+    first.leaves().await;
+    again.leaves().await;
+    assert_eq!(second.is_asked().await.as_deref(), Some("two"));
+    assert_eq!(shown().await.as_deref(), Some("two"));
+
+    second.leaves().await;
+    assert_eq!(shown().await, None);
+    first.enters().await;
+    for member in [&first, &third] {
+        assert_eq!(member.is_asked().await, None);
+    }
+    assert!(third.asks(None, "three").await);
+    for member in [&first, &third] {
+        assert_eq!(member.is_asked().await.as_deref(), Some("three"));
+    }
 }
 
 /// Clients that read and write at random never see a writer beside anybody else. Clauses 1 and 8.
