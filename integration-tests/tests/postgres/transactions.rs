@@ -269,6 +269,24 @@ async fn verify_in_checks_the_lease_of_a_member() {
     }
 }
 
+/// The token and the owner's membership outlive its write hold.
+#[tokio::test]
+async fn verify_in_checks_the_lease_of_a_reading_writer() {
+    let place = Place::shared();
+    let store = place.store().await;
+    let [here, there] = [(); 2].map(|()| LockClient::new(store.clone()));
+    let mut connection = connection(&place).await;
+    let read = here.read("k").await.unwrap();
+    let write = there.write("k").owner(read.owner()).ttl(millis(500));
+    let expired = write.manual_renewal().await.unwrap();
+    let successor = here.read("k").wait(secs(20)).await.unwrap();
+    assert_eq!(expired.token(), successor.token());
+
+    let mut transaction = connection.begin().await.unwrap();
+    let refused = store.verify_in(&mut transaction, &expired).await;
+    assert!(matches!(refused, Err(Error::Lost { .. })), "{refused:?}");
+}
+
 /// A transaction of another database protects nothing, and says so.
 #[tokio::test]
 async fn another_database_is_refused() {
