@@ -3,12 +3,17 @@
 //! A group is in the row of its lock, which then has a reserved owner: for version 0.1, which has no
 //! groups, somebody holds the lock. The row is written only if it has not changed since it was read.
 
-use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    num::NonZeroU32,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use lock_core::{
-    Asker, Busy, Claim, FencingToken, GroupInfo, HoldId, LockKey, Membership, Mode, Moment,
-    OwnerId, SharedRenewal, StoreError,
+    Asker, Busy, Claim, DistributedLock, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo,
+    LockKey, Member, Membership, Mode, Moment, OwnerId, SharedRenewal, StoreError,
     backend::{
         Change, FRONT, Focus, Group, GroupMember, GroupRecord, LockState, Outcome, Rows, Update,
         Written, may_be_member, shared_asker,
@@ -23,7 +28,7 @@ use crate::{
     error::foreign_value,
     queue::Waiters,
     rows::{self, Foreign, get},
-    statements::{CLEAR_LIMIT, IN_GROUP, LOAD, SET_LIMIT, STORE},
+    statements::{CLEAR_LIMIT, HAS_SHARING, IN_GROUP, LOAD, SET_LIMIT, STORE},
 };
 
 /// Reads and writes the rows of shared locks.
@@ -119,6 +124,24 @@ fn columns(group: &Group) -> Result<(OwnerId, String, Arc<Asker>), Foreign> {
 
 fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, Foreign> {
     serde_json::from_str(text).map_err(|why| Foreign(format!("the record of a group ({why})")))
+}
+
+/// A lock whose holder and waiters are all exclusive.
+fn exclusive(info: LockInfo) -> GroupInfo {
+    let members = info.holder.into_iter().map(|it| {
+        let mut member = Member::new(
+            it.owner,
+            it.asker,
+            Mode::Exclusive,
+            it.held_for,
+            it.remaining,
+        );
+        member.holds = it.holds;
+        member
+    });
+    let waiters = info.waiters.into_iter();
+    let waiters = waiters.map(|waiter| GroupWaiter::new(waiter, Mode::Exclusive));
+    GroupInfo::new(members.collect(), waiters.collect(), None)
 }
 
 /// Loads a lock. `focus.owners` is not needed: each process notifies its own waiters.
@@ -255,6 +278,11 @@ impl SqliteLock {
     }
 
     pub(crate) async fn group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
+        // An inspection changes nothing, so it does not add the tables for shared locks.
+        let can_share = self.can_share.load(Ordering::Acquire);
+        if !can_share && self.reader.row(query(HAS_SHARING)).await?.is_none() {
+            return Ok(self.inspect(key).await?.map(exclusive).unwrap_or_default());
+        }
         Ok(load(&self.reader, key, None).await?.0.info())
     }
 

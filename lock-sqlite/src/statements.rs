@@ -126,6 +126,9 @@ pub(crate) const IN_GROUP: &str = "
     SELECT 1 FROM locks WHERE key = ?1 AND owner = 'ffffffffffffffffffffffffffffffff'
       AND instr(holds, ?2)";
 
+/// A row: the file has the tables for shared locks.
+pub(crate) const HAS_SHARING: &str = "SELECT 1 FROM sqlite_schema WHERE name = 'limits'";
+
 /// `?1` key, `?2` limit.
 pub(crate) const SET_LIMIT: &str = "
     INSERT INTO limits VALUES (?1, ?2) ON CONFLICT (key) DO UPDATE SET permits = ?2";

@@ -55,7 +55,7 @@ pub struct SqliteLock {
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) groups: RowEngine<GroupRows>,
     /// Set when the file has the tables for shared locks.
-    can_share: AtomicBool,
+    pub(crate) can_share: AtomicBool,
     /// Adds these tables once for concurrent requests.
     migration: KeyBatcher<(), (), ()>,
     handle: HandleId,
@@ -401,7 +401,6 @@ impl DistributedLock for SqliteLock {
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
-        self.can_share().await?;
         self.group(key).await
     }
 
