@@ -121,6 +121,7 @@ impl Shared {
             data: self.renewed(claim, &node.data),
             node,
             queue,
+            moves_from: None,
         }
     }
 

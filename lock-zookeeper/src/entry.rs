@@ -42,6 +42,8 @@ pub(crate) struct Entering {
     /// The new data of its node.
     pub(crate) data: Data,
     pub(crate) queue: Arc<Queue>,
+    /// For a hold that moves to this node: the name of the node by which it holds the lock so far.
+    pub(crate) moves_from: Option<String>,
 }
 
 impl Shared {
@@ -146,9 +148,11 @@ async fn write(
             ..one.data.clone()
         });
     }
+    // The grant lasts as long as any holder's node exists. A hold that moves needs its own.
+    let holder = one.moves_from.as_ref().unwrap_or(&first.name);
     let mut change = session.new_multi_writer();
     let changed = change
-        .add_check_version(&first_path, -1)
+        .add_check_version(&format!("{lock}/{holder}"), -1)
         .and_then(|()| change.add_set_data(lock, &list, Some(queue.version)));
     changed.map_err(store_error)?;
     for (one, data) in claims.iter().zip(&data) {

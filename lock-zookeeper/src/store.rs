@@ -364,7 +364,19 @@ impl Shared {
             // This session has created the node, after everything that the other one has read.
             knows = session.clone();
             let queue = self.read_queue(&session, lock).await?;
-            let entering = self.entering(claim, mode, claim_node, queue);
+            // The old node may have ended since the first read. The new one is then a waiter, or holds a new
+            // grant, unless an earlier try has added it to the list of holders.
+            let is_listed = queue.token.is_some();
+            let mut own = queue.holders().iter().filter(|node| node.is_of(claim));
+            let Some(old) = own.find(|node| is_listed || node.name != claim_node.name()) else {
+                self.release_all(claim, id, lock).await?;
+                let taken_over = queue.owner().is_some_and(|owner| owner != claim.owner);
+                return Ok(Renewal::Gone { taken_over });
+            };
+            let entering = Entering {
+                moves_from: Some(old.name.clone()),
+                ..self.entering(claim, mode, claim_node, queue)
+            };
             let Some(entered) = enter_one(lock, &entering).await? else {
                 continue;
             };

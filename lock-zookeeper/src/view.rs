@@ -90,13 +90,16 @@ impl Shared {
                 return Ok(false);
             }
             let mut end = session.new_multi_writer();
+            // A hold that enters or moves meanwhile would otherwise keep the grant.
+            let unchanged = end.add_check_version(&lock, queue.version);
+            unchanged.map_err(store_error)?;
             for node in queue.holders() {
                 let path = format!("{lock}/{}", node.name);
                 end.add_delete(&path, None).map_err(store_error)?;
             }
             match end.commit().await.map_err(Error::from) {
                 Ok(_) => return Ok(true),
-                Err(Error::NoNode | Error::RuntimeInconsistent) => {}
+                Err(Error::NoNode | Error::BadVersion | Error::RuntimeInconsistent) => {}
                 Err(why) => return Err(store_error(why)),
             }
         }

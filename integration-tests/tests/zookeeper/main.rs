@@ -105,6 +105,32 @@ async fn a_longer_lease_gets_a_longer_session() {
     assert!(granted(&other, &next).await.token > token);
 }
 
+/// A longer lease moves the hold to a new node. That must not join the next holder if the old node ends meanwhile.
+#[tokio::test]
+async fn a_hold_that_ends_while_it_moves_stays_ended() {
+    let server = Common::of(1);
+    let (store, operator) = (server.open().await, server.open().await);
+    for round in 0..60 {
+        let key = format!("l{round}");
+        let (short, next) = (with_ttl(claim(&key), 10_000), queuing(&key));
+        let token = granted(&*store, &short).await.token;
+        busy(&*operator, &next).await;
+        let long = with_ttl(short, 20_000);
+        let renew = async {
+            for _ in 0..round % 4 {
+                store.inspect(&long.key).await.unwrap();
+            }
+            store.renew(&long).await.unwrap()
+        };
+        let (ended, _) = tokio::join!(operator.force_release(&long.key, Some(token)), renew);
+        assert!(ended.unwrap());
+        granted(&*operator, &next).await;
+        let renewal = store.renew(&long).await.unwrap();
+        assert!(matches!(renewal, Renewal::Gone { .. }), "round {round}");
+        operator.release(&next).await.unwrap();
+    }
+}
+
 /// The first node in the queue gets a release request before its claim knows that it has the lock.
 #[tokio::test]
 async fn a_release_request_reaches_the_next_holder() {
