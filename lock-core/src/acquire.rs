@@ -8,9 +8,57 @@ use crate::{
     run::{conclude, spawned},
 };
 
-/// The options of an acquisition; `.await` or [`acquire`](Acquire::acquire) starts it.
+/// A builder for one lock acquisition, returned by [`LockClient::lock`].
 ///
-/// The client's options apply where nothing is set.
+/// Options that you do not set default to the client's. To start the acquisition, await the builder
+/// or call one of these methods:
+///
+/// * [`acquire`](Self::acquire) and [`try_acquire`](Self::try_acquire) return a guard.
+/// * [`run`](Self::run) and [`run_fallible`](Self::run_fallible) hold the lock while a closure
+///   runs.
+/// * [`run_spawned`](Self::run_spawned) finishes the work even if the caller is dropped.
+/// * [`run_once`](Self::run_once) skips the work if the lock is busy.
+///
+/// # Examples
+///
+/// ## Setting options
+///
+/// ```
+/// # use std::{sync::Arc, time::Duration};
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// let guard = locks
+///     .lock("orders/42")
+///     .ttl(Duration::from_secs(10)) // expires 10 s after a crash at the latest
+///     .wait(Duration::from_secs(2)) // then fails with `Error::Timeout`
+///     .max_hold(Duration::from_secs(60)) // stops renewing if the holder is stuck
+///     .label("checkout") // shown by `inspect`
+///     .acquire()
+///     .await?;
+/// guard.release().await?;
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// ## Sharing a lock
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// // Any number of readers, but no writer.
+/// let _first = locks.lock("prices").shared().await?;
+/// let _second = locks.lock("prices").shared().await?;
+/// assert!(locks.lock("prices").try_acquire().await.is_err());
+///
+/// // A semaphore with three permits.
+/// let _large = locks.lock("workers").limit(3).permits(2).await?;
+/// assert!(locks.lock("workers").limit(3).permits(2).try_acquire().await.is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug)]
 #[must_use = "nothing is acquired before `.await`, `acquire`, `try_acquire` or `run`"]
 pub struct Acquire {
@@ -33,93 +81,124 @@ impl Acquire {
         }
     }
 
-    /// Shares the lock with other shared acquisitions, as readers do. An exclusive one waits until all
-    /// of them have left.
+    /// Requests a shared (read) lock instead of an exclusive one.
+    ///
+    /// Any number of readers can hold the lock at once, and a writer waits until all of them have
+    /// released it. See [Sharing a lock](Self#sharing-a-lock) for an example.
     pub fn shared(self) -> Self {
         self.limit(u32::MAX)
     }
 
-    /// Uses the lock as a semaphore: its holders have at most `limit` permits together. The limit is at
-    /// least 1.
+    /// Uses the lock as a semaphore with `limit` permits, which must be at least 1.
+    ///
+    /// See [Sharing a lock](Self#sharing-a-lock) for an example.
     pub fn limit(mut self, limit: u32) -> Self {
         self.limit = Some(limit);
         self
     }
 
-    /// How many permits of a semaphore to take: at least 1, the default. More than the limit means all
-    /// of them.
+    /// Sets how many permits of a semaphore to acquire. The default and minimum is 1.
+    ///
+    /// Any other value requires a [`limit`](Self::limit). Requesting more permits than exist takes
+    /// them all. See [Sharing a lock](Self#sharing-a-lock) for an example.
     pub fn permits(mut self, permits: u32) -> Self {
         self.permits = permits;
         self
     }
 
-    /// The length of the lease, above zero and at most [`Ttl::MAX`](crate::Ttl::MAX).
+    /// Sets the TTL of the lease.
+    ///
+    /// It must be greater than zero and at most the store's
+    /// [`max_ttl`](crate::Capabilities::max_ttl). See [Setting options](Self#setting-options) for
+    /// an example.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.options.ttl = ttl;
         self
     }
 
-    /// How long to wait while the lock is busy; a [`Duration`] is a limit.
+    /// Sets how long to wait if the lock is busy, as a [`Duration`] or a [`Wait`].
+    ///
+    /// See [Setting options](Self#setting-options) for an example.
     pub fn wait(mut self, wait: impl Into<Wait>) -> Self {
         self.options.wait = wait.into();
         self
     }
 
-    /// The longest time that the lock may be held in all, above zero, however often it is renewed.
+    /// Limits the total time that the lock can be held, regardless of renewals.
+    ///
+    /// When the limit elapses, the guard is lost with
+    /// [`LostReason::MaxHold`](crate::LostReason::MaxHold). It must be greater than zero. See
+    /// [Setting options](Self#setting-options) for an example.
     pub fn max_hold(mut self, limit: Duration) -> Self {
         self.options.max_hold = Some(limit);
         self
     }
 
-    /// The shortest time that the lock stays held after its grant, at most [`Ttl::MAX`](crate::Ttl::MAX). If the guard is
-    /// released or dropped earlier, the watchdog releases the lock when the time is over.
+    /// Keeps the lock held for at least `time` after the grant.
     ///
-    /// The first lease covers it, so it must not exceed the store's maximum TTL. If the process exits, the lock
-    /// stays held until `min_hold` has elapsed or for one TTL after the last renewal, whichever is later. A
-    /// force release ends it at any time. For a reentrant acquisition, the value of the first one applies.
+    /// If the guard is released or dropped earlier, the watchdog releases the lock when the time
+    /// has elapsed. If the process exits, the lock stays held until then or for one TTL after the
+    /// last renewal, whichever is later. It can still be force-released. For a reentrant lock, the
+    /// value of the first acquisition applies.
+    ///
+    /// The time must be greater than zero and at most [`max_hold`](Self::max_hold). The first lease
+    /// covers it, so it must not exceed the store's [`max_ttl`](crate::Capabilities::max_ttl)
+    /// either. See [`run_once`](Self::run_once) for an example.
     pub fn min_hold(mut self, time: Duration) -> Self {
         self.options.min_hold = Some(time);
         self
     }
 
-    /// A name for people who inspect the lock, instead of the client's label.
+    /// Overrides the client's [label](crate::LockClientBuilder::label) for operators who inspect
+    /// this lock.
+    ///
+    /// See [Setting options](Self#setting-options) for an example.
     pub fn label(mut self, label: impl Into<String>) -> Self {
         self.options.label = Some(label.into());
         self
     }
 
-    /// Acquires for an owner that may hold the lock already, here or in another process.
+    /// Acquires the lock on behalf of `owner`, which makes the acquisition reentrant.
     ///
-    /// Without this, every acquisition has an owner of its own.
+    /// The owner may already hold the lock, in this process or another. By default, every
+    /// acquisition has a new owner. See [`Owner`](crate::Owner) for an example.
     pub fn owner(mut self, owner: impl Into<OwnerId>) -> Self {
         self.options.owner = Some(owner.into());
         self
     }
 
-    /// The watchdog does not renew this lock; [`LockGuard::renew`] does.
+    /// Turns off automatic renewal, so that the lease expires unless you renew it.
+    ///
+    /// See [`LockGuard::renew`] for an example.
     pub fn manual_renewal(mut self) -> Self {
         self.options.manual = true;
         self
     }
 
-    /// Acquires the lock and waits for it if it is busy.
+    /// Acquires the lock, waiting if it is busy.
+    ///
+    /// The call returns at most 100 ms after the wait elapses. A wait below 1 s still gets one full
+    /// attempt, which can take up to the client's operation timeout. See
+    /// [Setting options](Self#setting-options) for an example.
     ///
     /// # Errors
     ///
-    /// * [`Error::InvalidKey`], [`Error::InvalidConfig`], [`Error::Closed`]: nothing was sent.
-    /// * [`Error::Busy`] when the caller does not wait, or the lock already has the client's
-    ///   [`max_waiters`](crate::LockClientBuilder::max_waiters); [`Error::Timeout`] when the wait is over.
-    /// * [`Error::TooManyHolds`] or [`Error::Lost`] on re-entry.
-    /// * [`Error::Store`]: a permanent failure at once, a transient one when the wait is over. The
-    ///   claim is taken back in the background for as long as it might still be granted.
-    ///
-    /// It returns at most 100 ms after the wait has ended. A wait below 1 s still gets one full attempt,
-    /// which may take the client's operation timeout.
+    /// * [`Error::InvalidKey`] or [`Error::InvalidConfig`] if the key or an option is invalid.
+    ///   Nothing was sent.
+    /// * [`Error::Busy`] if the lock is busy and the call does not wait, or the client's
+    ///   [`max_waiters`](crate::LockClientBuilder::max_waiters) is reached.
+    /// * [`Error::Timeout`] if the wait elapses.
+    /// * [`Error::TooManyHolds`], [`Error::Lost`] or [`Error::Deadlock`] if the owner already holds
+    ///   the lock and cannot acquire it again.
+    /// * [`Error::Store`] immediately for a permanent failure, or when the wait elapses for a
+    ///   transient one. The client cancels the request in the background for as long as it might
+    ///   still be granted.
+    /// * [`Error::Closed`] if the client is draining or shut down.
     ///
     /// # Cancel safety
     ///
-    /// The future may be dropped at any await point: the claim is then taken back in the
-    /// background, and so is a grant that comes late.
+    /// This method is cancel safe. Dropping the future cancels the request in the background, and
+    /// releases a grant that arrives late.
     pub async fn acquire(self) -> Result<LockGuard> {
         let mode = self.mode()?;
         let acquisition = self.options.start(&self.client.inner, self.key?, mode)?;
@@ -141,43 +220,70 @@ impl Acquire {
         }
     }
 
-    /// Acquires the lock if it is free now.
+    /// Acquires the lock if it is available, without waiting.
+    ///
+    /// This never overtakes a waiter. See [Sharing a lock](Self#sharing-a-lock) for an example.
     ///
     /// # Errors
     ///
-    /// As [`Acquire::acquire`] with [`Wait::No`].
+    /// Same as [`acquire`](Self::acquire) with [`Wait::No`].
     ///
     /// # Cancel safety
     ///
-    /// As [`Acquire::acquire`].
+    /// Same as [`acquire`](Self::acquire).
     pub async fn try_acquire(self) -> Result<LockGuard> {
         self.wait(Wait::No).acquire().await
     }
 
-    /// Acquires the lock, does `work` and releases it; stops the work when the lock is lost.
+    /// Acquires the lock, runs `work` and releases the lock. Cancels the work if the lock is lost.
     ///
-    /// Commit a database transaction inside `work`: the next holder must see its changes.
+    /// Commit database transactions inside `work`, so that the next holder sees their changes.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::{sync::Arc, time::Duration};
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let export = locks.lock("export").wait(Duration::from_secs(5));
+    /// match export.run(async |guard| format!("export-{}.csv", guard.token())).await {
+    ///     Ok(file) => println!("wrote {file}"),
+    ///     Err(RunError::Lost { reason, .. }) => eprintln!("the export may be incomplete: {reason}"),
+    ///     Err(error) => eprintln!("the export did not start: {error}"),
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     ///
     /// # Errors
     ///
-    /// [`RunError::NotAcquired`] as [`Acquire::acquire`]; [`RunError::Lost`] when the lock was
-    /// lost before the work was done and the lock released.
+    /// * [`RunError::NotAcquired`] with the error from [`acquire`](Self::acquire).
+    /// * [`RunError::Lost`] if the lock was lost at any point before its release.
+    ///
+    /// If the work finishes and the store does not confirm the release, the call succeeds and the
+    /// client retries the release in the background.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future cancels the work and releases the lock in the background, even if a commit of the work
-    /// is still in flight. If the caller may be dropped, use [`run_spawned`](Self::run_spawned).
+    /// Dropping the future cancels the work and releases the lock in the background, even if a
+    /// commit is still in flight. If the caller may be dropped, use
+    /// [`run_spawned`](Self::run_spawned).
     pub async fn run<T>(self, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T, RunError<T>> {
         let guard = self.acquire().await.map_err(RunError::NotAcquired)?;
         let done = guard.run(work(&guard)).await?;
         conclude(done, guard.release().await)
     }
 
-    /// Like [`run`](Self::run), but once the lock is acquired, the work finishes and then releases the lock even if
-    /// this future is dropped. Use it in web handlers, which are dropped when the client disconnects.
+    /// Like [`run`](Self::run), but once the lock is acquired, finishes the work even if this
+    /// future is dropped.
     ///
-    /// The work runs in a tokio task, so it must own its data. Losing the lock still cancels it. If it keeps a clone
-    /// of the guard, the lock is held until that is dropped.
+    /// Use it in web handlers, which are dropped when the client disconnects. The work runs in a
+    /// tokio task, so it must own its data. Losing the lock still cancels it. The lock is released
+    /// when the work finishes or, if the work keeps a clone of the guard, when that clone is
+    /// dropped.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::sync::{Arc, atomic::{AtomicU32, Ordering::SeqCst}};
@@ -197,15 +303,16 @@ impl Acquire {
     ///
     /// # Errors
     ///
-    /// As [`run`](Self::run).
+    /// Same as [`run`](Self::run).
     ///
     /// # Panics
     ///
-    /// If the work panics. The lock is released.
+    /// Panics if the work panics. The lock is released.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future while it waits for the lock cancels the call. Afterwards it only discards the result.
+    /// Dropping the future while it waits for the lock cancels the request. Dropping it later only
+    /// discards the result.
     pub async fn run_spawned<F>(
         self,
         work: impl FnOnce(Arc<LockGuard>) -> F + Send + 'static,

@@ -35,7 +35,10 @@ impl Default for Options {
     }
 }
 
-/// Options for a [`LockClient`].
+/// A builder for a [`LockClient`], returned by [`LockClient::builder`].
+///
+/// [`Acquire`](crate::Acquire) can override the TTL, wait, `max_hold` and label for one
+/// acquisition. See [Creating a client](LockClient#creating-a-client) for an example.
 #[derive(Debug)]
 #[must_use]
 pub struct LockClientBuilder {
@@ -55,67 +58,76 @@ impl LockClientBuilder {
         }
     }
 
-    /// The length of a lease, above zero and at most [`Ttl::MAX`](crate::Ttl::MAX); 30 s by default.
+    /// Sets the TTL of leases. The default is 30 s.
     ///
-    /// It bounds how long a lock stays taken after its holder has crashed.
+    /// The TTL bounds how long a lock stays held after its holder crashes. It must be greater than
+    /// zero and at most [`Ttl::MAX`](crate::Ttl::MAX).
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.options.ttl = ttl;
         self
     }
 
-    /// How long an acquisition waits; 35 s by default, so that it outlasts the lease of a crashed
-    /// holder.
+    /// Sets how long an acquisition waits for a busy lock.
+    ///
+    /// The default is 35 s, which outlasts the default lease of a crashed holder.
     pub fn wait(mut self, wait: impl Into<Wait>) -> Self {
         self.options.wait = wait.into();
         self
     }
 
-    /// The longest time that a lock may be held in all, above zero; without limit by default.
+    /// Limits the total time that a lock can be held. By default there is no limit.
     ///
-    /// It ends the hold of a task that is stuck, and of a guard that was leaked: without it, such a
-    /// lock is renewed as long as the process lives.
+    /// Without a limit, the lock of a stuck task or a leaked guard is renewed for as long as the
+    /// process lives. The limit must be greater than zero.
     pub fn max_hold(mut self, limit: Duration) -> Self {
         self.options.max_hold = Some(limit);
         self
     }
 
-    /// How long after a grant or a renewal the lease is renewed: above zero and shorter than the
-    /// ttl; a third of the ttl by default.
+    /// Sets the renewal interval. The default is a third of the TTL.
     ///
-    /// Each renewal comes up to a tenth of the interval earlier, so that the renewals of many locks
-    /// spread. A lock whose ttl is no longer than the interval is renewed after a third of the ttl.
+    /// The interval must be greater than zero and shorter than the client's TTL. Each renewal is
+    /// sent up to a tenth of the interval early, to spread the load. A lock whose own TTL does not
+    /// exceed the interval is renewed every third of its TTL.
     pub fn renew_every(mut self, interval: Duration) -> Self {
         self.options.renew_every = Some(interval);
         self
     }
 
-    /// How long one request to the store may take, above zero; 5 s by default.
+    /// Sets the timeout for one request to the store. The default is 5 s.
+    ///
+    /// It must be greater than zero.
     pub fn operation_timeout(mut self, limit: Duration) -> Self {
         self.options.operation_timeout = limit;
         self
     }
 
-    /// How often an owner may enter one lock, at least 1; 1000 by default.
+    /// Sets the maximum hold count of a reentrant lock. The default is 1,000, and the minimum is 1.
     pub fn max_holds(mut self, limit: u32) -> Self {
         self.options.max_holds = limit;
         self
     }
 
-    /// Sends every waiter to the store's queue at once; off by default.
+    /// Turns admission control off, so that every waiter joins the store's queue immediately. The
+    /// default is `false`.
     ///
-    /// By default a client paces large bursts of waiters for one lock. In overload, when they keep giving
-    /// up, it lets only a few reach the store, and prefers those with the most time left. Strict FIFO keeps
-    /// the order of arrival even then, but an overloaded lock may serve nobody: set
-    /// [`max_waiters`](Self::max_waiters) as well.
+    /// Normally a client paces large bursts of waiters for one lock. In overload, when waiters keep
+    /// timing out, it admits only a few to the store and prefers those with the most time left.
+    /// Strict FIFO preserves arrival order even then, but an overloaded lock may stop making
+    /// progress, so set [`max_waiters`](Self::max_waiters) as well.
     pub fn strict_fifo(mut self, on: bool) -> Self {
         self.options.limits.strict_fifo = on;
         self
     }
 
-    /// How many calls of this client may be waiting for one lock, at least 1; no limit by default.
+    /// Limits how many of this client's calls can wait for one lock. By default there is no limit,
+    /// and the minimum is 1.
     ///
-    /// A further call fails at once with [`Error::Busy`] and sends nothing. Calls that do not wait are not
-    /// limited, nor are reentrant calls and upgrades of a known holder.
+    /// Further calls fail immediately with [`Error::Busy`] and send nothing. The limit does not
+    /// apply to calls that do not wait, or to reentrant acquisitions and upgrades by a known
+    /// holder.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use std::sync::Arc;
@@ -137,25 +149,32 @@ impl LockClientBuilder {
         self
     }
 
-    /// A name for people who inspect a lock, and the label `client` of metrics: 1 to 255 bytes
-    /// without control characters.
+    /// Sets the name that operators see when they inspect a lock, which is also the `client` label
+    /// of metrics.
+    ///
+    /// It must be 1 to 255 bytes without control characters.
     pub fn label(mut self, label: impl Into<String>) -> Self {
         self.label = Some(label.into());
         self
     }
 
-    /// Labels every metric with the lock's key; not by default, since the recorder then keeps a series
-    /// for each key.
+    /// Adds the lock's key as a label to every metric. The default is `false`.
+    ///
+    /// The recorder then keeps a time series for each key, so enable this only for a small set of
+    /// keys.
     pub fn metrics_by_key(mut self, on: bool) -> Self {
         self.options.key_label = on;
         self
     }
 
-    /// The clock of local deadlines and waits, for tests; the machine's by default.
+    /// Sets the clock for local deadlines and waits. The default is [`SystemClock`].
     ///
-    /// A test in which a lease ends gives one clock to the client and to a
-    /// [`MemoryLock`](crate::MemoryLock), and moves it. Pausing tokio's time is not enough: leases and
-    /// renewals do not follow it, and waits for a store with a file or a server end while it works.
+    /// To test lease expiry, give the same [`ManualClock`](crate::ManualClock) to the client and to
+    /// a [`MemoryLock`](crate::MemoryLock), and advance it. Pausing tokio's time is not enough:
+    /// leases and renewals do not follow it, and timeouts can fire while a file or server store is
+    /// still working.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use std::{sync::Arc, time::Duration};
@@ -178,11 +197,11 @@ impl LockClientBuilder {
         self
     }
 
-    /// Checks the options and makes the client; sends nothing.
+    /// Validates the options and creates the client, without contacting the store.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`], which names the option.
+    /// Returns [`Error::InvalidConfig`], which names the invalid option.
     pub fn build(self) -> Result<LockClient> {
         let options = self.options;
         ttl::checked(options.ttl)?;

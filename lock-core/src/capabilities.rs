@@ -4,30 +4,35 @@ use serde::Serialize;
 
 use crate::{Finding, Mode, Severity, Ttl};
 
-/// What a store guarantees; where it is weaker than the contract, it says so here.
+/// The features and guarantees of a store, including any that are weaker than usual.
+///
+/// See [`LockClient::capabilities`](crate::LockClient::capabilities) for an example.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Capabilities {
     /// The store's name, such as `redis`.
     pub store: &'static str,
-    /// In which order waiters are served.
+    /// The order in which waiters are served.
     pub fairness: Fairness,
-    /// The shortest lease; a shorter ttl is rounded up to it.
+    /// The minimum TTL. A shorter one is rounded up.
     pub min_ttl: Ttl,
-    /// The longest lease; a longer ttl is refused.
+    /// The maximum TTL. A longer one is rejected.
     pub max_ttl: Ttl,
-    /// Where fencing tokens come from.
+    /// The source of fencing tokens.
     pub tokens: TokenSource,
-    /// What a granted lock survives.
+    /// The failures that a granted lock survives.
     pub durability: Durability,
-    /// Whether several owners may hold a lock together.
+    /// The supported kinds of shared lock.
     pub sharing: Sharing,
-    /// Whether the store serves the requests of a handle in the order in which they were sent. Then a client
-    /// sends the next attempt of its own first waiter right behind a release, not after the answer.
+    /// Whether the store processes a handle's requests in the order they were sent.
+    ///
+    /// If so, a client pipelines its first waiter's next attempt behind a release instead of
+    /// waiting for the reply.
     #[serde(skip)]
     pub in_order: bool,
-    /// What weakens the guarantees with the store's current settings, in sentences for people.
-    /// [`findings`](Self::findings) has the same for programs.
+    /// Human-readable warnings about store settings that weaken the guarantees.
+    ///
+    /// [`findings`](Self::findings) returns them in structured form.
     pub warnings: Vec<String>,
     /// The findings behind some of the warnings.
     #[serde(skip)]
@@ -35,7 +40,9 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
-    /// A store that keeps the whole contract, with no warnings; change the fields that differ.
+    /// Creates the capabilities of a FIFO store with exclusive locks only and no warnings.
+    ///
+    /// Change the fields that differ for your store.
     pub fn new(store: &'static str, tokens: TokenSource, durability: Durability) -> Self {
         Self {
             store,
@@ -51,8 +58,8 @@ impl Capabilities {
         }
     }
 
-    /// Adds the findings that weaken the guarantees to the [`warnings`](Self::warnings), and ignores the
-    /// others.
+    /// Adds findings of severity [`Warning`](Severity::Warning) or higher to the
+    /// [`warnings`](Self::warnings), and ignores the rest.
     pub fn warn(&mut self, findings: impl IntoIterator<Item = Finding>) {
         let findings = findings.into_iter();
         for finding in findings.filter(|finding| finding.severity >= Severity::Warning) {
@@ -61,7 +68,9 @@ impl Capabilities {
         }
     }
 
-    /// The [`warnings`](Self::warnings) as findings, with a subject and a severity for programs.
+    /// Returns the [`warnings`](Self::warnings) as findings, each with a subject and a severity.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use lock_core::{Capabilities, Durability, Finding, TokenSource};
@@ -88,33 +97,33 @@ const MIN_TTL: Ttl = match Ttl::from_millis(10) {
     Err(_) => unreachable!(),
 };
 
-/// In which order waiters are served.
+/// The order in which a store serves waiters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Fairness {
-    /// First come, first served, across all processes.
+    /// FIFO order across all processes.
     Fifo,
-    /// No order.
+    /// No guaranteed order.
     None,
 }
 
-/// In which modes a store grants its locks.
+/// The lock modes that a store supports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Sharing {
-    /// Exclusively only.
+    /// Exclusive locks only.
     #[default]
     None,
-    /// To readers, and to one writer.
+    /// Exclusive and read-write locks.
     Readers,
-    /// In every mode, semaphores and limits included.
+    /// All modes, including semaphores and limit overrides.
     Full,
 }
 
 impl Sharing {
-    /// Whether the store grants locks in this mode.
+    /// Returns whether the store supports `mode`.
     pub fn allows(self, mode: Mode) -> bool {
         match self {
             Self::None => mode.is_exclusive(),
@@ -124,7 +133,7 @@ impl Sharing {
     }
 }
 
-/// Where fencing tokens come from.
+/// The source of a store's fencing tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -135,12 +144,12 @@ pub enum TokenSource {
     Revision,
 }
 
-/// What a granted lock survives.
+/// The failures that a granted lock survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Durability {
-    /// Nothing: it is in the memory of one process or of a server without persistence.
+    /// None: locks are in the memory of one process, or of a server without persistence.
     Volatile,
     /// A restart of the store on the same disk.
     Disk,

@@ -1,4 +1,4 @@
-//! A claim, which every verb of a store gets.
+//! The lock request that a store's operations receive.
 
 use std::sync::Arc;
 
@@ -6,27 +6,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, HoldId, LockKey, OwnerId, Ttl, key::check_text};
 
-/// One acquisition: which lock, for whom, for how long, and who is asking.
+/// A lock request: the key, owner and TTL of one acquisition.
 ///
-/// The client makes it before the first request and never changes it, so that every request can be
-/// repeated. Deserialising checks it.
+/// The client creates it before the first attempt and reuses its IDs, which makes retries
+/// idempotent. Deserialization validates its fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// The lock.
+    /// The lock's key.
     pub key: LockKey,
-    /// The owner, which may enter the lock again.
+    /// The owner, which can reacquire the lock.
     pub owner: OwnerId,
-    /// This acquisition.
+    /// The ID of this acquisition.
     pub hold: HoldId,
-    /// The length of the lease, in milliseconds when serialised.
+    /// The TTL of the lease, serialized in milliseconds.
     pub ttl: Ttl,
-    /// Whether the claim joins the queue if the lock is busy.
+    /// Whether the request joins the queue if the lock is busy.
     pub queue: bool,
-    /// Who is asking, for people who inspect the lock.
+    /// The requesting process, for operators who inspect the lock.
     pub asker: Arc<Asker>,
 }
 
-/// Who asks for a lock; shown to people, never used to decide anything.
+/// The label, host and process ID behind a lock request.
+///
+/// It is shown to operators and never affects locking.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RawAsker")]
 pub struct Asker {
@@ -36,21 +38,22 @@ pub struct Asker {
 }
 
 impl Asker {
-    /// This process, under a name of your choice: 1 to 255 bytes without control characters.
+    /// Describes the current process, with an optional label.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`] when the label breaks that rule.
+    /// Returns [`Error::InvalidConfig`] unless the label is 1 to 255 bytes without control
+    /// characters.
     pub fn this_process(label: Option<&str>) -> Result<Self, Error> {
         Self::new(label.map(str::to_owned), host_name(), std::process::id())
     }
 
-    /// An asker from its parts, for a store that reads it back.
+    /// Creates an `Asker` from its parts, for example when a store reads one back.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`] when label or host is not 1 to 255 bytes without control
-    /// characters.
+    /// Returns [`Error::InvalidConfig`] unless the label and the host are each 1 to 255 bytes
+    /// without control characters.
     pub fn new(label: Option<String>, host: String, pid: u32) -> Result<Self, Error> {
         for (name, text) in [("label", label.as_ref()), ("host name", Some(&host))] {
             if let Some(text) = text {
@@ -62,17 +65,17 @@ impl Asker {
         Ok(Self { label, host, pid })
     }
 
-    /// The name that the application gave itself.
+    /// Returns the label that the application set, if any.
     pub fn label(&self) -> Option<&str> {
         self.label.as_deref()
     }
 
-    /// The name of the machine.
+    /// Returns the host name.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// The process id on that machine.
+    /// Returns the process ID on that host.
     pub fn pid(&self) -> u32 {
         self.pid
     }

@@ -1,4 +1,4 @@
-//! The client, with which an application acquires locks.
+//! The client that applications use to acquire locks.
 
 use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
 
@@ -22,25 +22,65 @@ use crate::{
     watchdog::Watchdog,
 };
 
-/// Acquires locks in a store and looks after them. Cloning is cheap; clones share everything.
+/// A client that acquires, renews and releases locks in a store.
 ///
-/// It needs a tokio runtime with time enabled where its futures are awaited. Its watchdog runs
-/// on a thread of its own, which starts with the first acquisition.
+/// Create one client per store and clone it: clones are cheap and share their state. Its futures
+/// must run on a tokio runtime with the timer enabled. A background thread, the watchdog, renews
+/// the leases; it starts with the first acquisition.
+///
+/// * Exclusive locks: [`run`](Self::run), [`acquire`](Self::acquire),
+///   [`try_acquire`](Self::try_acquire), [`lock`](Self::lock) and [`lock_all`](Self::lock_all).
+/// * Read-write locks and semaphores: [`read`](Self::read), [`write`](Self::write) and
+///   [`semaphore`](Self::semaphore).
+/// * Reentrant locks: [`owner`](Self::owner).
+/// * Administration: [`inspect`](Self::inspect), [`list`](Self::list),
+///   [`request_release`](Self::request_release) and [`force_release`](Self::force_release).
+/// * Graceful shutdown: [`drain`](Self::drain) and [`shutdown`](Self::shutdown).
+///
+/// # Examples
+///
+/// ## Acquiring a lock
+///
+/// [`run`](Self::run) holds a lock for the duration of a closure. [`acquire`](Self::acquire)
+/// returns a guard instead, and [`lock`](Self::lock) sets options first.
 ///
 /// ```
-/// use std::{sync::Arc, time::Duration};
-/// use lock_core::{LockClient, MemoryLock};
-///
+/// # use std::{sync::Arc, time::Duration};
+/// # use lock_core::*;
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-/// let client = LockClient::builder(Arc::new(MemoryLock::new()))
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// let total = locks.run("invoices", async |_guard| 40 + 2).await?;
+/// assert_eq!(total, 42);
+///
+/// let guard = locks.acquire("invoices").await?;
+/// guard.release().await?;
+///
+/// let guard = locks.lock("invoices").wait(Duration::from_secs(1)).await?;
+/// assert!(matches!(locks.try_acquire("invoices").await, Err(Error::Busy { .. })));
+/// guard.release().await?;
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// ## Creating a client
+///
+/// [`new`](Self::new) uses the default options, and [`builder`](Self::builder) changes them.
+///
+/// ```
+/// # use std::{sync::Arc, time::Duration};
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// let locks = LockClient::new(Arc::new(MemoryLock::new()));
+///
+/// // A second client for the same store.
+/// let billing = LockClient::builder(locks.store().clone())
 ///     .ttl(Duration::from_secs(10))
 ///     .label("billing")
 ///     .build()?;
 ///
-/// let guard = client.lock("invoices").wait(Duration::from_secs(1)).acquire().await?;
-/// assert!(client.try_acquire("invoices").await.is_err());
-/// guard.release().await?;
-/// # Ok::<(), lock_core::Error>(()) })?;
+/// let _guard = billing.acquire("invoices").await?;
+/// assert!(locks.try_acquire("invoices").await.is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug)]
@@ -215,13 +255,18 @@ impl Drop for Inner {
 }
 
 impl LockClient {
-    /// A client with the default options: ttl 30 s, wait 35 s, operation time-out 5 s.
+    /// Creates a client with the default options: a TTL of 30 s, a wait of 35 s and an operation
+    /// timeout of 5 s.
+    ///
+    /// See [Creating a client](Self#creating-a-client) for an example.
     pub fn new(store: Arc<dyn DistributedLock>) -> Self {
         let asker = Asker::this_process(None).unwrap_or_else(|_| unreachable!("no label is set"));
         Self::with(store, Arc::new(SystemClock), Options::default(), asker)
     }
 
-    /// A client with options of your own.
+    /// Returns a builder for a client with custom options.
+    ///
+    /// See [Creating a client](Self#creating-a-client) for an example.
     pub fn builder(store: Arc<dyn DistributedLock>) -> LockClientBuilder {
         LockClientBuilder::new(store)
     }
@@ -264,7 +309,10 @@ impl LockClient {
         }
     }
 
-    /// Describes an acquisition of `key`; see [`Acquire`].
+    /// Prepares an exclusive acquisition of `key`.
+    ///
+    /// Nothing is sent until you await or run the result, which is also when an invalid key is
+    /// reported. See [`Acquire`] for the options and examples.
     pub fn lock<K>(&self, key: K) -> Acquire
     where
         K: TryInto<LockKey>,
@@ -273,15 +321,17 @@ impl LockClient {
         Acquire::new(self.clone(), key.try_into().map_err(Error::from))
     }
 
-    /// Acquires `key` with the client's options, and waits up to the client's wait.
+    /// Acquires `key` with the client's options, waiting if the lock is busy.
+    ///
+    /// See [Acquiring a lock](Self#acquiring-a-lock) for an example.
     ///
     /// # Errors
     ///
-    /// As [`Acquire::acquire`].
+    /// Same as [`Acquire::acquire`].
     ///
     /// # Cancel safety
     ///
-    /// As [`Acquire::acquire`].
+    /// Same as [`Acquire::acquire`].
     pub async fn acquire<K>(&self, key: K) -> Result<LockGuard>
     where
         K: TryInto<LockKey>,
@@ -290,16 +340,33 @@ impl LockClient {
         self.lock(key).acquire().await
     }
 
-    /// Acquires `key` if it is free now.
+    /// Acquires `key` if it is available, without waiting.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let _guard = locks.try_acquire("nightly").await?;
+    ///
+    /// match locks.try_acquire("nightly").await {
+    ///     Err(Error::Busy { busy, .. }) => println!("held by {:?}", busy.holder),
+    ///     other => panic!("expected a busy lock, got {other:?}"),
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     ///
     /// # Errors
     ///
-    /// As [`Acquire::try_acquire`]; [`Error::Busy`] says who holds the lock, since when and for
-    /// how long at most.
+    /// Same as [`Acquire::try_acquire`]. [`Error::Busy`] identifies the holder, how long it has
+    /// held the lock and when its lease expires.
     ///
     /// # Cancel safety
     ///
-    /// As [`Acquire::acquire`].
+    /// Same as [`Acquire::acquire`].
     pub async fn try_acquire<K>(&self, key: K) -> Result<LockGuard>
     where
         K: TryInto<LockKey>,
@@ -308,7 +375,9 @@ impl LockClient {
         self.lock(key).try_acquire().await
     }
 
-    /// Does `work` under the lock `key`, and stops it when the lock is lost.
+    /// Acquires `key`, runs `work` and releases the lock. Cancels the work if the lock is lost.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::sync::Arc;
@@ -326,11 +395,11 @@ impl LockClient {
     ///
     /// # Errors
     ///
-    /// As [`Acquire::run`].
+    /// Same as [`Acquire::run`].
     ///
     /// # Cancel safety
     ///
-    /// As [`Acquire::run`].
+    /// Same as [`Acquire::run`].
     pub async fn run<K, T>(
         &self,
         key: K,
@@ -343,27 +412,68 @@ impl LockClient {
         self.lock(key).run(work).await
     }
 
-    /// A new owner, which can enter its locks again.
+    /// Creates an owner with a random ID, for reentrant locking.
+    ///
+    /// See [`Owner`] for an example.
     pub fn owner(&self) -> Owner {
         self.owner_from(OwnerId::random())
     }
 
-    /// The owner with this id, for example from another process.
+    /// Returns the owner with the given ID, which may come from another process.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let owner = locks.owner();
+    /// let outer = owner.lock("orders/42").await?;
+    /// let id = owner.id().to_string();
+    ///
+    /// // In another process, with a client for the same store:
+    /// let inner = locks.owner_from(id.parse()?).lock("orders/42").await?;
+    /// assert_eq!(inner.token(), outer.token());
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn owner_from(&self, id: OwnerId) -> Owner {
         Owner::new(self.clone(), id)
     }
 
-    /// What the store guarantees.
+    /// Returns the features and guarantees of the store.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let capabilities = locks.capabilities();
+    /// assert_eq!(capabilities.fairness, Fairness::Fifo);
+    /// for warning in &capabilities.warnings {
+    ///     eprintln!("{}: {warning}", capabilities.store);
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn capabilities(&self) -> Capabilities {
         self.inner.store.capabilities()
     }
 
-    /// The store, to call its verbs directly.
+    /// Returns the underlying store, for calling its operations directly or sharing it with another
+    /// client.
+    ///
+    /// See [Creating a client](Self#creating-a-client) for an example.
     pub fn store(&self) -> &Arc<dyn DistributedLock> {
         &self.inner.store
     }
 
-    /// How many locks this client holds.
+    /// Returns the number of locks that this client and its clones hold.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::sync::Arc;
@@ -380,21 +490,40 @@ impl LockClient {
         self.inner.watchdog.watched()
     }
 
-    /// The former name of [`held_count`](Self::held_count).
+    /// Deprecated alias of [`held_count`](Self::held_count).
     #[deprecated(note = "use `held_count`")]
     pub fn held(&self) -> usize {
         self.held_count()
     }
 
-    /// The holder and the waiters of `key`; `None` if there are none. Changes nothing.
+    /// Returns the holder and waiters of `key`, or `None` if it has neither.
+    ///
+    /// This does not modify the lock. To list the members of a shared lock, use
+    /// [`inspect_group`](Self::inspect_group).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// assert_eq!(locks.inspect("orders/42").await?, None);
+    ///
+    /// let _guard = locks.lock("orders/42").label("checkout").await?;
+    /// let holder = locks.inspect("orders/42").await?.and_then(|lock| lock.holder);
+    /// assert_eq!(holder.unwrap().asker.label(), Some("checkout"));
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidKey`] or [`Error::Store`].
+    /// Returns [`Error::InvalidKey`] or [`Error::Store`].
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn inspect<K>(&self, key: K) -> Result<Option<LockInfo>>
     where
         K: TryInto<LockKey>,
@@ -405,15 +534,39 @@ impl LockClient {
         answer.map_err(|why| Error::store("inspect", &key, why))
     }
 
-    /// The locks whose key starts with `prefix`, in pages. Changes nothing.
+    /// Returns one page of the locks whose keys start with `prefix`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let _guards = locks.lock_all(["orders/1", "orders/2", "users/1"]).await?;
+    ///
+    /// let mut found = Vec::new();
+    /// let mut cursor = None;
+    /// loop {
+    ///     let page = locks.list("orders/", Page { limit: 100, cursor }).await?;
+    ///     found.extend(page.locks);
+    ///     cursor = page.next;
+    ///     if cursor.is_none() {
+    ///         break;
+    ///     }
+    /// }
+    /// assert_eq!(found.len(), 2);
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     ///
     /// # Errors
     ///
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the store fails.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn list(&self, prefix: &str, page: Page) -> Result<LockPage> {
         let answer = self.inner.send(self.inner.store.list(prefix, page)).await;
         answer.map_err(|source| Error::Store {
@@ -423,18 +576,35 @@ impl LockClient {
         })
     }
 
-    /// Ends the current grant of `key`; with a token only that grant. An operator's
-    /// override: the holder learns of it at its next renewal.
+    /// Force-releases `key`, whoever holds it, and returns whether a grant was released.
     ///
-    /// Returns whether a grant was ended.
+    /// With a `token`, only the grant that has this token is released, which protects a later
+    /// holder. This is an override for operators: the holder keeps working until its next renewal
+    /// reveals the loss. Prefer [`request_release`](Self::request_release) if the holder is
+    /// responsive.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let stuck = locks.acquire("reindex").await?;
+    ///
+    /// assert!(locks.force_release("reindex", Some(stuck.token())).await?);
+    /// assert!(matches!(stuck.release().await, Err(Error::Lost { .. })));
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidKey`] or [`Error::Store`].
+    /// Returns [`Error::InvalidKey`] or [`Error::Store`].
     ///
     /// # Cancel safety
     ///
-    /// When dropped, the grant may or may not be ended.
+    /// If the future is dropped, the lock may or may not have been released.
     pub async fn force_release<K>(&self, key: K, token: Option<FencingToken>) -> Result<bool>
     where
         K: TryInto<LockKey>,
@@ -448,19 +618,22 @@ impl LockClient {
         answer.map_err(|why| Error::store("release", &key, why))
     }
 
-    /// Asks the holder of `key` to release it, for a reason: 1 to 255 bytes without control
-    /// characters. The holder decides; its guard has the request after the next renewal, as
-    /// [`release_request`](LockGuard::release_request).
+    /// Asks the holder of `key` to release it, and returns whether the lock is held.
     ///
-    /// Returns whether somebody holds the lock. If the holder was asked before, the first reason stays.
+    /// The holder receives `reason` with its next renewal and decides whether to comply. The reason
+    /// must be 1 to 255 bytes without control characters. If a release has already been requested,
+    /// the first reason is kept.
+    ///
+    /// See [`LockGuard::release_request`] for an example.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidKey`], [`Error::InvalidConfig`] for the reason, or [`Error::Store`].
+    /// Returns [`Error::InvalidKey`], [`Error::InvalidConfig`] if the reason is invalid, or
+    /// [`Error::Store`].
     ///
     /// # Cancel safety
     ///
-    /// When dropped, the holder may or may not be asked.
+    /// If the future is dropped, the request may or may not have been recorded.
     pub async fn request_release<K>(&self, key: K, reason: &str) -> Result<bool>
     where
         K: TryInto<LockKey>,

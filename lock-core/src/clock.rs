@@ -6,15 +6,15 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// A point on a [`Clock`]: nanoseconds since an arbitrary start. Arithmetic saturates.
+/// A point in time on a [`Clock`], in nanoseconds since an arbitrary origin. Arithmetic saturates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Moment(u64);
 
 impl Moment {
-    /// The last moment, which no clock reaches.
+    /// The latest representable moment, which no clock reaches.
     pub const NEVER: Self = Self(u64::MAX >> 1);
 
-    /// The moment `nanos` nanoseconds after the start, at most [`Moment::NEVER`].
+    /// Returns the moment `nanos` nanoseconds after the origin, capped at [`Moment::NEVER`].
     pub const fn from_nanos(nanos: u64) -> Self {
         if nanos < Self::NEVER.0 {
             Self(nanos)
@@ -23,12 +23,12 @@ impl Moment {
         }
     }
 
-    /// Nanoseconds since the start; the highest bit is never set.
+    /// Returns the nanoseconds since the origin. The highest bit is never set.
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// The time from `earlier` to this moment; zero when it is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than this moment.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -50,19 +50,20 @@ impl std::ops::Sub<Duration> for Moment {
     }
 }
 
-/// A clock that never goes back and does not stop while the machine sleeps.
+/// A monotonic clock that keeps running while the machine is suspended.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
-    /// Now.
+    /// Returns the current time.
     fn now(&self) -> Moment;
 
-    /// Returns at `at` or soon afterwards.
+    /// Waits until `at` or shortly afterward.
     fn sleep_until(&self, at: Moment) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 }
 
-/// The machine's clock: `CLOCK_BOOTTIME` on Linux, which counts the time in suspend.
+/// The system's monotonic clock. On Linux it is `CLOCK_BOOTTIME`, which counts time spent
+/// suspended.
 ///
-/// Sleeping needs a tokio runtime with its timer enabled. While tokio's time is paused, waits follow
-/// tokio's clock, and leases the machine's: see
+/// Sleeping requires a tokio runtime with the timer enabled. While tokio's time is paused, waits
+/// follow tokio's clock but leases follow the system's; see
 /// [`LockClientBuilder::clock`](crate::LockClientBuilder::clock).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
@@ -102,7 +103,9 @@ fn since_boot() -> u64 {
     u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX) + 1_000_000_000
 }
 
-/// A clock that stands still until a test moves it. Clones are the same clock.
+/// A clock for tests that moves only when you advance it. Clones share the same time.
+///
+/// See [`LockClientBuilder::clock`](crate::LockClientBuilder::clock) for an example.
 #[derive(Clone, Debug, Default)]
 pub struct ManualClock(Arc<Manual>);
 
@@ -122,12 +125,12 @@ impl Default for Manual {
 }
 
 impl ManualClock {
-    /// A clock that shows one second.
+    /// Creates a clock set to one second after the origin.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Moves the clock forward, and wakes the tasks whose sleep is over.
+    /// Advances the clock, and wakes the tasks whose sleep has elapsed.
     pub fn advance(&self, by: Duration) {
         let mut now = self.0.now.lock();
         *now = *now + by;

@@ -4,80 +4,87 @@ use std::{convert::Infallible, error::Error as StdError, fmt, sync::Arc, time::D
 
 use crate::{Busy, Fenced, InvalidKey, InvalidTtl, LockKey, LostReason};
 
-/// An error of a [`LockClient`](crate::LockClient) or a [`LockGuard`](crate::LockGuard).
+/// An error from a [`LockClient`](crate::LockClient) or a [`LockGuard`](crate::LockGuard).
+///
+/// Match on the variants, which are stable, rather than on messages.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The name cannot be the name of a lock; nothing was sent.
+    /// The key is invalid. Nothing was sent.
     #[error("the lock key cannot be used: {0}")]
     InvalidKey(#[from] InvalidKey),
-    /// A setting, or a combination of settings, is impossible; nothing was sent.
+    /// A setting or a combination of settings is invalid. Nothing was sent.
     #[error("invalid configuration: {what}")]
     InvalidConfig {
-        /// Which setting, what it is and what it may be.
+        /// The setting, its value and the allowed values.
         what: String,
     },
-    /// The lock is held by somebody else and the caller did not want to wait.
+    /// The lock is not available, and the call did not wait.
     #[error("lock {key} is busy{}", describe(Some(busy)))]
     Busy {
-        /// The lock.
+        /// The lock's key.
         key: LockKey,
-        /// Who holds it, since when and for how long at most.
+        /// The holder, how long it has held the lock and when its lease expires.
         busy: Box<Busy>,
     },
-    /// The lock did not become free within the wait.
+    /// The wait elapsed before the lock was granted.
     #[error("gave up lock {key} after {waited:.3?}{}", describe(busy.as_deref()))]
     Timeout {
-        /// The lock.
+        /// The lock's key.
         key: LockKey,
-        /// How long the caller has waited.
+        /// How long the call waited.
         waited: Duration,
-        /// Who held it when it was last tried.
+        /// The last known state of the lock, including its holder.
         busy: Option<Box<Busy>>,
     },
     /// The client can no longer prove that it holds the lock.
     #[error("lock {key} is lost: {reason}")]
     Lost {
-        /// The lock.
+        /// The lock's key.
         key: LockKey,
-        /// How it was lost.
+        /// Why the lock was lost.
         reason: LostReason,
     },
-    /// The fence next to the data has seen a newer ticket of the lock; nothing was written.
+    /// A fence has accepted a newer ticket for the lock. Nothing was written.
     #[error(transparent)]
     Fenced(#[from] Fenced),
-    /// The owner shares the lock and asks for more of it, but a waiter ahead in the queue waits for this
-    /// owner to leave. It keeps what it holds: release that, and acquire again.
+    /// The owner holds a shared lock and requested an upgrade or more permits, but it blocks a
+    /// waiter ahead in the queue.
+    ///
+    /// The owner keeps what it holds. Release the lock and acquire it again.
     #[error("lock {key} cannot be granted: a waiter ahead needs this owner to release it first")]
     Deadlock {
-        /// The lock.
+        /// The lock's key.
         key: LockKey,
     },
-    /// The owner has as many holds as it may have; the lock stays as it was.
+    /// The owner's hold count has reached [`max_holds`](crate::LockClientBuilder::max_holds). Its
+    /// existing holds are unaffected.
     #[error("lock {key} already has {limit} holds of this owner, which is the limit")]
     TooManyHolds {
-        /// The lock.
+        /// The lock's key.
         key: LockKey,
-        /// The limit that the client was built with.
+        /// The client's `max_holds`.
         limit: u32,
     },
     /// The store failed; the request may or may not have taken effect.
     #[error("cannot {operation}{}: {source}", .key.as_ref().map(|key| format!(" lock {key}")).unwrap_or_default())]
     Store {
-        /// What was being done, as a verb.
+        /// The operation that failed, such as `acquire`.
         operation: &'static str,
-        /// The lock, when it was about one.
+        /// The lock's key, if the operation concerned a single lock.
         key: Option<LockKey>,
-        /// The error of the store.
+        /// The store's error.
         source: StoreError,
     },
-    /// The client was shut down.
+    /// The client is draining or shut down, or was inherited by a forked child.
     #[error("the lock client is closed")]
     Closed,
 }
 
 impl Error {
-    /// Whether the same call may succeed later with nothing else changed.
+    /// Returns whether the same call may succeed later.
+    ///
+    /// This is the case for [`Error::Busy`], [`Error::Timeout`] and transient store errors.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Busy { .. } | Self::Timeout { .. } => true,
@@ -86,7 +93,7 @@ impl Error {
         }
     }
 
-    /// The error of the store, if the store failed.
+    /// Returns the store's error if this is an [`Error::Store`].
     pub fn store_error(&self) -> Option<&StoreError> {
         match self {
             Self::Store { source, .. } => Some(source),
@@ -128,23 +135,23 @@ impl From<Infallible> for Error {
     }
 }
 
-/// Why work under a lock was not done, or not finished in time.
+/// An error from [`Acquire::run`](crate::Acquire::run) and related methods.
 ///
-/// `?` converts it into [`Error`], which drops the result of finished work.
+/// `?` converts it to [`Error`], which discards the result of work that finished too late.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError<T> {
-    /// The lock was not acquired; the work did not start.
+    /// The lock was not acquired, so the work never started.
     #[error(transparent)]
     NotAcquired(Error),
-    /// The lock was lost. The work was stopped, or had finished too late.
+    /// The lock was lost. The work was canceled or finished too late.
     #[error("lock {key} is lost: {reason}")]
     Lost {
-        /// The lock.
+        /// The lock's key.
         key: LockKey,
-        /// How it was lost.
+        /// Why the lock was lost.
         reason: LostReason,
-        /// The result of the work, if it had finished anyway.
+        /// The work's result, if it finished anyway.
         finished: Option<T>,
     },
 }
@@ -158,10 +165,10 @@ impl<T> From<RunError<T>> for Error {
     }
 }
 
-/// An error of a store.
+/// An error from a store.
 ///
-/// The message is for people; the kind is for programs. A store keeps secrets, such as the
-/// password of its URL, out of the message and the source.
+/// Match on its [`kind`](Self::kind) rather than its message. A store must keep secrets, such as
+/// the password in its URL, out of the message and the source.
 #[derive(Clone)]
 pub struct StoreError {
     kind: StoreErrorKind,
@@ -169,22 +176,24 @@ pub struct StoreError {
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
-/// What a program can do about a [`StoreError`].
+/// The category of a [`StoreError`], which determines whether to retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoreErrorKind {
-    /// It may pass: not reachable, starting, failing over, too busy, no answer in time.
+    /// The error can clear without intervention: the store is unreachable, starting, failing over
+    /// or overloaded, or a request timed out.
     Transient,
-    /// It stays until somebody changes something: refused rights, missing table, foreign data.
+    /// The error persists until the setup is fixed: missing permissions, a missing table or foreign
+    /// data.
     Permanent,
-    /// The store cannot do this.
+    /// The store does not support the operation.
     NotSupported,
-    /// The handle was closed.
+    /// The store handle was closed.
     Closed,
 }
 
 impl StoreError {
-    /// An error of `kind` with a message for people.
+    /// Creates an error with a kind and a human-readable message.
     pub fn new(kind: StoreErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
@@ -193,34 +202,34 @@ impl StoreError {
         }
     }
 
-    /// Shorthand for [`StoreErrorKind::Transient`].
+    /// Creates a [`Transient`](StoreErrorKind::Transient) error.
     pub fn transient(message: impl Into<String>) -> Self {
         Self::new(StoreErrorKind::Transient, message)
     }
 
-    /// Shorthand for [`StoreErrorKind::Permanent`].
+    /// Creates a [`Permanent`](StoreErrorKind::Permanent) error.
     pub fn permanent(message: impl Into<String>) -> Self {
         Self::new(StoreErrorKind::Permanent, message)
     }
 
-    /// Shorthand for [`StoreErrorKind::Closed`].
+    /// Creates a [`Closed`](StoreErrorKind::Closed) error.
     pub fn closed() -> Self {
         Self::new(StoreErrorKind::Closed, "the store is closed")
     }
 
-    /// Adds the error that caused this one.
+    /// Sets the underlying cause of this error.
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         self.source = Some(Arc::from(source.into()));
         self
     }
 
-    /// What a program can do about it.
+    /// Returns the category of this error.
     pub fn kind(&self) -> StoreErrorKind {
         self.kind
     }
 
-    /// Whether it may pass by itself.
+    /// Returns whether the error can clear without intervention.
     pub fn is_transient(&self) -> bool {
         self.kind == StoreErrorKind::Transient
     }

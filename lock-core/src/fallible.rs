@@ -1,11 +1,14 @@
-//! Work under a lock that can fail by itself: one `?` for the lock and the work.
+//! Fallible work under a lock, with one error type for the lock and the work.
 
 use crate::{
     Acquire, AcquireAll, Error, GuardSet, LockClient, LockGuard, LockKey, Result, RunError,
 };
 
 impl LockClient {
-    /// Does `work` under the lock `key` like [`run`](Self::run), for work that returns a [`Result`].
+    /// Like [`run`](Self::run), but for work that returns a [`Result`], so that one `?` handles
+    /// lock errors and the work's errors.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::sync::Arc;
@@ -23,11 +26,11 @@ impl LockClient {
     ///
     /// # Errors
     ///
-    /// Those of [`Acquire::run_fallible`].
+    /// Same as [`Acquire::run_fallible`].
     ///
     /// # Cancel safety
     ///
-    /// That of [`Acquire::run`].
+    /// Same as [`Acquire::run`].
     pub async fn run_fallible<K, T, E>(
         &self,
         key: K,
@@ -43,17 +46,19 @@ impl LockClient {
 }
 
 impl Acquire {
-    /// Acquires the lock and does `work` like [`run`](Self::run), for work that returns a [`Result`].
+    /// Like [`run`](Self::run), but for work that returns a [`Result`].
+    ///
+    /// See [`LockClient::run_fallible`] for an example.
     ///
     /// # Errors
     ///
-    /// The error of the work, if it has failed. Otherwise, converted from [`Error`]: those of
-    /// [`Acquire::acquire`], and [`Error::Lost`] if the lock was lost before the work was done and the lock
-    /// released. To keep the result of work that has finished too late, use [`run`](Self::run).
+    /// Returns the work's error if it failed. Otherwise, converts the error from
+    /// [`Acquire::acquire`], or [`Error::Lost`] if the lock was lost before its release. To keep
+    /// the result of work that finished too late, use [`run`](Self::run).
     ///
     /// # Cancel safety
     ///
-    /// That of [`Acquire::run`].
+    /// Same as [`Acquire::run`].
     pub async fn run_fallible<T, E: From<Error>>(
         self,
         work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
@@ -63,15 +68,15 @@ impl Acquire {
 }
 
 impl AcquireAll {
-    /// Acquires the locks and does `work` like [`run`](Self::run), for work that returns a [`Result`].
+    /// Like [`run`](Self::run), but for work that returns a [`Result`].
     ///
     /// # Errors
     ///
-    /// Those of [`Acquire::run_fallible`], for any of the locks.
+    /// Same as [`Acquire::run_fallible`], for any of the locks.
     ///
     /// # Cancel safety
     ///
-    /// That of [`AcquireAll::run`].
+    /// Same as [`AcquireAll::run`].
     pub async fn run_fallible<T, E: From<Error>>(
         self,
         work: impl AsyncFnOnce(&GuardSet) -> Result<T, E>,

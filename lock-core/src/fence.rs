@@ -1,4 +1,4 @@
-//! The check of fencing tokens, for services that receive them in requests.
+//! Fencing for services that receive tickets in requests.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -7,15 +7,17 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::{Fenced, FencingToken, LockKey, OwnerId, Ticket};
 
-/// Lets the writes of a lock's holder pass, and refuses those of earlier holders.
+/// An in-memory fence that admits a lock's current holder and rejects earlier ones.
 ///
-/// For a service that does the protected work for others: each request has the [`Ticket`] of its
-/// guard. The gate remembers the newest token of each key, and refuses older ones. It also refuses the
-/// same token from another owner, which a store can grant after a fail-over that lost a grant.
+/// Use it in a service that performs protected writes for its callers, each of which sends its
+/// [`Ticket`]. The gate tracks the newest token of each key and rejects older ones. It also rejects
+/// the same token from another owner, which a store can issue after a failover that lost a grant.
 ///
-/// A gate lives as long as its process. Where the data is in a database, keep the token next to
-/// the data instead, so that check and write are one step; or [`remember`](Self::remember) the
-/// stored tickets at the start.
+/// The gate's state does not survive a restart. If the data is in a database, store the token with
+/// the data instead, so that the check and the write are atomic. Alternatively,
+/// [`remember`](Self::remember) the stored tickets at startup.
+///
+/// # Examples
 ///
 /// ```
 /// # use std::sync::Arc;
@@ -45,23 +47,25 @@ pub struct FenceGate {
 
 type Newest = Option<(FencingToken, OwnerId)>;
 
-/// The right to write, until it is dropped: nobody else passes with the same key meanwhile.
+/// Permission to write, returned by [`FenceGate::pass`]. Other requests for the key wait until it
+/// is dropped.
 #[derive(Debug)]
 #[must_use = "the next request may pass as soon as this is dropped"]
 pub struct Passage(#[allow(dead_code)] OwnedMutexGuard<Newest>);
 
 impl FenceGate {
-    /// Waits until the previous passage has ended, and passes if no newer token has passed.
+    /// Waits until the key's previous [`Passage`] is dropped, then checks and records `ticket`.
     ///
-    /// The same owner passes again with the same token.
+    /// The same ticket can pass any number of times.
     ///
     /// # Errors
     ///
-    /// [`Fenced`] when a newer token has passed, or this token from another owner.
+    /// Returns [`Fenced`] if the gate has accepted a newer token, or the same token from another
+    /// owner.
     ///
     /// # Cancel safety
     ///
-    /// When dropped before it is done, nothing has passed.
+    /// This method is cancel safe. If the future is dropped, the ticket is not recorded.
     pub async fn pass(&self, ticket: &Ticket) -> Result<Passage, Fenced> {
         let key = ticket.key.clone();
         let newest = self.keys.lock().entry(key).or_default().clone();
@@ -73,19 +77,21 @@ impl FenceGate {
         Ok(Passage(newest))
     }
 
-    /// Records a ticket that has passed elsewhere, such as the one stored with the data. A ticket older
-    /// than the newest known one changes nothing.
+    /// Records a ticket that was accepted elsewhere, such as the one stored with the data.
+    ///
+    /// A ticket older than the newest known one is ignored.
     ///
     /// # Cancel safety
     ///
-    /// When dropped before it is done, nothing is changed.
+    /// This method is cancel safe. If the future is dropped, the ticket is not recorded.
     pub async fn remember(&self, ticket: &Ticket) {
         // A refusal means that a newer ticket is already recorded.
         let _ = self.pass(ticket).await;
     }
 
-    /// Forgets a key, to free its memory: about 100 bytes and the name. After that, old tokens pass
-    /// again, even beside a passage that has not ended.
+    /// Removes a key's state, which frees about 100 bytes plus the key.
+    ///
+    /// Afterward any token passes, even while an earlier [`Passage`] still exists.
     pub fn forget(&self, key: &LockKey) {
         self.keys.lock().remove(key);
     }

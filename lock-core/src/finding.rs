@@ -1,4 +1,4 @@
-//! What an examination of a store finds.
+//! The results of checking a store's setup.
 
 use std::{
     fmt,
@@ -9,42 +9,42 @@ use serde::Serialize;
 
 use crate::{Capabilities, Durability};
 
-/// Something about a store as it is set up now, and what that means for the guarantees.
+/// An observation about a store's setup, and its effect on the guarantees.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Finding {
-    /// How bad it is.
+    /// How serious the finding is.
     pub severity: Severity,
-    /// What it is about, in a word such as `persistence`.
+    /// A short, stable name for the topic, such as `persistence`.
     pub subject: &'static str,
-    /// What was found, in a sentence for people.
+    /// A human-readable description of what was found.
     pub what: String,
-    /// What it means for the guarantees; empty when all is well.
+    /// The effect on the guarantees, or an empty string if there is none.
     pub meaning: String,
 }
 
-/// How bad a finding is.
+/// How serious a [`Finding`] is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Severity {
-    /// As it should be.
+    /// The check passed.
     Ok,
-    /// Good to know; every guarantee holds.
+    /// Informational; every guarantee holds.
     Note,
     /// A guarantee is weaker than it could be.
     Warning,
-    /// Locks cannot be used like this.
+    /// Locks cannot be used with this setup.
     Failure,
 }
 
 impl Finding {
-    /// Something that is as it should be.
+    /// Creates a finding for a check that passed.
     pub fn ok(subject: &'static str, what: impl Into<String>) -> Self {
         Self::new(Severity::Ok, subject, what, "")
     }
 
-    /// Something that is good to know, and weakens no guarantee.
+    /// Creates an informational finding that weakens no guarantee.
     pub fn note(
         subject: &'static str,
         what: impl Into<String>,
@@ -53,7 +53,7 @@ impl Finding {
         Self::new(Severity::Note, subject, what, meaning)
     }
 
-    /// Something that makes a guarantee weaker.
+    /// Creates a finding that weakens a guarantee.
     pub fn warning(
         subject: &'static str,
         what: impl Into<String>,
@@ -62,7 +62,7 @@ impl Finding {
         Self::new(Severity::Warning, subject, what, meaning)
     }
 
-    /// Something that keeps locks from being used.
+    /// Creates a finding that prevents locks from being used.
     pub fn failure(
         subject: &'static str,
         what: impl Into<String>,
@@ -85,8 +85,10 @@ impl Finding {
         }
     }
 
-    /// Compares the wall clock of a server with this machine's: `server` was read by a request
-    /// that was sent at `sent` and answered at `answered`.
+    /// Compares a server's wall clock with this machine's, and warns if they differ by 1 s or more.
+    ///
+    /// `server` is the time returned by a request that was sent at `sent` and answered at
+    /// `answered`.
     pub fn clock(server: SystemTime, sent: SystemTime, answered: SystemTime) -> Self {
         const NOTICEABLE: Duration = Duration::from_secs(1);
         // The server may have read its clock at any time between the two.
@@ -112,7 +114,7 @@ impl Finding {
         )
     }
 
-    /// The capabilities of a store as findings, for a store that cannot examine itself.
+    /// Derives findings from `capabilities`, for a store that has no checks of its own.
     pub fn of_capabilities(capabilities: &Capabilities) -> Vec<Self> {
         let durability = match capabilities.durability {
             Durability::Volatile => Self::warning(
@@ -138,7 +140,7 @@ impl Finding {
 }
 
 impl fmt::Display for Finding {
-    /// What was found, and after a colon what it means.
+    /// Formats the finding as `what: meaning`, or as `what` if the meaning is empty.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.what)?;
         if self.meaning.is_empty() {

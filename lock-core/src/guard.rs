@@ -17,19 +17,75 @@ use crate::{
     watchdog::Withdrawal,
 };
 
-/// A lock that is held, for as long as the guard lives and the lock is not lost.
+/// A held lock, which is released when the guard is dropped.
 ///
-/// Dropping the guard releases the lock in the background;
-/// [`release`](LockGuard::release) does it at once and returns the result. A guard may be moved to and
-/// dropped on any thread, inside or outside a runtime.
+/// The client renews the lease in the background. Unlike a local mutex, the lock can be lost while
+/// the guard exists, for example if the store is unreachable for a whole TTL. Use
+/// [`run`](Self::run) or [`lost`](Self::lost) to stop working when that happens, and send the
+/// [`ticket`](Self::ticket) with every write so that the resource can reject stale ones.
 ///
-/// Dropping the last clone of a client, or a guard that outlives it, blocks for up to 1 s until all
-/// releases are sent, so that a program may return from `main` right after. Where nothing is dropped
-/// (`std::process::exit`, an abort, a client in a `static`), the lock stays held until its lease ends:
-/// call [`release`](LockGuard::release) or [`LockClient::shutdown`](crate::LockClient::shutdown) before.
+/// # Dropping
 ///
-/// A leaked guard (`mem::forget`) is renewed until its `max_hold` is over, or without one as long as
-/// the process lives. In a forked child the copy of a guard does nothing.
+/// Dropping the guard releases the lock in the background, whereas [`release`](Self::release) waits
+/// for the result. You can drop a guard on any thread, inside or outside a runtime.
+///
+/// Dropping the last clone of a client, or a guard that outlives it, blocks for up to 1 s until
+/// pending releases are sent, so a program can safely return from `main`. If destructors do not run
+/// (`std::process::exit`, an abort, a client in a `static`), the lock stays held until its lease
+/// expires. Call [`release`](Self::release) or
+/// [`LockClient::shutdown`](crate::LockClient::shutdown) first.
+///
+/// A leaked guard (`mem::forget`) is renewed until its `max_hold` elapses or the process exits. In
+/// a forked child, an inherited guard is lost and releases nothing.
+///
+/// # Examples
+///
+/// ## Holding a lock
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// let guard = locks.acquire("orders/42").await?;
+/// println!("{} holds {} with token {}", guard.owner(), guard.key(), guard.token());
+/// println!("acquired in {:?} and {} attempts", guard.waited(), guard.attempts());
+///
+/// assert!(guard.is_held());
+/// assert!(guard.valid_for() <= guard.ttl());
+/// guard.release().await?;
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// ## Reacting to lock loss
+///
+/// A leader can step down while its lease is still valid, or work until the lock is lost:
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// # async fn lead() {}
+/// let guard = locks.acquire("leader").await?;
+/// tokio::select! {
+///     biased;
+///     () = guard.expiring() => eprintln!("renewals are failing; stepping down"),
+///     () = lead() => {}
+/// }
+///
+/// tokio::select! {
+///     biased;
+///     reason = guard.lost() => eprintln!("no longer the leader: {reason}"),
+///     () = lead() => {}
+/// }
+///
+/// // `run` also checks the local deadline before every poll of the work.
+/// guard.run(lead()).await?;
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     inner: Arc<Inner>,
@@ -74,51 +130,72 @@ impl LockGuard {
         &self.held
     }
 
-    /// The fencing token of this grant: send it to the resource with every write.
+    /// Returns the fencing token, which is larger than that of every earlier grant of this key.
+    ///
+    /// Send it, or the whole [`ticket`](Self::ticket), with every write. See
+    /// [Holding a lock](Self#holding-a-lock) for an example.
     pub fn token(&self) -> FencingToken {
         self.held.token()
     }
 
-    /// The lock.
+    /// Returns the lock's key.
+    ///
+    /// See [Holding a lock](Self#holding-a-lock) for an example.
     pub fn key(&self) -> &LockKey {
         &self.held.claim.key
     }
 
-    /// Who owns it.
+    /// Returns the ID of the owner that holds the lock.
+    ///
+    /// See [Holding a lock](Self#holding-a-lock) for an example.
     pub fn owner(&self) -> OwnerId {
         self.held.claim.owner
     }
 
-    /// How often the owner has entered: its guards in this process, and the holds it had in other
-    /// processes when this one entered.
+    /// Returns the owner's hold count.
+    ///
+    /// This counts the owner's guards in this client, plus the holds it had elsewhere when this
+    /// client acquired the lock. See [`Owner`](crate::Owner) for an example.
     pub fn holds(&self) -> u32 {
         let here = self.held.guards.load(Ordering::Relaxed);
         here.saturating_add(self.held.others)
     }
 
-    /// The length of the lease that the store granted last: as long as requested, or longer.
+    /// Returns the TTL that the store last granted, which may be longer than requested.
+    ///
+    /// See [Holding a lock](Self#holding-a-lock) for an example.
     pub fn ttl(&self) -> Duration {
         self.held.ttl()
     }
 
-    /// How long the acquisition took, from its first request to the grant.
+    /// Returns how long the acquisition took.
+    ///
+    /// See [Holding a lock](Self#holding-a-lock) for an example.
     pub fn waited(&self) -> Duration {
         self.waited
     }
 
-    /// How many requests the acquisition took; 0 for a re-entry, which takes none.
+    /// Returns how many requests the acquisition took, which is 0 if it was reentrant within this
+    /// client.
+    ///
+    /// See [Holding a lock](Self#holding-a-lock) for an example.
     pub fn attempts(&self) -> u32 {
         self.attempts
     }
 
-    /// Whether the lock is certainly still held, by the local clock; sends no request.
+    /// Returns whether the lock is still held, according to the local deadline and the last
+    /// renewal.
     ///
-    /// Once it is `false`, it stays `false`.
+    /// This sends no request, so a force-release shows only after the next renewal. Once it returns
+    /// `false`, it never returns `true` again. See [Holding a lock](Self#holding-a-lock) for an
+    /// example.
     pub fn is_held(&self) -> bool {
         self.lost_reason().is_none()
     }
 
-    /// How long the lock is certainly held if it is not renewed; zero once it is lost.
+    /// Returns the time left until the local deadline, or zero if the lock is lost.
+    ///
+    /// Each renewal extends the deadline. See [Holding a lock](Self#holding-a-lock) for an example.
     pub fn valid_for(&self) -> Duration {
         if self.is_held() {
             self.held.lease.valid_for(self.inner.clock.now())
@@ -143,12 +220,15 @@ impl LockGuard {
         Error::Lost { key, reason }
     }
 
-    /// Returns when the lock is lost, with the reason; at the local deadline at the latest,
-    /// whatever the network does, and so before anybody else can be granted the lock.
+    /// Waits until the lock is lost, and returns the reason.
+    ///
+    /// This completes by the local deadline regardless of the network, and therefore before the
+    /// store expires the lease. See [Reacting to lock loss](Self#reacting-to-lock-loss) for an
+    /// example.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn lost(&self) -> LostReason {
         match self.lost_reason() {
             Some(reason) => reason,
@@ -156,15 +236,17 @@ impl LockGuard {
         }
     }
 
-    /// Returns when the lock is about to be lost: a third of the ttl before the local deadline or
-    /// the end of `max_hold`, or at once when it is lost already.
+    /// Waits until the lock is about to be lost: a third of the TTL before the local deadline or
+    /// the end of `max_hold`.
     ///
-    /// With automatic renewal that means that renewals have failed for a third of the ttl. If one
-    /// succeeds afterwards, the next call waits for the next warning.
+    /// It completes immediately if the lock is already lost. With automatic renewal, an approaching
+    /// deadline means that renewals have failed for a third of the TTL. If a later one succeeds,
+    /// you can call this again to wait for the next warning. See
+    /// [Reacting to lock loss](Self#reacting-to-lock-loss) for an example.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn expiring(&self) {
         loop {
             let changed = self.held.changed.notified();
@@ -175,31 +257,35 @@ impl LockGuard {
         }
     }
 
-    /// Returns the reason when somebody has asked to release the lock, with
-    /// [`request_release`](crate::LockClient::request_release). The lock stays held and is renewed:
-    /// the holder decides whether to finish early.
+    /// Waits for a [release request](crate::LockClient::request_release), and returns its reason.
     ///
-    /// The request arrives with a renewal, so a third of the ttl later at most, or with the next
-    /// [`renew`](Self::renew) if renewal is manual. Without a request this never returns, even if the
-    /// lock is [lost](Self::lost).
+    /// The lock stays held and is still renewed; the holder decides whether to finish early. The
+    /// request arrives with the next renewal: within a third of the TTL by default, or with the
+    /// next [`renew`](Self::renew) if renewal is manual. Without a request this never completes,
+    /// even if the lock is [lost](Self::lost).
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::{sync::Arc, time::Duration};
-    /// # use lock_core::{LockClient, MemoryLock};
+    /// # use lock_core::*;
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-    /// # let locks = LockClient::builder(Arc::new(MemoryLock::new())).ttl(Duration::from_secs(1)).build()?;
-    /// let guard = locks.acquire("reindex").await?;
-    /// locks.request_release("reindex", "a new version is rolled out").await?;
-    /// let why = guard.release_request().await;
-    /// assert_eq!(why, "a new version is rolled out");
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let guard = locks.lock("reindex").ttl(Duration::from_secs(1)).await?;
+    /// assert_eq!(guard.release_requested(), None);
+    ///
+    /// // In another process:
+    /// locks.request_release("reindex", "deploying a new version").await?;
+    ///
+    /// assert_eq!(guard.release_request().await, "deploying a new version");
     /// guard.release().await?;
-    /// # Ok::<(), lock_core::Error>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn release_request(&self) -> &str {
         loop {
             let changed = self.held.changed.notified();
@@ -210,32 +296,56 @@ impl LockGuard {
         }
     }
 
-    /// The former name of [`release_request`](Self::release_request).
+    /// Deprecated alias of [`release_request`](Self::release_request).
     #[deprecated(note = "use `release_request`")]
     pub async fn revocation(&self) -> &str {
         self.release_request().await
     }
 
-    /// The reason of a [release request](Self::release_request), if one has arrived; sends no request.
+    /// Returns the reason for a release request if one has arrived, without contacting the store.
+    ///
+    /// See [`release_request`](Self::release_request) for an example.
     pub fn release_requested(&self) -> Option<&str> {
         self.held.release_request.get().map(AsRef::as_ref)
     }
 
-    /// Renews the lease for `ttl`, now; later automatic renewals ask for the same.
+    /// Renews the lease now for `ttl`, which later automatic renewals also use.
     ///
-    /// A lease is never shortened. A failed renewal leaves the lease as it was.
+    /// A renewal never shortens the lease, and a failed one leaves it unchanged. The call returns
+    /// by the local deadline.
+    ///
+    /// # Examples
+    ///
+    /// Renew manually to hold a lock only while the work makes progress:
+    ///
+    /// ```
+    /// # use std::{sync::Arc, time::Duration};
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let guard = locks.lock("import").ttl(Duration::from_secs(10)).manual_renewal().await?;
+    /// for batch in 0..3 {
+    ///     println!("importing batch {batch}");
+    ///     guard.renew(Duration::from_secs(10)).await?;
+    /// }
+    ///
+    /// // The last step needs more time.
+    /// guard.ensure(Duration::from_secs(60)).await?;
+    /// assert!(guard.valid_for() > Duration::from_secs(50));
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     ///
     /// # Errors
     ///
-    /// * [`Error::InvalidConfig`] for an impossible ttl.
-    /// * [`Error::Lost`] when the lock is lost.
-    /// * [`Error::Store`] when the store failed; the lock is held until its deadline.
-    ///
-    /// It returns at that deadline at the latest.
+    /// * [`Error::InvalidConfig`] if `ttl` is zero or exceeds the store's maximum.
+    /// * [`Error::Lost`] if the lock is lost.
+    /// * [`Error::Store`] if the store fails. The lock stays held until its local deadline.
     ///
     /// # Cancel safety
     ///
-    /// When dropped, the lease may be extended at the store, but not the local deadline.
+    /// If the future is dropped, the store may have extended the lease, but the local deadline is
+    /// unchanged.
     pub async fn renew(&self, ttl: Duration) -> Result<()> {
         let ttl = ttl::checked(ttl)?;
         self.inner.check_ttl(ttl)?;
@@ -250,15 +360,19 @@ impl LockGuard {
         }
     }
 
-    /// Makes sure that the lock is held for at least `min`, and renews it if necessary.
+    /// Ensures that the lease is valid for at least `min`, renewing it if necessary.
+    ///
+    /// Call this before a step that cannot be interrupted. See [`renew`](Self::renew) for an
+    /// example.
     ///
     /// # Errors
     ///
-    /// As [`LockGuard::renew`]; [`Error::InvalidConfig`] when `max_hold` leaves less time.
+    /// Same as [`renew`](Self::renew). Also returns [`Error::InvalidConfig`] if `max_hold` leaves
+    /// less than `min`.
     ///
     /// # Cancel safety
     ///
-    /// As [`LockGuard::renew`].
+    /// Same as [`renew`](Self::renew).
     pub async fn ensure(&self, min: Duration) -> Result<()> {
         if self.valid_for() >= min && self.is_held() {
             return Ok(());
@@ -282,39 +396,42 @@ impl LockGuard {
         ))
     }
 
-    /// Does `work`, and stops it when the lock is lost.
+    /// Runs `work`, and cancels it if the lock is lost. Does not release the lock.
     ///
-    /// The work is never polled after a loss, but a step that blocks its thread cannot be stopped. Its
-    /// `tracing` events are in the span `work`, which has the key, the owner and the token.
+    /// The work is never polled after a loss, but a step that blocks its thread cannot be
+    /// interrupted. It runs in the `tracing` span `work`, which records the key, owner and token.
+    /// See [Reacting to lock loss](Self#reacting-to-lock-loss) for an example.
     ///
     /// # Errors
     ///
-    /// [`RunError::Lost`], with the result of the work if it had finished anyway.
+    /// Returns [`RunError::Lost`] if the lock is lost, with the work's result if it finished
+    /// anyway.
     ///
     /// # Cancel safety
     ///
-    /// When dropped, so is the work.
+    /// Dropping the future drops the work.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, RunError<T>> {
         supervise(self.as_slice(), work).await
     }
 
-    /// Releases the lock and returns the result. If the owner has entered more than once, this ends
-    /// only one hold.
+    /// Releases the lock, and reports whether it was held to the end.
     ///
-    /// If its [`min_hold`](crate::Acquire::min_hold) is not over, this returns at once, and the lock is
-    /// released later.
+    /// For a reentrant lock, this decrements the hold count. If
+    /// [`min_hold`](crate::Acquire::min_hold) has not elapsed, the call returns immediately and the
+    /// lock is released later. No renewal starts after the release, and one in flight does not
+    /// delay it.
     ///
-    /// No renewal starts after this call, and one in flight does not delay it.
+    /// See [Holding a lock](Self#holding-a-lock) for an example.
     ///
     /// # Errors
     ///
-    /// * [`Error::Lost`] when the lock was lost before it was released.
-    /// * [`Error::Store`] when the store did not confirm it: the client goes on trying in the
-    ///   background until the lease would have ended.
+    /// * [`Error::Lost`] if the lock was lost before the release.
+    /// * [`Error::Store`] if the store did not confirm the release. After a transient failure, the
+    ///   client retries in the background until the lease would have expired.
     ///
     /// # Cancel safety
     ///
-    /// When dropped, the lock is released in the background.
+    /// If the future is dropped, the lock is released in the background.
     pub async fn release(mut self) -> Result<()> {
         let now = self.inner.clock.now();
         let lost = self.lost_by(now);
@@ -339,14 +456,16 @@ impl LockGuard {
         }
     }
 
-    /// Gives the lock to another process: this one stops renewing, and does not release.
+    /// Stops renewing the lock without releasing it, so that another process can take it over.
     ///
-    /// The other process calls [`LockClient::attach`](crate::LockClient::attach) before the lease ends.
+    /// The other process must pass the result to [`LockClient::attach`](crate::LockClient::attach)
+    /// before the lease expires. See [`Handoff`] for an example.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] when it is lost; [`Error::InvalidConfig`] when the owner has entered more
-    /// than once here, since its other guards would stay behind.
+    /// * [`Error::Lost`] if the lock is lost.
+    /// * [`Error::InvalidConfig`] if the owner has other guards for this lock in this client. This
+    ///   guard is dropped, and the others keep the lock.
     pub fn detach(mut self) -> Result<Handoff> {
         if let Some(reason) = self.lost_reason() {
             return Err(self.lost_error(reason));

@@ -1,4 +1,4 @@
-//! Moving a lock from one process to another.
+//! Transferring a lock to another process.
 
 use std::time::Duration;
 
@@ -12,10 +12,31 @@ use crate::{
     shutdown::Phase,
 };
 
-/// What another process needs to take over a lock: [`LockGuard::detach`] makes it,
-/// [`LockClient::attach`] uses it.
+/// A serializable lock in transit from one process to another.
 ///
-/// Whoever has it can renew and release the lock; it contains no other secret. Deserialising checks it.
+/// [`LockGuard::detach`] creates it, and [`LockClient::attach`] turns it back into a guard. Any
+/// process that has it can renew and release the lock; it contains no other secret. Deserialization
+/// validates its fields.
+///
+/// # Examples
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// let guard = locks.acquire("deploy").await?;
+/// let token = guard.token();
+/// let message = serde_json::to_string(&guard.detach()?)?;
+///
+/// // In another process, before the lease expires:
+/// let handoff: Handoff = serde_json::from_str(&message)?;
+/// let guard = locks.attach(&handoff, None).await?;
+/// assert_eq!(guard.token(), token);
+/// guard.release().await?;
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handoff {
     pub(crate) claim: Claim,
@@ -32,29 +53,33 @@ fn is_exclusive(mode: &Mode) -> bool {
 }
 
 impl Handoff {
-    /// The lock.
+    /// Returns the lock's key.
     pub fn key(&self) -> &LockKey {
         &self.claim.key
     }
 
-    /// The fencing token of the grant.
+    /// Returns the fencing token of the grant.
     pub fn token(&self) -> FencingToken {
         self.token
     }
 }
 
 impl LockClient {
-    /// Takes over a lock that another process has [detached](LockGuard::detach), and renews it
-    /// from now on. `max_hold` bounds the hold from now.
+    /// Takes over a [detached](LockGuard::detach) lock and starts renewing it.
+    ///
+    /// `max_hold` limits the hold from this call on; with `None` there is no limit. See [`Handoff`]
+    /// for an example.
     ///
     /// # Errors
     ///
-    /// * [`Error::Lost`] when it is no longer held, or the token is not that of the grant.
-    /// * [`Error::Store`], [`Error::Closed`].
+    /// * [`Error::Lost`] if the lock is no longer held, or an exclusive lock is held with another
+    ///   token.
+    /// * [`Error::Store`] if the store fails.
+    /// * [`Error::Closed`] if the client is draining or shut down.
     ///
     /// # Cancel safety
     ///
-    /// When dropped, the lock may have been renewed, and can be attached again.
+    /// If the future is dropped, the lease may have been renewed, and you can attach again.
     pub async fn attach(&self, handoff: &Handoff, max_hold: Option<Duration>) -> Result<LockGuard> {
         let inner = &self.inner;
         inner.check_open(Phase::Draining)?;

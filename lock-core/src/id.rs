@@ -1,24 +1,25 @@
-//! Random ids of owners and of their holds.
+//! The random IDs of owners and holds.
 
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// The id of an owner: 128 random bits, chosen before the first request.
+/// The random 128-bit ID of a lock's owner.
 ///
-/// An owner is not a thread, task, host or connection: whoever has the id may enter the lock again.
-/// Every id comes from the operating system's random source, so that a fork repeats none.
+/// An owner is not tied to a thread, task, host or connection: any code that has the ID can
+/// reacquire the owner's locks. IDs come from the operating system's random source, so a forked
+/// process does not repeat them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct OwnerId(Uuid);
 
-/// One acquisition by an owner; it makes every request about that acquisition idempotent.
+/// The random 128-bit ID of one acquisition, which makes its requests idempotent.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct HoldId(Uuid);
 
-/// The text is not an id of 32 hexadecimal digits.
+/// The error returned for a string that is not an ID of 32 hexadecimal digits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not an id of 32 hexadecimal digits")]
 pub struct InvalidId;
@@ -26,24 +27,24 @@ pub struct InvalidId;
 macro_rules! id {
     ($name:ident) => {
         impl $name {
-            /// A new id from the operating system's random source.
+            /// Generates an ID from the operating system's random source.
             pub fn random() -> Self {
                 Self(Uuid::new_v4())
             }
 
-            /// The id as a number.
+            /// Returns the ID as a number.
             pub fn as_u128(&self) -> u128 {
                 self.0.as_u128()
             }
 
-            /// The id with this number.
+            /// Creates an ID from a number.
             pub fn from_u128(id: u128) -> Self {
                 Self(Uuid::from_u128(id))
             }
         }
 
         impl fmt::Display for $name {
-            /// 32 lower-case hexadecimal digits.
+            /// Formats the ID as 32 lowercase hexadecimal digits.
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 fmt::Display::fmt(self.0.as_simple(), f)
             }
@@ -78,7 +79,8 @@ macro_rules! id {
 }
 
 impl OwnerId {
-    /// Stands for a whole group where a single holder is shown; no owner has this id.
+    /// The reserved ID that represents a whole group where a single holder is reported.
+    ///
     /// [`inspect_group`](crate::LockClient::inspect_group) lists the members.
     pub const GROUP: Self = Self(Uuid::max());
 }

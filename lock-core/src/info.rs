@@ -1,4 +1,4 @@
-//! Locks as an operator sees them.
+//! The results of inspecting and listing locks.
 
 use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
@@ -6,23 +6,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Asker, Holder, LockKey, Mode, OwnerId, millis};
 
-/// A lock that somebody holds or waits for.
+/// The holder and waiters of a lock, returned by
+/// [`LockClient::inspect`](crate::LockClient::inspect).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockInfo {
-    /// The lock.
+    /// The lock's key.
     pub key: LockKey,
-    /// Who holds it; `None` while it is reserved for the first waiter.
+    /// The holder, or `None` while the lock is reserved for the first waiter.
     pub holder: Option<Holder>,
-    /// The waiters, in the order of the queue.
+    /// The waiters, in queue order.
     pub waiters: Vec<Waiter>,
 }
 
-/// An owner in the queue of a lock.
+/// An owner waiting in a lock's queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waiter {
-    /// The owner.
+    /// The owner's ID.
     pub owner: OwnerId,
-    /// Who is asking.
+    /// The waiting process.
     #[serde(flatten)]
     pub asker: Arc<Asker>,
     /// How long it has waited, by the store's clock.
@@ -30,53 +31,54 @@ pub struct Waiter {
     pub waiting_for: Duration,
 }
 
-/// All holders and waiters of a lock, with their modes.
+/// All holders and waiters of a lock with their modes, returned by
+/// [`LockClient::inspect_group`](crate::LockClient::inspect_group).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GroupInfo {
-    /// The holders, in the order of their arrival.
+    /// The holders, in arrival order.
     pub members: Vec<Member>,
-    /// The waiters, in the order of the queue.
+    /// The waiters, in queue order.
     pub waiters: Vec<GroupWaiter>,
-    /// The limit that replaces those of the claims.
+    /// The limit override from [`set_limit`](crate::LockClient::set_limit), if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<NonZeroU32>,
 }
 
-/// An owner that holds a lock, maybe together with others.
+/// An owner that holds a lock, either exclusively or as part of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Member {
-    /// The owner.
+    /// The owner's ID.
     pub owner: OwnerId,
-    /// Who asked for it.
+    /// The process that acquired the lock.
     #[serde(flatten)]
     pub asker: Arc<Asker>,
-    /// The largest mode of its holds.
+    /// The strongest mode among the owner's holds.
     pub mode: Mode,
-    /// How many holds the owner has.
+    /// The owner's hold count.
     pub holds: u32,
-    /// How long the owner has held it, by the store's clock.
+    /// How long the owner has held the lock, by the store's clock.
     #[serde(rename = "held_for_ms", with = "millis")]
     pub held_for: Duration,
-    /// How long its own lease still runs if nobody renews it.
+    /// The time until the owner's lease expires, unless it is renewed.
     #[serde(rename = "remaining_ms", with = "millis")]
     pub remaining: Duration,
 }
 
-/// A claim that waits, and the mode it asks for.
+/// A waiter and the mode that it requested.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GroupWaiter {
-    /// Who waits.
+    /// The waiter.
     #[serde(flatten)]
     pub waiter: Waiter,
-    /// How it wants to hold the lock.
+    /// The requested mode.
     pub mode: Mode,
 }
 
 impl GroupInfo {
-    /// The holders, waiters and limit that a store has found.
+    /// Creates a `GroupInfo` from its parts.
     pub fn new(members: Vec<Member>, waiters: Vec<GroupWaiter>, limit: Option<NonZeroU32>) -> Self {
         Self {
             members,
@@ -87,7 +89,7 @@ impl GroupInfo {
 }
 
 impl Member {
-    /// An owner with one hold.
+    /// Creates a member with a hold count of 1.
     pub fn new(
         owner: OwnerId,
         asker: Arc<Asker>,
@@ -107,23 +109,24 @@ impl Member {
 }
 
 impl GroupWaiter {
-    /// A claim that waits to hold the lock in this mode.
+    /// Creates a `GroupWaiter` from its parts.
     pub fn new(waiter: Waiter, mode: Mode) -> Self {
         Self { waiter, mode }
     }
 }
 
-/// Which part of a list to read.
+/// The page to request from [`LockClient::list`](crate::LockClient::list).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// About how many locks to return, at least 1; a store may return a few more or fewer.
+    /// The approximate number of locks to return, at least 1. A store may return a few more or
+    /// fewer.
     pub limit: usize,
-    /// Where to continue: [`LockPage::next`] of the previous page, or `None` for the first page.
+    /// The previous page's [`LockPage::next`], or `None` for the first page.
     pub cursor: Option<String>,
 }
 
 impl Default for Page {
-    /// The first 100.
+    /// Returns the first page, with a limit of 100.
     fn default() -> Self {
         Self {
             limit: 100,
@@ -132,11 +135,12 @@ impl Default for Page {
     }
 }
 
-/// One page of locks.
+/// One page of locks, returned by [`LockClient::list`](crate::LockClient::list).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockPage {
-    /// The locks; the order is the store's.
+    /// The locks, in an order that depends on the store.
     pub locks: Vec<LockInfo>,
-    /// The cursor of the next page; `None` at the end. A page may be empty and not the last.
+    /// The cursor for the next page, or `None` after the last one. An empty page is not necessarily
+    /// the last.
     pub next: Option<String>,
 }

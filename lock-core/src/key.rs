@@ -6,8 +6,10 @@ use serde::{Deserialize, Serialize};
 
 /// The name of a lock: 1 to 255 bytes of UTF-8 without control characters.
 ///
-/// Names are exact: the same bytes are the same lock, different bytes are different locks, on
-/// every store. Cloning is cheap.
+/// Every store compares keys byte for byte, so `a`, `A` and `a/b` are unrelated locks. Cloning is
+/// cheap.
+///
+/// # Examples
 ///
 /// ```
 /// use lock_core::LockKey;
@@ -22,21 +24,21 @@ use serde::{Deserialize, Serialize};
 pub struct LockKey(Arc<str>);
 
 impl LockKey {
-    /// The largest length of a key, in bytes.
+    /// The maximum length of a key, in bytes.
     pub const MAX_LEN: usize = 255;
 
-    /// Checks `name` and makes it a key.
+    /// Creates a key from `name`.
     ///
     /// # Errors
     ///
-    /// [`InvalidKey`] when the name is empty, longer than [`LockKey::MAX_LEN`] bytes, or contains a
-    /// control character.
+    /// Returns [`InvalidKey`] if the name is empty, is longer than [`LockKey::MAX_LEN`] bytes or
+    /// contains a control character.
     pub fn new(name: impl AsRef<str>) -> Result<Self, InvalidKey> {
         let name = name.as_ref();
         check_text(name).map(|()| Self(Arc::from(name)))
     }
 
-    /// The name as it was given.
+    /// Returns the key as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -56,23 +58,23 @@ pub(crate) fn check_text(text: &str) -> Result<(), InvalidKey> {
     }
 }
 
-/// Why a text cannot be the name of a lock.
+/// The reason that a string is not a valid [`LockKey`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidKey {
-    /// The text has no characters.
+    /// The string is empty.
     #[error("it is empty")]
     Empty,
-    /// The text is longer than [`LockKey::MAX_LEN`] bytes.
+    /// The string is longer than [`LockKey::MAX_LEN`] bytes.
     #[error("it has {len} bytes, at most {} are allowed", LockKey::MAX_LEN)]
     TooLong {
-        /// The length that was given, in bytes.
+        /// The string's length, in bytes.
         len: usize,
     },
-    /// The text contains a control character, such as NUL or a line break.
+    /// The string contains a control character, such as NUL or a line break.
     #[error("it has a control character at byte {at}")]
     ControlCharacter {
-        /// Where the first one is, in bytes from the start.
+        /// The byte offset of the first control character.
         at: usize,
     },
 }

@@ -1,10 +1,13 @@
-//! The core of [distlock](https://docs.rs/distlock): the contract that every store keeps, and the
-//! client that applications use on top of it.
+//! The core of [distlock](https://docs.rs/distlock): the lock client, and the trait that every
+//! store implements.
 //!
-//! * An application uses [`LockClient`], [`LockGuard`] and [`Owner`].
-//! * The author of a store implements [`DistributedLock`], with the types in [`store`](mod@store), and runs the
-//!   `conformance` suite.
-//! * [`MemoryLock`] is the store for tests, and the reference model.
+//! Applications normally depend on `distlock`, which re-exports these types and adds the stores.
+//!
+//! * To acquire locks, start with [`LockClient`]. [`Acquire`] configures one acquisition,
+//!   [`LockGuard`] represents a held lock, and [`Owner`] makes locks reentrant.
+//! * To test code that uses locks, use [`MemoryLock`], an in-memory store, and [`ManualClock`].
+//! * To add a store, implement [`DistributedLock`] with the types in [`store`](mod@store), and run
+//!   the `conformance` suite.
 
 // docs.rs shows which feature an item needs; that takes a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -97,5 +100,5 @@ pub use token::FencingToken;
 pub use ttl::{InvalidTtl, Ttl};
 pub use wait::Wait;
 
-/// The result of the client's functions.
+/// A result whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -9,18 +9,18 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum LostReason {
-    /// The lease ran out before it was renewed: renewal is manual, or this process stood still.
+    /// The lease expired before it was renewed, because the process was paused or a manual renewal
+    /// came too late.
     Expired,
     /// Another owner holds the lock.
     TakenOver,
-    /// The grant was ended by somebody other than the holder: an operator, or a store that lost
-    /// or evicted it.
+    /// An operator force-released the lock, or the store lost or evicted it.
     ForceReleased,
-    /// The lease ran out while the store did not answer renewals.
+    /// The lease expired while renewals went unanswered.
     Unreachable,
-    /// The longest allowed hold is over.
+    /// The [`max_hold`](crate::Acquire::max_hold) limit elapsed.
     MaxHold,
-    /// The client was shut down, or this is the copy of a guard in a forked child.
+    /// The client was shut down, or the guard was inherited by a forked child.
     Closed,
 }
 

@@ -1,4 +1,4 @@
-//! Jobs that many instances start at the same time, and only one runs.
+//! Scheduled jobs that run on only one instance.
 
 use std::time::Instant;
 
@@ -8,19 +8,24 @@ use crate::{Acquire, AcquireAll, Busy, Error, GuardSet, LockGuard, RunError, Wai
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Outcome<T> {
-    /// The job was done here, with this result.
+    /// The job ran on this instance and returned this value.
     Done(T),
-    /// Another instance does the job, or has done it: which, and how long the lock stays held at most.
+    /// The lock was busy, so another instance is running the job or has run it.
     Skipped(Box<Busy>),
 }
 
 impl Acquire {
-    /// Does `work` if the lock is free now, and skips it if it is held.
+    /// Runs `work` if the lock is available, and skips it otherwise.
     ///
-    /// If all instances start the job at each tick, set a [`min_hold`](Acquire::min_hold) that is longer
-    /// than their clocks differ and shorter than a tick: the job then runs at most once a tick, however
-    /// fast it is. It also counts as done if it fails, panics, is dropped or ends with its process. A
-    /// job that takes longer than a tick makes the next one skip.
+    /// Use it for a scheduled job that every instance starts but only one should run. Set a
+    /// [`min_hold`](Acquire::min_hold) that is longer than the clock skew between instances and
+    /// shorter than the schedule's period. The job then runs at most once per period, however
+    /// quickly it finishes.
+    ///
+    /// A run counts even if it fails, panics, is dropped or its process exits. If it takes longer
+    /// than a period, the next run is skipped. The outcome and the duration of the work are logged.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::{sync::Arc, time::Duration};
@@ -34,15 +39,13 @@ impl Acquire {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// It logs the outcome as an event, with how long the work took.
-    ///
     /// # Errors
     ///
-    /// As [`Acquire::run`], except for a lock that is busy.
+    /// Same as [`Acquire::run`], except that a busy lock is not an error.
     ///
     /// # Cancel safety
     ///
-    /// As [`Acquire::run`]; the lock stays held until its `min_hold` is over.
+    /// Same as [`Acquire::run`]. The lock stays held until its `min_hold` has elapsed.
     pub async fn run_once<T>(
         self,
         work: impl AsyncFnOnce(&LockGuard) -> T,
@@ -62,15 +65,16 @@ impl Acquire {
 }
 
 impl AcquireAll {
-    /// Does `work` if all locks are free now, and skips it otherwise; see [`Acquire::run_once`].
+    /// Runs `work` if all the locks are available, and skips it otherwise; see
+    /// [`Acquire::run_once`].
     ///
     /// # Errors
     ///
-    /// As [`AcquireAll::run`], except for a lock that is busy.
+    /// Same as [`AcquireAll::run`], except that a busy lock is not an error.
     ///
     /// # Cancel safety
     ///
-    /// As [`Acquire::run_once`].
+    /// Same as [`Acquire::run_once`].
     pub async fn run_once<T>(
         self,
         work: impl AsyncFnOnce(&GuardSet) -> T,

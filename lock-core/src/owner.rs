@@ -1,24 +1,35 @@
-//! An owner that can enter its locks again.
+//! Reentrant locking.
 
 use crate::{Acquire, AcquireAll, Error, LockClient, LockKey, OwnerId};
 
-/// An owner that can enter a lock it holds again, from any task, thread or process.
+/// An identity that can reacquire the locks it holds, from any task, thread or process.
 ///
-/// In one process a second entry is free: no request is sent. The store counts one hold for each
-/// process. The id can be handed to another process, which enters with
-/// [`LockClient::owner_from`]. It is passed explicitly, never taken from the thread or task.
+/// Async code has no stable thread or task identity, so reentrancy is explicit: acquire through the
+/// same `Owner`. The lock is released when the hold count reaches zero.
+///
+/// Within one client, reacquiring a lock sends no request, and the store counts a single hold. To
+/// share a lock with another process, send it the [`id`](Self::id) for [`LockClient::owner_from`].
+///
+/// # Examples
 ///
 /// ```
 /// # use std::sync::Arc;
-/// # use lock_core::{LockClient, MemoryLock};
+/// # use lock_core::*;
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-/// let client = LockClient::new(Arc::new(MemoryLock::new()));
-/// let owner = client.owner();
-/// let outer = owner.lock("orders/42").acquire().await?;
-/// let inner = owner.lock("orders/42").try_acquire().await?;
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// let owner = locks.owner();
+/// let outer = owner.lock("orders/42").await?;
+///
+/// // Neither call waits, and both return the same token.
+/// let inner = owner.lock("orders/42").await?;
+/// let innermost = locks.lock("orders/42").owner(&owner).await?;
 /// assert_eq!(inner.token(), outer.token());
-/// assert_eq!(inner.holds(), 2);
-/// # Ok::<(), lock_core::Error>(()) })?;
+/// assert_eq!(innermost.holds(), 3);
+///
+/// innermost.release().await?;
+/// inner.release().await?;
+/// assert!(outer.is_held());
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug)]
@@ -32,12 +43,12 @@ impl Owner {
         Self { client, id }
     }
 
-    /// The id, to be shared with another process.
+    /// Returns the owner's ID, which another process can pass to [`LockClient::owner_from`].
     pub fn id(&self) -> OwnerId {
         self.id
     }
 
-    /// Describes an acquisition by this owner.
+    /// Prepares an acquisition by this owner; see [`LockClient::lock`].
     pub fn lock<K>(&self, key: K) -> Acquire
     where
         K: TryInto<LockKey>,
@@ -46,7 +57,7 @@ impl Owner {
         self.client.lock(key).owner(self.id)
     }
 
-    /// Describes an acquisition of several locks by this owner; see [`LockClient::lock_all`].
+    /// Prepares an acquisition of several locks by this owner; see [`LockClient::lock_all`].
     pub fn lock_all<K>(&self, keys: impl IntoIterator<Item = K>) -> AcquireAll
     where
         K: TryInto<LockKey>,

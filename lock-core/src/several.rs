@@ -1,4 +1,4 @@
-//! Several locks at once, under one guard.
+//! Acquiring several locks under one guard.
 
 use std::{collections::BTreeMap, fmt, pin::Pin, sync::Arc, time::Duration};
 
@@ -11,10 +11,11 @@ use crate::{
     run::{Guards, any_lost, conclude, first_lost, spawned, supervise},
 };
 
-/// The options of an acquisition of several locks; `.await` or [`acquire`](AcquireAll::acquire) starts it.
+/// A builder for acquiring several locks, returned by [`LockClient::lock_all`].
 ///
-/// The locks are acquired one after the other in the order of their keys, so that no two clients wait for
-/// each other. Code that acquires some of them one by one must keep to this order too.
+/// Await it or call [`acquire`](Self::acquire) to start. The locks are acquired one at a time in
+/// key order, which prevents deadlocks between clients. Code that acquires some of the same locks
+/// individually must use that order too.
 #[derive(Debug)]
 #[must_use = "nothing is acquired before `.await`, `acquire`, `try_acquire` or `run`"]
 pub struct AcquireAll {
@@ -25,7 +26,9 @@ pub struct AcquireAll {
 }
 
 impl LockClient {
-    /// Describes an acquisition of several locks: all of them, or none.
+    /// Prepares an exclusive acquisition of several locks: either all are acquired, or none.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::sync::Arc;
@@ -54,8 +57,7 @@ impl LockClient {
 }
 
 impl AcquireAll {
-    /// Adds a lock that is shared with other readers. A key that is acquired exclusively as well stays
-    /// exclusive.
+    /// Adds a shared (read) lock. A key that is also requested exclusively stays exclusive.
     pub fn read<K>(mut self, key: K) -> Self
     where
         K: TryInto<LockKey>,
@@ -70,59 +72,64 @@ impl AcquireAll {
         self
     }
 
-    /// The length of each lease, as [`Acquire::ttl`](crate::Acquire::ttl).
+    /// Sets the TTL of each lease; see [`Acquire::ttl`](crate::Acquire::ttl).
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.options.ttl = ttl;
         self
     }
 
-    /// How long to wait for all of them together; a [`Duration`] is a limit.
+    /// Sets the total time to wait for all the locks, as a [`Duration`] or a [`Wait`].
     pub fn wait(mut self, wait: impl Into<Wait>) -> Self {
         self.options.wait = wait.into();
         self
     }
 
-    /// The longest time that each lock may be held, as [`Acquire::max_hold`](crate::Acquire::max_hold).
+    /// Limits how long each lock can be held; see [`Acquire::max_hold`](crate::Acquire::max_hold).
     pub fn max_hold(mut self, limit: Duration) -> Self {
         self.options.max_hold = Some(limit);
         self
     }
 
-    /// The shortest time that each lock stays held, as [`Acquire::min_hold`](crate::Acquire::min_hold). It applies
-    /// only if all locks are acquired.
+    /// Keeps each lock held for at least `time`; see
+    /// [`Acquire::min_hold`](crate::Acquire::min_hold).
+    ///
+    /// This applies only if all the locks are acquired.
     pub fn min_hold(mut self, time: Duration) -> Self {
         self.options.min_hold = Some(time);
         self
     }
 
-    /// A name for operators who inspect the locks, instead of the client's label.
+    /// Overrides the client's label for operators who inspect these locks.
     pub fn label(mut self, label: impl Into<String>) -> Self {
         self.options.label = Some(label.into());
         self
     }
 
-    /// Acquires for an owner that may hold some of the locks already, as [`Acquire::owner`](crate::Acquire::owner).
+    /// Acquires the locks on behalf of `owner`, which may already hold some of them; see
+    /// [`Acquire::owner`](crate::Acquire::owner).
     pub fn owner(mut self, owner: impl Into<OwnerId>) -> Self {
         self.options.owner = Some(owner.into());
         self
     }
 
-    /// The watchdog does not renew these locks; [`LockGuard::renew`] does, for each.
+    /// Turns off automatic renewal. Call [`LockGuard::renew`] on each guard instead.
     pub fn manual_renewal(mut self) -> Self {
         self.options.manual = true;
         self
     }
 
-    /// Acquires the locks, and waits for those that are busy.
+    /// Acquires the locks, waiting for those that are busy.
     ///
     /// # Errors
     ///
-    /// As [`Acquire::acquire`](crate::Acquire::acquire) for the first lock that could not be acquired; the
-    /// others are released first. [`Error::Lost`] when one was lost during the wait for the next ones.
+    /// Returns the error from [`Acquire::acquire`](crate::Acquire::acquire) for the first lock that
+    /// cannot be acquired, or [`Error::Lost`] if a lock is lost while waiting for a later one. The
+    /// locks already acquired are released.
     ///
     /// # Cancel safety
     ///
-    /// When dropped, everything is released in the background.
+    /// This method is cancel safe. Dropping the future releases the acquired locks in the
+    /// background.
     pub async fn acquire(self) -> Result<GuardSet> {
         let inner = &self.client.inner;
         let start = |(key, mode)| self.options.start(inner, key, mode);
@@ -159,49 +166,50 @@ impl AcquireAll {
         Ok(set)
     }
 
-    /// Acquires the locks if all of them are free now.
+    /// Acquires the locks if all of them are available, without waiting.
     ///
     /// # Errors
     ///
-    /// As [`AcquireAll::acquire`] with [`Wait::No`].
+    /// Same as [`acquire`](Self::acquire) with [`Wait::No`].
     ///
     /// # Cancel safety
     ///
-    /// As [`AcquireAll::acquire`].
+    /// Same as [`acquire`](Self::acquire).
     pub async fn try_acquire(self) -> Result<GuardSet> {
         self.wait(Wait::No).acquire().await
     }
 
-    /// Acquires the locks, does `work` and releases them; stops the work when one of them is lost.
+    /// Acquires the locks, runs `work` and releases them. Cancels the work if any lock is lost.
     ///
     /// # Errors
     ///
-    /// [`RunError::NotAcquired`] as [`AcquireAll::acquire`]; [`RunError::Lost`] when a lock was lost before the
-    /// work was done and the locks were released.
+    /// * [`RunError::NotAcquired`] with the error from [`acquire`](Self::acquire).
+    /// * [`RunError::Lost`] if a lock was lost at any point before its release.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped, so is the work, and the locks are released in the background.
+    /// Dropping the future cancels the work and releases the locks in the background.
     pub async fn run<T>(self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<T, RunError<T>> {
         let set = self.acquire().await.map_err(RunError::NotAcquired)?;
         let done = set.run(work(&set)).await?;
         conclude(done, set.release().await)
     }
 
-    /// Like [`run`](Self::run), but the work finishes even if this future is dropped; see
+    /// Like [`run`](Self::run), but finishes the work even if this future is dropped; see
     /// [`Acquire::run_spawned`](crate::Acquire::run_spawned).
     ///
     /// # Errors
     ///
-    /// As [`run`](Self::run).
+    /// Same as [`run`](Self::run).
     ///
     /// # Panics
     ///
-    /// If the work panics. The locks are released.
+    /// Panics if the work panics. The locks are released.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future while it waits for the locks cancels the call. Afterwards it only discards the result.
+    /// Dropping the future while it waits for the locks cancels the request. Dropping it later only
+    /// discards the result.
     pub async fn run_spawned<F>(
         self,
         work: impl FnOnce(Arc<GuardSet>) -> F + Send + 'static,
@@ -223,57 +231,59 @@ impl IntoFuture for AcquireAll {
     }
 }
 
-/// Several locks that are held; dropping it releases them.
+/// A set of held locks, which are released when it is dropped.
+///
+/// See [`LockClient::lock_all`] for an example.
 pub struct GuardSet(Vec<LockGuard>);
 
 impl GuardSet {
-    /// The guard of one of the locks.
+    /// Returns the guard for `key`, or `None` if it is not in the set.
     pub fn get(&self, key: &str) -> Option<&LockGuard> {
         self.0.iter().find(|guard| guard.key().as_str() == key)
     }
 
-    /// All guards, in the order of their keys.
+    /// Returns an iterator over the guards, in key order.
     pub fn iter(&self) -> impl Iterator<Item = &LockGuard> {
         self.0.iter()
     }
 
-    /// Whether every lock is certainly still held, by the local clock; sends no request.
+    /// Returns whether every lock is still held; see [`LockGuard::is_held`].
     pub fn is_held(&self) -> bool {
         self.0.iter().all(LockGuard::is_held)
     }
 
-    /// Returns when the first of the locks is lost, with its key and the reason.
+    /// Waits until any of the locks is lost, and returns its key and the reason.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn lost(&self) -> (&LockKey, LostReason) {
         any_lost(&self.0).await
     }
 
-    /// Does `work`, and stops it when one of the locks is lost, as [`LockGuard::run`].
+    /// Runs `work`, and cancels it if any lock is lost; see [`LockGuard::run`].
     ///
     /// # Errors
     ///
-    /// [`RunError::Lost`], with the result of the work if it had finished anyway.
+    /// Returns [`RunError::Lost`] if a lock is lost, with the work's result if it finished anyway.
     ///
     /// # Cancel safety
     ///
-    /// When dropped, so is the work.
+    /// Dropping the future drops the work.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, RunError<T>> {
         supervise(&self.0, work).await
     }
 
-    /// Releases all locks.
+    /// Releases all the locks.
     ///
     /// # Errors
     ///
-    /// As [`LockGuard::release`], for the first lock that was lost, or else the first that could not be
-    /// released. The others are released.
+    /// Returns the error from [`LockGuard::release`] for the first lock that was lost, or else for
+    /// the first that could not be released. The others are still released.
     ///
     /// # Cancel safety
     ///
-    /// When dropped, the locks are released in the background.
+    /// If the future is dropped, the locks are released in the background.
     pub async fn release(self) -> Result<()> {
         let released = join_all(self.0.into_iter().map(LockGuard::release)).await;
         let errors = released.into_iter().filter_map(Result::err);

@@ -1,4 +1,4 @@
-//! Readers, writers and semaphores: the functions of clients and guards for shared locks.
+//! Read-write locks and semaphores.
 
 use std::{mem, num::NonZeroU32};
 
@@ -7,11 +7,14 @@ use crate::{
 };
 
 impl LockClient {
-    /// Describes an acquisition of `key` as a reader: together with other readers, and never beside
-    /// a [writer](Self::write). The same as `lock(key).shared()`.
+    /// Prepares a shared acquisition of `key`, which excludes [writers](Self::write) but not other
+    /// readers.
     ///
-    /// Nobody overtakes a writer that waits. So a reader that acquires the same lock once more must do
-    /// it as the same [owner](Acquire::owner): otherwise it could wait for itself.
+    /// This is shorthand for `lock(key).shared()`. Readers never overtake a waiting writer, so a
+    /// recursive read must use the same [owner](Acquire::owner). Otherwise it deadlocks behind any
+    /// writer queued in between.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::sync::Arc;
@@ -32,7 +35,9 @@ impl LockClient {
         self.lock(key).shared()
     }
 
-    /// Describes an acquisition of `key` as a writer: alone. The same as [`lock`](Self::lock).
+    /// Prepares an exclusive acquisition of `key`. This is an alias of [`lock`](Self::lock).
+    ///
+    /// See [`read`](Self::read) for an example.
     pub fn write<K>(&self, key: K) -> Acquire
     where
         K: TryInto<LockKey>,
@@ -41,10 +46,12 @@ impl LockClient {
         self.lock(key)
     }
 
-    /// Describes an acquisition of one permit of `limit`, or of as many as
-    /// [`permits`](Acquire::permits) says.
+    /// Prepares an acquisition from a semaphore with `limit` permits.
     ///
-    /// Each claim has its own limit, unless [`set_limit`](Self::set_limit) has set one for all.
+    /// It takes one permit unless you set [`permits`](Acquire::permits). Each request carries its
+    /// own limit, which [`set_limit`](Self::set_limit) can override.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::sync::Arc;
@@ -65,18 +72,38 @@ impl LockClient {
         self.lock(key).limit(limit)
     }
 
-    /// Sets one limit for all claims on `key`, which replaces their own until it is set to `None`.
+    /// Overrides the limit of every request for the semaphore `key`. `None` removes the override.
     ///
-    /// A larger limit lets in the waiters that fit now; a smaller one ends no hold. It is at least 1:
-    /// to stop all work, acquire the lock exclusively.
+    /// Raising the limit admits the waiters that now fit, and lowering it revokes nothing. The
+    /// minimum is 1; to stop all work, acquire the lock exclusively.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let first = locks.semaphore("workers", 1).await?;
+    /// locks.set_limit("workers", Some(2)).await?;
+    /// let _second = locks.semaphore("workers", 1).try_acquire().await?;
+    /// assert_eq!(locks.inspect_group("workers").await?.members.len(), 2);
+    ///
+    /// // Force-release one member, and restore the original limit.
+    /// assert!(locks.remove_member("workers", first.owner()).await?);
+    /// locks.set_limit("workers", None).await?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidKey`], [`Error::InvalidConfig`] for a limit of 0, or [`Error::Store`].
+    /// Returns [`Error::InvalidKey`], [`Error::InvalidConfig`] if the limit is 0, or
+    /// [`Error::Store`].
     ///
     /// # Cancel safety
     ///
-    /// When dropped, the limit may or may not be set.
+    /// If the future is dropped, the limit may or may not have been set.
     pub async fn set_limit<K>(&self, key: K, limit: Option<u32>) -> Result<()>
     where
         K: TryInto<LockKey>,
@@ -96,15 +123,17 @@ impl LockClient {
         answer.await.map_err(failed)
     }
 
-    /// All holders and waiters of `key` with their modes, and its limit. Changes nothing.
+    /// Returns all holders and waiters of `key` with their modes, and its limit override.
+    ///
+    /// This does not modify the lock. See [`set_limit`](Self::set_limit) for an example.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidKey`] or [`Error::Store`].
+    /// Returns [`Error::InvalidKey`] or [`Error::Store`].
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn inspect_group<K>(&self, key: K) -> Result<GroupInfo>
     where
         K: TryInto<LockKey>,
@@ -116,18 +145,18 @@ impl LockClient {
         answer.await.map_err(failed)
     }
 
-    /// Ends all holds that one owner has on `key`; the other members of its group keep theirs. An
-    /// operator's override: the owner learns of it at its next renewal.
+    /// Force-releases all of one owner's holds on `key`, and returns whether it had any.
     ///
-    /// Returns whether the owner held the lock.
+    /// The other members of the group keep theirs. This is an override for operators: the owner
+    /// finds out at its next renewal. See [`set_limit`](Self::set_limit) for an example.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidKey`] or [`Error::Store`].
+    /// Returns [`Error::InvalidKey`] or [`Error::Store`].
     ///
     /// # Cancel safety
     ///
-    /// When dropped, the hold may or may not be ended.
+    /// If the future is dropped, the member may or may not have been removed.
     pub async fn remove_member<K>(&self, key: K, owner: OwnerId) -> Result<bool>
     where
         K: TryInto<LockKey>,
@@ -141,41 +170,69 @@ impl LockClient {
 }
 
 impl LockGuard {
-    /// How the lock is held.
+    /// Returns the mode in which the lock is held.
+    ///
+    /// See [`upgrade`](Self::upgrade) for an example.
     pub fn mode(&self) -> Mode {
         self.held().mode()
     }
 
-    /// Makes a shared lock exclusive: waits until the other members have left, for at most as long as
-    /// the acquisition of this guard could wait.
+    /// Upgrades a shared lock to an exclusive one, waiting for the other members to release it.
     ///
-    /// The guard then has a larger token. After an error it still holds what it held before.
+    /// It uses the same wait as the acquisition of this guard. On success, the guard has a larger
+    /// token. On any error but [`Error::Lost`], it keeps its shared lock. If the lock is already
+    /// exclusive, this does nothing.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let mut guard = locks.read("prices").await?;
+    /// let other = locks.read("prices").await?;
+    /// assert!(matches!(guard.try_upgrade().await, Err(Error::Busy { .. })));
+    /// other.release().await?;
+    ///
+    /// guard.upgrade().await?;
+    /// assert!(guard.mode().is_exclusive());
+    ///
+    /// guard.downgrade().await?;
+    /// assert_eq!(guard.mode(), Mode::READ);
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     ///
     /// # Errors
     ///
-    /// * [`Error::Deadlock`], at once, when a waiter is ahead in the queue, which waits for this guard.
-    ///   So if two readers upgrade, one succeeds. Release the guard, acquire the lock exclusively, and
-    ///   read again.
-    /// * [`Error::Lost`] when the shared lock is lost, also during the wait: a writer may have changed what
-    ///   was read. Otherwise as [`Acquire::acquire`].
+    /// * [`Error::Deadlock`], immediately, if a waiter ahead in the queue is waiting for this
+    ///   guard. When two readers upgrade, only one can succeed; the other must release, acquire
+    ///   exclusively and read again.
+    /// * [`Error::Lost`] if the shared lock is lost before or during the wait. A writer may have
+    ///   changed the data that was read.
+    /// * Otherwise, the same as [`Acquire::acquire`].
     ///
     /// # Cancel safety
     ///
-    /// When dropped, the guard is still shared. If the store had already granted the upgrade, the guard gets the
-    /// new ticket with its next renewal.
+    /// If the future is dropped, the guard stays shared. If the store had already granted the
+    /// upgrade, the guard gets the new ticket with its next renewal.
     pub async fn upgrade(&mut self) -> Result<()> {
         self.upgrade_within(self.wait).await
     }
 
-    /// Makes a shared lock exclusive, if nobody else holds it or waits for it.
+    /// Upgrades a shared lock to an exclusive one if it has no other holders or waiters.
+    ///
+    /// See [`upgrade`](Self::upgrade) for an example.
     ///
     /// # Errors
     ///
-    /// As [`upgrade`](Self::upgrade), and [`Error::Busy`] when others hold the lock.
+    /// Same as [`upgrade`](Self::upgrade). Also returns [`Error::Busy`] if other owners hold the
+    /// lock.
     ///
     /// # Cancel safety
     ///
-    /// As [`upgrade`](Self::upgrade).
+    /// Same as [`upgrade`](Self::upgrade).
     pub async fn try_upgrade(&mut self) -> Result<()> {
         self.upgrade_within(Wait::No).await
     }
@@ -239,18 +296,23 @@ impl LockGuard {
         }
     }
 
-    /// Makes an exclusive lock shared, in the mode it had before an [upgrade](Self::upgrade), or else as
-    /// a reader. No writer gets in between, and the token stays.
+    /// Downgrades an exclusive lock to a shared one, without letting a writer in first.
+    ///
+    /// The guard keeps its token. It returns to the mode it had before an upgrade, or else becomes
+    /// a reader. If the lock is already shared, this does nothing. See [`upgrade`](Self::upgrade)
+    /// for an example.
     ///
     /// # Errors
     ///
-    /// * [`Error::InvalidConfig`] when the owner has entered more than once here: its other guards may
-    ///   rely on the lock being exclusive. It stays exclusive.
-    /// * As [`LockGuard::renew`]. The guard is shared then, and each renewal tells the store.
+    /// * [`Error::InvalidConfig`] if the owner has other guards for this lock in this client, which
+    ///   may rely on exclusive access. The lock stays exclusive.
+    /// * [`Error::Store`] if the store does not support shared locks. The lock stays exclusive.
+    /// * Otherwise, the same as [`renew`](Self::renew). The guard is then shared, and the next
+    ///   successful renewal updates the store.
     ///
     /// # Cancel safety
     ///
-    /// When dropped, the lock is shared at the next renewal at the latest.
+    /// If the future is dropped, the store downgrades the lock by the next renewal.
     pub async fn downgrade(&mut self) -> Result<()> {
         if let Some(reason) = self.lost_reason() {
             return Err(self.lost_error(reason));

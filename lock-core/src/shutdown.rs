@@ -59,12 +59,15 @@ impl Lifecycle {
 impl LockClient {
     /// Lets running work finish for up to `limit`, then shuts the client down.
     ///
-    /// New and waiting acquisitions fail with [`Error::Closed`] at once. Held locks are still renewed, and their
-    /// owners can reenter and upgrade them. Holders learn of the drain through [`draining`](Self::draining).
+    /// New and waiting acquisitions fail immediately with [`Error::Closed`]. Held locks are still
+    /// renewed, and their owners can reacquire and upgrade them. Holders can wait for
+    /// [`draining`](Self::draining) to finish early.
     ///
-    /// At the limit, the remaining guards are lost with [`LostReason::Closed`], which cancels work in `run`. A lock
-    /// whose work may still be running is not released before its guard is dropped or its lease expires: see
-    /// [`ShutdownReport::in_use`].
+    /// When the limit elapses, the remaining guards are lost with [`LostReason::Closed`], which
+    /// cancels work in `run`. A lock whose work may still be running stays held until its guard is
+    /// dropped or its lease expires; see [`ShutdownReport::in_use`].
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::{sync::Arc, time::Duration};
@@ -85,7 +88,7 @@ impl LockClient {
     ///
     /// # Cancel safety
     ///
-    /// If it is dropped, the client stays closed for new acquisitions.
+    /// If the future is dropped, the client keeps rejecting new acquisitions.
     pub async fn drain(self, limit: Duration) -> ShutdownReport {
         let inner = &self.inner;
         inner.lifecycle.advance(Phase::Draining);
@@ -97,11 +100,15 @@ impl LockClient {
         close(inner, |held| held.is_stepping() || !held.is_supervised()).await
     }
 
-    /// Releases everything that this client and its clones hold, and reports the results.
+    /// Releases all locks that this client and its clones hold, and reports the results.
     ///
-    /// Guards are lost with [`LostReason::Closed`], and waiting acquisitions fail with [`Error::Closed`]. The one
-    /// exception is a lock whose work in `run` is blocking a thread: see [`ShutdownReport::in_use`]. If the store
-    /// does not answer, this returns after about twice the operation timeout. The store is not closed.
+    /// Guards are lost with [`LostReason::Closed`], and waiting acquisitions fail with
+    /// [`Error::Closed`]. A lock is not released if its work in `run` is blocking a thread
+    /// ([`ShutdownReport::in_use`]) or its `min_hold` has not elapsed ([`ShutdownReport::kept`]).
+    /// If the store does not respond, the call returns after about twice the operation timeout. It
+    /// does not close the store.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::sync::Arc;
@@ -117,32 +124,57 @@ impl LockClient {
     ///
     /// # Cancel safety
     ///
-    /// If it is dropped, all guards are lost, and locks that were not released expire with their leases.
+    /// If the future is dropped, all guards are lost, and locks that were not released expire with
+    /// their leases.
     pub async fn shutdown(self) -> ShutdownReport {
         close(&self.inner, Held::is_stepping).await
     }
 
-    /// Whether a [`drain`](Self::drain) or a [`shutdown`](Self::shutdown) has begun; see the example of `drain`.
+    /// Returns whether a [`drain`](Self::drain) or [`shutdown`](Self::shutdown) has begun.
+    ///
+    /// See [`draining`](Self::draining) for an example.
     pub fn is_draining(&self) -> bool {
         self.inner.lifecycle.has_reached(Phase::Draining)
     }
 
-    /// Returns when a [`drain`](Self::drain) or a [`shutdown`](Self::shutdown) begins; see the example of `drain`.
+    /// Waits until a [`drain`](Self::drain) or [`shutdown`](Self::shutdown) begins.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::{sync::Arc, time::Duration};
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let client = locks.clone();
+    /// let worker = tokio::spawn(async move {
+    ///     client.draining().await;
+    ///     // Stop taking new jobs.
+    ///     assert!(client.is_draining());
+    /// });
+    ///
+    /// locks.drain(Duration::from_secs(20)).await;
+    /// worker.await?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn draining(&self) {
         self.inner.lifecycle.reached(Phase::Draining).await;
     }
 }
 
 impl LockGuard {
-    /// Returns when the guard's client begins to [`drain`](LockClient::drain), which has an example, or shuts down.
+    /// Waits until the guard's client begins to drain or shut down.
+    ///
+    /// See [`LockClient::drain`] for an example.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn draining(&self) {
         self.inner().lifecycle.reached(Phase::Draining).await;
     }
@@ -246,19 +278,19 @@ async fn release_one(inner: &Inner, held: &Held, deadline: Moment) -> Result<()>
     Err(Error::Lost { key, reason })
 }
 
-/// The result of a drain or a shutdown.
+/// The result of [`LockClient::drain`] or [`LockClient::shutdown`].
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct ShutdownReport {
-    /// How many locks were released.
+    /// The number of locks that were released.
     pub released: usize,
-    /// How many were not released because their [`min_hold`](crate::Acquire::min_hold) has not elapsed; they
-    /// expire with their leases.
+    /// The number of locks that were not released because their
+    /// [`min_hold`](crate::Acquire::min_hold) has not elapsed. They expire with their leases.
     pub kept: usize,
     /// The locks that were not released because their work may still be running. Each is released when its
     /// guard is dropped, or else expires with its lease.
     pub in_use: Vec<LockKey>,
-    /// The locks that had been lost, and why.
+    /// The locks that had already been lost, with the reasons.
     pub lost: BTreeMap<LockKey, LostReason>,
     /// The locks that could not be released; they expire with their leases.
     pub failed: BTreeMap<LockKey, Error>,
@@ -267,7 +299,8 @@ pub struct ShutdownReport {
 }
 
 impl ShutdownReport {
-    /// Whether nothing of this client is left in the store, except the locks that are kept.
+    /// Returns whether the client left nothing in the store, apart from the [`kept`](Self::kept)
+    /// locks.
     pub fn is_clean(&self) -> bool {
         self.failed.is_empty() && self.in_use.is_empty() && self.withdrawn
     }

@@ -1,16 +1,17 @@
-//! What a write is sent with, so that the resource can refuse it.
+//! Tickets, which let a resource reject stale writes.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{FencingToken, LockGuard, LockKey, OwnerId};
 
-/// The lock, the grant and the owner under which something is written.
+/// The key, fencing token and owner under which a write is made.
 ///
-/// [`LockGuard::ticket`] makes it. It can be sent to the service that does the work, if that is
-/// trusted: whoever knows the owner can enter the lock.
+/// Get one from [`LockGuard::ticket`] and send it with every write. Send it only to services that
+/// you trust, because the owner ID is enough to acquire the lock reentrantly. See
+/// [`FenceGate`](crate::FenceGate) for an example.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ticket {
-    /// The lock.
+    /// The lock's key.
     pub key: LockKey,
     /// The fencing token of the grant.
     pub token: FencingToken,
@@ -18,26 +19,25 @@ pub struct Ticket {
     pub owner: OwnerId,
 }
 
-/// The ticket is not the newest: its holder has lost the lock.
+/// The error returned when a fence rejects a stale ticket, whose holder has lost the lock.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("token {token} of lock {key} is refused: {newest} has passed{}", if .token == .newest { ", of another owner" } else { "" })]
 #[non_exhaustive]
 pub struct Fenced {
-    /// The lock.
+    /// The lock's key.
     pub key: LockKey,
-    /// The token that was refused.
+    /// The token that was rejected.
     pub token: FencingToken,
-    /// The newest one that has passed.
+    /// The newest token that the fence has accepted.
     pub newest: FencingToken,
 }
 
 impl Ticket {
-    /// Compares the ticket with the last one that has passed: a newer token may pass, and the same
-    /// token from the same owner.
+    /// Checks this ticket against the token and owner of the newest accepted one.
     ///
     /// # Errors
     ///
-    /// [`Fenced`] when it may not.
+    /// Returns [`Fenced`] if this ticket has an older token, or the same token but another owner.
     pub fn check(&self, newest: FencingToken, owner: OwnerId) -> Result<(), Fenced> {
         if self.token > newest || self.token == newest && self.owner == owner {
             return Ok(());
@@ -47,7 +47,7 @@ impl Ticket {
 }
 
 impl Fenced {
-    /// The refusal of a ticket where `newest` has passed.
+    /// Creates the error for a `ticket` that was rejected by a fence that has accepted `newest`.
     pub fn new(ticket: &Ticket, newest: FencingToken) -> Self {
         Self {
             key: ticket.key.clone(),
@@ -58,7 +58,9 @@ impl Fenced {
 }
 
 impl LockGuard {
-    /// What a resource needs to refuse late writes: send it with every write.
+    /// Returns the ticket to send with every write, so that the resource can reject stale ones.
+    ///
+    /// See [`FenceGate`](crate::FenceGate) for an example.
     pub fn ticket(&self) -> Ticket {
         let grant_info = self.held().grant_info();
         Ticket {

@@ -1,15 +1,17 @@
-//! The number that a protected resource can check.
+//! Fencing tokens.
 
 use std::{fmt, num::NonZeroU64, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// A number that is larger for every new grant of a key, and the same for re-entry and renewal.
+/// A number that increases with every grant of a key. Reacquiring and renewing keep it.
 ///
-/// A resource that remembers the largest token it has seen, and refuses smaller ones, cannot be
-/// damaged by a holder that went on past its lease. It is never zero, so that zero can mean
-/// "none yet". The idea is Gray and Cheriton's, the name is Kleppmann's ("How to do distributed
-/// locking", 2016).
+/// A resource that tracks the largest token it has seen and rejects smaller ones is safe from a
+/// holder that keeps writing after its lease expires. A token is never zero, so a resource can use
+/// zero to mean "none yet". The idea is Gray and Cheriton's, and the name is Kleppmann's ("How to
+/// do distributed locking", 2016).
+///
+/// # Examples
 ///
 /// ```
 /// use lock_core::FencingToken;
@@ -23,7 +25,7 @@ use serde::{Deserialize, Serialize};
 pub struct FencingToken(NonZeroU64);
 
 impl FencingToken {
-    /// The token of a number; `None` for zero.
+    /// Creates a token from a number, or returns `None` if it is zero.
     pub const fn new(number: u64) -> Option<Self> {
         match NonZeroU64::new(number) {
             Some(number) => Some(Self(number)),
@@ -31,7 +33,7 @@ impl FencingToken {
         }
     }
 
-    /// The token as a number.
+    /// Returns the token as a number.
     pub const fn as_u64(self) -> u64 {
         self.0.get()
     }

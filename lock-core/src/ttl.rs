@@ -4,32 +4,32 @@ use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// The length of a lease: whole milliseconds, between 1 ms and [`Ttl::MAX`].
+/// The time to live (TTL) of a lease, in whole milliseconds from 1 ms to [`Ttl::MAX`].
 ///
-/// A fraction of a millisecond is rounded up, so that a ttl never becomes zero. A store with a
-/// coarser unit may grant more than was requested; what counts is the ttl of the grant.
+/// Fractions of a millisecond are rounded up. A store with a coarser resolution may grant a longer
+/// TTL than requested, in which case the granted one applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "u64", into = "u64")]
 pub struct Ttl(u64);
 
 impl Ttl {
-    /// The longest lease: 366 days.
+    /// The maximum TTL: 366 days.
     pub const MAX: Self = Self(366 * 24 * 60 * 60 * 1000);
 
-    /// Checks `ttl` and rounds it up to whole milliseconds.
+    /// Creates a TTL from a duration, rounding up to whole milliseconds.
     ///
     /// # Errors
     ///
-    /// [`InvalidTtl`] when it is zero or longer than [`Ttl::MAX`].
+    /// Returns [`InvalidTtl`] if the duration is zero or longer than [`Ttl::MAX`].
     pub fn new(ttl: Duration) -> Result<Self, InvalidTtl> {
         Self::from_millis(u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
     }
 
-    /// A ttl of `millis` milliseconds.
+    /// Creates a TTL of `millis` milliseconds.
     ///
     /// # Errors
     ///
-    /// As [`Ttl::new`].
+    /// Same as [`Ttl::new`].
     pub const fn from_millis(millis: u64) -> Result<Self, InvalidTtl> {
         if millis == 0 || millis > Self::MAX.0 {
             Err(InvalidTtl)
@@ -38,18 +38,18 @@ impl Ttl {
         }
     }
 
-    /// The length in milliseconds.
+    /// Returns the TTL in milliseconds.
     pub const fn as_millis(self) -> u64 {
         self.0
     }
 
-    /// The length as a [`Duration`].
+    /// Returns the TTL as a [`Duration`].
     pub const fn as_duration(self) -> Duration {
         Duration::from_millis(self.0)
     }
 }
 
-/// The ttl is zero or longer than [`Ttl::MAX`].
+/// The error returned for a TTL that is zero or longer than [`Ttl::MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a ttl must be between 1 ms and 366 days")]
 pub struct InvalidTtl;

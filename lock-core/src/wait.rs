@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-/// How long an acquire waits for a lock that is busy.
+/// How long an acquisition waits for a busy lock.
+///
+/// A [`Duration`] converts to [`Wait::AtMost`], or to [`Wait::No`] if it is zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// Not at all: one attempt, without queueing.
+    /// Make one attempt, without joining the queue.
     No,
-    /// In the queue, for at most this long; zero is the same as [`Wait::No`].
+    /// Wait in the queue for at most this long. Zero is the same as [`Wait::No`].
     AtMost(Duration),
-    /// In the queue, until it is granted.
+    /// Wait in the queue until the lock is granted.
     Forever,
 }
 
