@@ -9,11 +9,12 @@ use crate::{Error, Kind, Plan, Result, Scenario};
 /// What to measure, and where to write the results.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// A store to measure; may be given several times
+    /// Store to benchmark; can be repeated
     ///
-    /// The benchmark acquires and releases locks there as fast as possible, and creates and deletes tables,
-    /// keys and files whose names begin with `distlock_floor` or `bench-`. Put a URL with a password into the
-    /// variable: every user of the machine can see arguments.
+    /// The benchmark acquires and releases locks as fast as possible, and creates and deletes
+    /// tables, keys and files whose names start with `distlock_floor` or `bench-`. Put URLs that
+    /// contain passwords in the environment variable, because other users can see command-line
+    /// arguments.
     #[arg(
         long,
         env = "DISTLOCK_BENCH_URL",
@@ -22,11 +23,11 @@ pub struct Args {
     )]
     pub store: Vec<String>,
 
-    /// How long to measure each figure, over all rounds
+    /// Seconds to measure each figure, summed over all rounds
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = value_parser!(u64).range(1..=3600))]
     pub seconds: u64,
 
-    /// Measure only this; may be given several times
+    /// Run only this scenario; can be repeated
     #[arg(long, value_name = "SCENARIO")]
     pub only: Vec<Scenario>,
 
@@ -34,19 +35,19 @@ pub struct Args {
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
 
-    /// Write a page with plots and tables
+    /// Write an HTML report with plots and tables
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
 
-    /// Write the tables to a file, as Markdown; without any file, they go to stdout
+    /// Write the tables to a Markdown file; without any output file, they go to stdout
     #[arg(long, value_name = "FILE")]
     pub markdown: Option<PathBuf>,
 
-    /// Write the plot of the scenario `rush` as an image for light and dark pages
+    /// Write the plot of the `rush` scenario as an SVG image for light and dark themes
     #[arg(long, value_name = "FILE")]
     pub svg: Option<PathBuf>,
 
-    /// Run a little of everything in a minute, to see that it works; the figures mean nothing
+    /// Run a one-minute smoke test of all scenarios; its figures are not meaningful
     #[arg(long, action = ArgAction::SetTrue)]
     pub smoke: bool,
 }

@@ -10,27 +10,27 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 #[value(rename_all = "snake_case")]
 pub enum Scenario {
-    /// Tasks acquire and release, each with its own key.
+    /// Uncontended acquire/release cycles, with one key per task.
     Pairs,
-    /// A holder enters its lock again.
+    /// Reentrant acquisitions of a held lock.
     Reentry,
-    /// Tasks of one process compete for one key.
+    /// Handover between tasks of one process that contend for one key.
     Handover,
-    /// Four processes compete for one key.
+    /// Handover between four processes that contend for one key.
     HandoverProcesses,
-    /// A holder is killed while there is a waiter.
+    /// Recovery after a holder is killed while another process waits.
     Death,
-    /// Locks are held, and nothing else happens.
+    /// The idle cost of holding locks.
     Held,
-    /// Many tasks wait for a lock that stays held.
+    /// Many tasks wait for one lock that stays held.
     Waiting,
-    /// Many tasks wait, each for a lock of its own.
+    /// Many tasks wait, each for a different lock.
     WaitingApart,
-    /// Many clients hold a lock each.
+    /// Many clients hold one lock each.
     Clients,
-    /// More and more locks are held.
+    /// Scaling with the number of held locks.
     Growth,
-    /// Buyers arrive at a fixed rate at one lock, and give up after a second.
+    /// Overload: requests for one lock arrive at a fixed rate and time out after a second.
     Rush,
 }
 

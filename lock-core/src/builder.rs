@@ -210,7 +210,7 @@ impl LockClientBuilder {
         {
             return Err(Error::InvalidConfig {
                 what: format!(
-                    "renew_every is {interval:?}; it must be shorter than the ttl, {:?}",
+                    "renew_every is {interval:?}; it must be shorter than ttl, which is {:?}",
                     options.ttl
                 ),
             });

@@ -114,7 +114,7 @@ impl Inner {
         }
         let [ttl, longest] = [ttl, self.max_ttl].map(Ttl::as_duration);
         Err(Error::InvalidConfig {
-            what: format!("the ttl is {ttl:?}; this store has leases of at most {longest:?}"),
+            what: format!("ttl is {ttl:?}; this store's maximum TTL is {longest:?}"),
         })
     }
 
@@ -169,7 +169,7 @@ impl Inner {
         match Box::pin(timeout(limit, request)).await {
             Ok(answer) => answer,
             Err(_) => Err(StoreError::transient(format!(
-                "no answer in time; the operation time-out is {:?}",
+                "no answer in time; the operation timeout is {:?}",
                 self.options.operation_timeout
             ))),
         }

@@ -28,7 +28,7 @@ pub enum Error {
         busy: Box<Busy>,
     },
     /// The wait elapsed before the lock was granted.
-    #[error("gave up lock {key} after {waited:.3?}{}", describe(busy.as_deref()))]
+    #[error("timed out waiting for lock {key} after {waited:.3?}{}", describe(busy.as_deref()))]
     Timeout {
         /// The lock's key.
         key: LockKey,
@@ -114,7 +114,7 @@ impl Error {
 fn describe(busy: Option<&Busy>) -> String {
     match busy.and_then(|busy| busy.holder.as_ref()) {
         Some(holder) => format!(
-            ", held by {} for {:.0?}; its lease ends in {:.0?} unless it is renewed",
+            ", held by {} for {:.0?}; its lease expires in {:.0?} unless it is renewed",
             holder.asker, holder.held_for, holder.remaining
         ),
         None => String::new(),

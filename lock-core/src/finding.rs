@@ -109,8 +109,7 @@ impl Finding {
         Self::warning(
             "clock",
             format!("the server's clock is {apart:.1?} {direction} this machine's"),
-            "leases do not depend on it; but tokens follow the server's clock, and setting it back \
-             lengthens leases, setting it forward ends them early",
+            "leases do not depend on the offset, but tokens follow the server's clock; setting it back lengthens leases, and setting it forward expires them early",
         )
     }
 
@@ -120,7 +119,7 @@ impl Finding {
             Durability::Volatile => Self::warning(
                 "persistence",
                 "the store keeps locks in memory only",
-                "after a restart of it every lock can be granted again",
+                "after a restart, every lock can be granted again",
             ),
             Durability::Disk => Self::ok("persistence", "locks survive a restart of the store"),
             Durability::Replicated => Self::ok(

@@ -392,7 +392,9 @@ impl LockGuard {
         Err(Error::store(
             "renew",
             self.key(),
-            StoreError::transient(format!("the answer came too late to leave {min:?}")),
+            StoreError::transient(format!(
+                "the reply arrived too late to leave {min:?} on the lease"
+            )),
         ))
     }
 
@@ -473,7 +475,9 @@ impl LockGuard {
         let holds = self.held.guards.load(Ordering::Relaxed);
         if holds > 1 {
             return Err(Error::InvalidConfig {
-                what: format!("the owner has {holds} guards here; only a single one can move"),
+                what: format!(
+                    "the owner has {holds} guards in this client; detach requires exactly one"
+                ),
             });
         }
         if let Some(mut leaving) = self.leave(self.inner.clock.now()) {

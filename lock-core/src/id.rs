@@ -21,7 +21,7 @@ pub struct HoldId(Uuid);
 
 /// The error returned for a string that is not an ID of 32 hexadecimal digits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not an id of 32 hexadecimal digits")]
+#[error("not an ID of 32 hexadecimal digits")]
 pub struct InvalidId;
 
 macro_rules! id {

@@ -29,9 +29,9 @@ impl fmt::Display for LostReason {
         f.write_str(match self {
             Self::Expired => "its lease expired",
             Self::TakenOver => "another owner holds it",
-            Self::ForceReleased => "its grant was ended by somebody else, or lost by the store",
+            Self::ForceReleased => "it was force-released, or the store lost it",
             Self::Unreachable => "its lease expired while the store could not be reached",
-            Self::MaxHold => "the longest allowed hold is over",
+            Self::MaxHold => "its maximum hold time elapsed",
             Self::Closed => "the client is closed",
         })
     }

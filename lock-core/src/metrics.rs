@@ -276,11 +276,11 @@ fn describe() {
     describe_histogram!(
         "distlock_wait_seconds",
         Unit::Seconds,
-        "From the call to the grant."
+        "Time from the call to the grant."
     );
     describe_histogram!(
         "distlock_queue_length",
-        "How many claims were in the queue when a lock was found busy."
+        "Queue length when a lock was found busy."
     );
     describe_gauge!(
         "distlock_local_waiters",
@@ -294,7 +294,7 @@ fn describe() {
     describe_histogram!(
         "distlock_hold_seconds",
         Unit::Seconds,
-        "From the grant to the release or the loss."
+        "Time from grant to release or loss."
     );
     describe_counter!(
         "distlock_renewals_total",
@@ -303,7 +303,7 @@ fn describe() {
     describe_histogram!(
         "distlock_renewal_seconds",
         Unit::Seconds,
-        "From the sending of a renewal to its answer."
+        "Renewal latency."
     );
     describe_counter!(
         "distlock_lost_total",
@@ -315,6 +315,6 @@ fn describe() {
     );
     describe_counter!(
         "distlock_server_changes_total",
-        "How often another server took over from the one before."
+        "Failovers and server restarts."
     );
 }

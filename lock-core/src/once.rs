@@ -92,7 +92,7 @@ fn outcome<T>(done: Result<T, RunError<T>>, started: Instant) -> Result<Outcome<
             Ok(Outcome::Skipped(busy))
         }
         Err(why) => {
-            tracing::warn!(%why, took = ?started.elapsed(), "job not done, or not under its lock");
+            tracing::warn!(%why, took = ?started.elapsed(), "job did not run, or lost its lock");
             Err(why)
         }
     }

@@ -323,7 +323,7 @@ impl LockGuard {
         self.inner().check_mode(self.key(), self.shared)?;
         if !self.inner().reentry.downgrade(self.held(), self.shared) {
             return Err(Error::InvalidConfig {
-                what: "the owner has more than one guard here; only a single one can be downgraded"
+                what: "the owner has more than one guard in this client; downgrade requires exactly one"
                     .into(),
             });
         }

@@ -77,7 +77,7 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         let _ = (claim, mode, token);
         Err(StoreError::new(
             StoreErrorKind::NotSupported,
-            "this store cannot be one of the stores of a majority lock",
+            "this store cannot be part of a majority lock",
         ))
     }
 

@@ -51,13 +51,13 @@ impl Ttl {
 
 /// The error returned for a TTL that is zero or longer than [`Ttl::MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a ttl must be between 1 ms and 366 days")]
+#[error("a TTL must be between 1 ms and 366 days")]
 pub struct InvalidTtl;
 
 /// Checks the ttl that an application has set; the error names it.
 pub(crate) fn checked(ttl: Duration) -> crate::Result<Ttl> {
     Ttl::new(ttl).map_err(|why| crate::Error::InvalidConfig {
-        what: format!("the ttl is {ttl:?}; {why}"),
+        what: format!("ttl is {ttl:?}; {why}"),
     })
 }
 

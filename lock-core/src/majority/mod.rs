@@ -660,7 +660,7 @@ impl DistributedLock for Majority {
                 Finding::failure("majority", what, meaning)
             }
             some if some < all => {
-                let meaning = "fewer may fail from now on";
+                let meaning = "fewer failures can be tolerated";
                 Finding::warning("majority", what, meaning)
             }
             _ => Finding::ok("majority", what),

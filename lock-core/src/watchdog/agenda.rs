@@ -442,7 +442,7 @@ impl Agenda {
             Err(why) => !why.is_transient(),
         };
         let key = withdrawal.claim.key.clone();
-        tracing::debug!(%key, ?answer, uncertain = withdrawal.uncertain, "withdrew a claim");
+        tracing::debug!(%key, ?answer, uncertain = withdrawal.uncertain, "canceled a lock request");
         withdrawal.tries += 1;
         withdrawal.confirmed |= answer.is_ok();
         withdrawal.at = now + withdrawal.pause();
@@ -452,7 +452,7 @@ impl Agenda {
         if !done && withdrawal.at <= withdrawal.end() {
             self.withdraw(withdrawal);
         } else if let Err(why) = answer {
-            tracing::warn!(%key, %why, "a claim could not be withdrawn; its lease will end by itself");
+            tracing::warn!(%key, %why, "cannot cancel a lock request; its lease will expire");
         }
     }
 }

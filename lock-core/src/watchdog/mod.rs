@@ -169,7 +169,7 @@ impl Watchdog {
             let answered = &self.shared.answered_blocking;
             if answered.wait_until(&mut agenda, until).timed_out() {
                 tracing::warn!(
-                    "locks that were not released in time stay held until their leases end"
+                    "locks that were not released in time stay held until their leases expire"
                 );
                 return;
             }

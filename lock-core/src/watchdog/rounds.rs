@@ -74,7 +74,7 @@ pub(super) async fn rounds(shared: &Shared) {
             }
             () = &mut server_changed => {
                 let locks = shared.agenda.lock().renew_all(shared.clock.now());
-                tracing::warn!(locks, "the store is another server now; every lock is renewed");
+                tracing::warn!(locks, "the store failed over or restarted; renewing all locks");
                 shared.metrics.server_changed();
                 server_changed = self::server_changed(shared);
             }
