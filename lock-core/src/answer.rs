@@ -1,4 +1,4 @@
-//! What a store answers.
+//! The results of a store's operations.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Asker, FencingToken, OwnerId, Ttl, millis};
 
-/// The answer to one attempt.
+/// The result of one attempt to acquire a lock exclusively.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Attempt {
     /// The owner holds the lock.
@@ -15,109 +15,107 @@ pub enum Attempt {
     Busy(Busy),
 }
 
-/// A lock that was granted.
+/// A granted lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// The fencing token of this grant; the same for every hold of one grant.
+    /// The fencing token, which all holds of this grant share.
     pub token: FencingToken,
-    /// The ttl that the store granted, counted from the attempt.
+    /// The granted TTL, measured from the attempt.
     ///
-    /// It is shorter than requested only after a wait in the queue: a hand-over may grant no more than
-    /// the claim window. Another attempt with the same claim gets the full lease; the client makes it
+    /// It is shorter than requested only after a wait in the queue, where a handover may grant no
+    /// more than the claim window. Repeating the attempt gets the full lease, which the client does
     /// before it returns a guard.
     pub ttl: Ttl,
-    /// How many holds the owner has now, this one included.
+    /// The owner's hold count, including this hold.
     pub holds: u32,
 }
 
-/// Why an attempt was not granted.
+/// The state of a lock that could not be granted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Busy {
-    /// Who holds the lock; `None` while it is reserved for the first waiter, in stores where that one
-    /// has to claim it.
+    /// The holder, or `None` while the lock is reserved for the first waiter.
     pub holder: Option<Holder>,
-    /// How long the lock stays busy at most if nothing else happens: until the lease or the claim
-    /// window ends.
+    /// The time until the lease or the claim window expires, unless it is extended.
     #[serde(rename = "remaining_ms", with = "millis")]
     pub remaining: Duration,
-    /// The queue position of this claim, from 1; `None` if it does not queue.
+    /// This request's queue position, starting at 1, or `None` if it is not queued.
     pub position: Option<u32>,
-    /// How many claims are in the queue.
+    /// The number of requests in the queue.
     pub queued: u32,
 }
 
-/// Who holds a lock.
+/// The current holder of a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
-    /// The owner.
+    /// The owner's ID, or [`OwnerId::GROUP`] for a group.
     pub owner: OwnerId,
-    /// Who asked for it.
+    /// The process that acquired the lock.
     #[serde(flatten)]
     pub asker: Arc<Asker>,
     /// The fencing token of the grant.
     pub token: FencingToken,
-    /// How many holds the owner has.
+    /// The owner's hold count.
     pub holds: u32,
-    /// How long the owner has held it, by the store's clock.
+    /// How long the owner has held the lock, by the store's clock.
     #[serde(rename = "held_for_ms", with = "millis")]
     pub held_for: Duration,
-    /// How long the lease still runs if nobody renews it, by the store's clock.
+    /// The time until the lease expires unless it is renewed, by the store's clock.
     #[serde(rename = "remaining_ms", with = "millis")]
     pub remaining: Duration,
-    /// The reason of a release request, if there is one.
+    /// The reason for a release request, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revocation: Option<Arc<str>>,
 }
 
-/// The answer to a renewal.
+/// The result of a renewal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// The lease now runs for at least this long.
+    /// The lease was extended.
     Renewed {
-        /// The ttl that the store granted, counted from when it got the request.
+        /// The granted TTL, measured from when the store received the request.
         ttl: Ttl,
-        /// The reason of a release request, if there is one.
+        /// The reason for a release request, if there is one.
         revocation: Option<Arc<str>>,
     },
-    /// The owner certainly no longer holds the lock.
+    /// The owner definitely no longer holds the lock.
     Gone {
         /// Whether another owner holds it now.
         taken_over: bool,
     },
 }
 
-/// The answer to a release.
+/// The result of a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
-    /// The hold has ended.
+    /// The hold was released.
     Released {
-        /// How many holds the owner has left; the lock is free at 0.
+        /// The owner's remaining hold count. At 0, it no longer holds the lock.
         holds: u32,
     },
-    /// The claim has left the queue.
+    /// The request was removed from the queue.
     Withdrawn,
-    /// There was neither a live hold nor a queued claim.
+    /// There was neither a live hold nor a queued request.
     NotHeld,
 }
 
-/// The answer to a member of a group, when it is admitted and at each renewal.
+/// A member's share of a lock, returned on admission and with each renewal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Membership {
-    /// The length of its own lease, counted from the request, as in [`Grant::ttl`].
+    /// The TTL of the member's own lease; see [`Grant::ttl`].
     pub ttl: Ttl,
-    /// How many holds its owner has now, this one included.
+    /// The owner's hold count, including this hold.
     pub holds: u32,
-    /// The fencing token of the group; with `founder` it is the ticket of all members.
+    /// The group's fencing token. With `founder`, it forms the ticket of every member.
     pub token: FencingToken,
-    /// The first member.
+    /// The group's first member.
     pub founder: OwnerId,
-    /// The reason of a release request to this member, if there is one.
+    /// The reason for a release request to this member, if there is one.
     pub revocation: Option<Arc<str>>,
 }
 
 impl Membership {
-    /// A membership without a release request.
+    /// Creates a membership without a release request.
     pub fn new(ttl: Ttl, holds: u32, token: FencingToken, founder: OwnerId) -> Self {
         Self {
             ttl,
@@ -129,13 +127,13 @@ impl Membership {
     }
 }
 
-/// The answer to one attempt in shared mode.
+/// The result of one attempt to acquire a lock in a shared mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SharedAttempt {
-    /// The owner holds the lock, alone or together with others.
+    /// The owner holds the lock, possibly with other members.
     Admitted(Membership),
-    /// The claim does not fit, or another one is ahead in the queue.
+    /// The request does not fit, or another one is ahead in the queue.
     Busy(Busy),
 }
 
@@ -146,7 +144,7 @@ impl From<Result<Membership, Busy>> for SharedAttempt {
 }
 
 impl From<SharedAttempt> for Attempt {
-    /// The answer to an exclusive claim.
+    /// Converts the result of an exclusive request.
     fn from(attempt: SharedAttempt) -> Self {
         match attempt {
             SharedAttempt::Admitted(alone) => Self::Granted(Grant {
@@ -159,15 +157,15 @@ impl From<SharedAttempt> for Attempt {
     }
 }
 
-/// The answer to a renewal in shared mode.
+/// The result of a renewal in a shared mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SharedRenewal {
     /// The lease of this owner now runs for at least [`Membership::ttl`].
     Renewed(Membership),
-    /// The owner certainly no longer holds the lock.
+    /// The owner definitely no longer holds the lock.
     Gone {
-        /// Whether others hold it now.
+        /// Whether other owners hold it now.
         taken_over: bool,
     },
 }

@@ -1,36 +1,38 @@
-//! How a claim holds its lock, and who may hold one together.
+//! Lock modes, and the rule that decides which requests can share a lock.
 
 use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
-/// How a claim holds its lock: alone, or together with others.
+/// The mode in which a lock is requested or held: exclusive or shared.
 ///
-/// Readers, writers and the users of a semaphore are claims on one lock, in one queue.
+/// Readers, writers and semaphore users of one key all wait in the same queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Mode {
-    /// Alone.
+    /// No other owner can hold the lock.
     #[default]
     Exclusive,
-    /// Next to others, while the permits of all of them stay within the limit.
+    /// Other owners can hold the lock, as long as the total permits stay within the limit.
     #[non_exhaustive]
     Shared {
-        /// How many permits it takes.
+        /// The number of permits requested.
         permits: NonZeroU32,
-        /// How many there are in all, unless the lock has a
-        /// [limit of its own](crate::LockClient::set_limit).
+        /// The total number of permits, unless the lock has a
+        /// [limit override](crate::LockClient::set_limit).
         limit: NonZeroU32,
     },
 }
 
 impl Mode {
-    /// The mode of a reader: together with any number of others.
+    /// The mode of a reader, which shares the lock with any number of others.
     pub const READ: Self = Self::shared(NonZeroU32::MIN, NonZeroU32::MAX);
 
-    /// `permits` of `limit`. More than `limit` means `limit`, also if the lock has a larger
-    /// [limit of its own](crate::LockClient::set_limit).
+    /// Returns the mode that takes `permits` out of `limit`.
+    ///
+    /// `permits` is capped at `limit`, even if the lock has a larger
+    /// [limit override](crate::LockClient::set_limit).
     pub const fn shared(permits: NonZeroU32, limit: NonZeroU32) -> Self {
         let permits = if permits.get() > limit.get() {
             limit
@@ -40,12 +42,13 @@ impl Mode {
         Self::Shared { permits, limit }
     }
 
-    /// Whether it is held alone.
+    /// Returns whether this is [`Mode::Exclusive`].
     pub const fn is_exclusive(self) -> bool {
         matches!(self, Self::Exclusive)
     }
 
-    /// Whether `other` asks for no more than this, so that an owner with this mode may enter again.
+    /// Returns whether `other` requests no more than this mode, so that a holder can reacquire the
+    /// lock without waiting.
     pub fn covers(self, other: Self) -> bool {
         match (self, other) {
             (Self::Exclusive, _) => true,
@@ -55,10 +58,10 @@ impl Mode {
     }
 }
 
-/// How many of the claims on a lock, in the order of their arrival, hold it together.
+/// Returns how many of the requests, given in arrival order, can hold the lock at the same time.
 ///
-/// Stores that decide in this process call it; the others have the same rule in their own language.
-/// `limit` is the lock's own, and replaces those of the claims.
+/// `limit` is the lock's limit override, which replaces the requests' own limits. Stores that
+/// decide in the client call this function; the others implement the same rule on the server.
 pub fn admitted(claims: impl IntoIterator<Item = Mode>, limit: Option<NonZeroU32>) -> usize {
     admitted_beside([], claims, limit)
 }

@@ -1,12 +1,12 @@
-//! The contract of a store, for authors of new stores.
+//! The interface that stores implement.
 //!
-//! A store implements [`DistributedLock`]. Besides the types in this module, it uses some that applications
-//! know as well, such as [`LockKey`] and [`StoreError`].
+//! A store implements [`DistributedLock`] with the types in this module, along with some that
+//! applications also use, such as [`LockKey`] and [`StoreError`].
 //!
 //! ```
 //! use lock_core::{LockKey, OwnerId, Ttl, store::{Claim, HoldId}};
 //!
-//! /// The key of a claim in the database.
+//! /// The columns that store a lock request.
 //! fn row_of(claim: &Claim) -> (&LockKey, OwnerId, HoldId, Ttl) {
 //!     (&claim.key, claim.owner, claim.hold, claim.ttl)
 //! }
@@ -28,46 +28,51 @@ pub use crate::{
     mode::admitted,
 };
 
-/// A store of locks: a few atomic verbs, one request each.
+/// A lock store: a small set of atomic operations.
 ///
-/// Applications use [`LockClient`](crate::LockClient), which competes, renews and cleans up on
-/// top of these verbs. A store decides only what must be atomic: who holds a lock, until when, with
-/// which token, and who is next. The conformance suite (feature `conformance`) checks the
-/// thirteen clauses that every store keeps.
+/// Applications use [`LockClient`](crate::LockClient), which adds waiting, retries, renewal and
+/// cleanup. A store decides only what must be atomic: who holds a lock, until when, with which
+/// token, and who is next. The conformance suite (feature `conformance`) checks that a store
+/// upholds distlock's guarantees.
 ///
 /// # Cancel safety
 ///
-/// Every future may be dropped at any await point. The request may still take effect; since a
-/// [`Claim`] makes it idempotent, it can be repeated, or undone with
+/// Every future can be dropped at any await point, although its request may still take effect. A
+/// [`Claim`] makes the request idempotent, so the caller can retry it or undo it with
 /// [`release`](DistributedLock::release).
 ///
 /// # Errors
 ///
-/// A verb that fails with [`StoreError`] may or may not have taken effect.
+/// An operation that fails with [`StoreError`] may or may not have taken effect.
 ///
 /// # Shared locks
 ///
-/// Claims in a [shared mode](Mode::Shared) wait in the same queue as the others, and have verbs of
-/// their own. A store that cannot share leaves them out, and says so in
-/// [`Capabilities::sharing`]. Where a single holder is shown, a group is [`OwnerId::GROUP`].
+/// Requests in a [shared mode](Mode::Shared) wait in the same queue as exclusive ones, but use
+/// separate operations. A store without shared locks keeps their default implementations and
+/// reports that in [`Capabilities::sharing`]. Where a single holder is reported, a group appears as
+/// [`OwnerId::GROUP`].
 #[async_trait]
 pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
-    /// What this store guarantees, as it is set up now.
+    /// Returns the store's features and guarantees under its current setup.
     fn capabilities(&self) -> Capabilities;
 
-    /// One atomic attempt; never waits for the lock.
+    /// Makes one atomic attempt to acquire the lock exclusively, without waiting.
     ///
-    /// The same hold again gives the same grant and the same count. Another hold of the holding
-    /// owner enters once more, with the same token. Either way the lease runs for at least
-    /// [`Grant::ttl`](crate::Grant::ttl) from now and is never shortened. A claim that queues and
-    /// finds the lock busy joins the queue, or keeps its position there.
+    /// Repeating a hold returns the same grant and hold count. A new hold by the current owner
+    /// increments the count and keeps the token. In both cases, the lease runs for at least
+    /// [`Grant::ttl`](crate::Grant::ttl) from now and is never shortened. If the lock is busy and
+    /// [`Claim::queue`] is set, the request joins the queue or keeps its position there.
     async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError>;
 
-    /// One attempt in any mode, without queueing, for a lock that other stores have granted with
-    /// `token`. The grant gets this token, or a larger one if this store has given a larger one before.
-    /// If this hold is granted already, its token is raised to `token`, unless the owner has other holds.
+    /// Makes one attempt in any mode, without queueing, for a lock that other stores have granted
+    /// with `token`.
     ///
-    /// Only [`Majority`](crate::Majority) needs this; the provided body fails as not supported.
+    /// The grant gets this token, or a larger one if this store has already issued a larger one. If
+    /// the hold is already granted, its token is raised to `token`, unless the owner has other
+    /// holds.
+    ///
+    /// Only [`Majority`](crate::Majority) needs this. The default implementation fails with
+    /// [`StoreErrorKind::NotSupported`].
     async fn try_acquire_above(
         &self,
         claim: &Claim,
@@ -81,24 +86,26 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         ))
     }
 
-    /// Extends the lease of a live hold; never re-creates and never shortens one.
+    /// Extends the lease of a live hold. Never recreates or shortens a lease.
     ///
-    /// [`Renewal::Gone`] is certain; an error means unknown.
+    /// [`Renewal::Gone`] is definitive, whereas an error means that the outcome is unknown.
     async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError>;
 
-    /// Gives up a held or queued claim, and nothing else.
+    /// Releases this hold, or cancels the request if it is queued. Other holds are unaffected.
     ///
-    /// The lock is free when the owner's last hold is gone; then the first waiter is notified.
+    /// When the owner's hold count reaches zero, the lock is released and the first waiter is
+    /// notified.
     async fn release(&self, claim: &Claim) -> Result<Release, StoreError>;
 
-    /// Returns when another attempt of a queued claim is worthwhile.
+    /// Waits until a queued request should make another attempt.
     ///
-    /// Only a hint: it may return early, late or never. The caller has a timer of its own.
+    /// This is only a hint: it may complete early, late or never. The caller has its own timer.
     async fn wait(&self, claim: &Claim, busy: &Busy);
 
-    /// Renews many locks in one request; the answers are in the order of the claims.
+    /// Renews many locks, and returns the results in the order of `claims`.
     ///
-    /// The provided body renews one after the other; a store with batches overrides it.
+    /// The default implementation renews them one at a time. Override it if the store can batch
+    /// requests.
     async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
         let mut answers = Vec::with_capacity(claims.len());
         for claim in claims {
@@ -107,29 +114,31 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         answers
     }
 
-    /// The holder and the waiters of the lock; `None` if there are none. Changes nothing.
+    /// Returns the lock's holder and waiters, or `None` if it has neither. Does not modify the
+    /// lock.
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError>;
 
-    /// The locks whose key starts with `prefix`, in pages. Changes nothing.
+    /// Returns one page of the locks whose keys start with `prefix`. Does not modify them.
     async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError>;
 
-    /// Ends the current grant of the lock, with all its holds; an operator's override.
+    /// Force-releases the current grant with all its holds, and returns whether there was one.
     ///
-    /// With a token it ends only that grant. Returns whether a grant was ended. Later tokens are
-    /// still larger.
+    /// With a `token`, only the grant that has this token is released. Later grants still get
+    /// larger tokens.
     async fn force_release(
         &self,
         key: &LockKey,
         token: Option<FencingToken>,
     ) -> Result<bool, StoreError>;
 
-    /// Asks the holder of the lock to release it, for a reason: 1 to 255 bytes without control
-    /// characters.
+    /// Records a release request for the lock's holder, and returns whether there was one.
     ///
-    /// With a token it asks only the holder of that grant. Returns whether a holder was asked. Lease
-    /// and queue stay as they are: the answer to each renewal has the reason, and the holder decides.
-    /// An owner keeps its first request. A new grant starts without one, and so does an owner that joins a
-    /// group later.
+    /// With a `token`, only the holder of that grant is asked. The `reason` is 1 to 255 bytes
+    /// without control characters, and is returned with each renewal. The lease and the queue are
+    /// unaffected.
+    ///
+    /// An owner keeps the first request that it receives. A new grant starts without one, and so
+    /// does an owner that joins a group later.
     async fn request_release(
         &self,
         key: &LockKey,
@@ -137,20 +146,20 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         reason: &str,
     ) -> Result<bool, StoreError>;
 
-    /// Checks how the store is set up now, and what that means for the guarantees.
+    /// Checks the store's current setup, and reports its effect on the guarantees.
     ///
-    /// For operators: it may take several requests, and changes nothing. The provided body
-    /// repeats what [`capabilities`](Self::capabilities) says.
+    /// This is a read-only diagnostic for operators and may take several requests. The default
+    /// implementation derives its findings from [`capabilities`](Self::capabilities).
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
         Ok(Finding::of_capabilities(&self.capabilities()))
     }
 
-    /// One atomic attempt to hold the lock in a shared mode; never waits for it.
+    /// Makes one atomic attempt to acquire the lock in a shared mode, without waiting.
     ///
-    /// The claim is admitted if it fits next to the holders and all waiters ahead of it; see
-    /// [`admitted`]. An owner that holds the lock enters again at once if it asks for no more than it
-    /// has. The same hold again gets the same answer; a smaller mode replaces the one it has, a larger
-    /// one does not.
+    /// The request is admitted if it fits alongside the holders and all waiters ahead of it; see
+    /// [`admitted`]. A current holder reacquires the lock immediately if it requests no more than
+    /// it has. Repeating a hold returns the same result; a weaker mode replaces the hold's mode,
+    /// but a stronger one does not.
     async fn try_acquire_shared(
         &self,
         _claim: &Claim,
@@ -159,10 +168,10 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         Err(cannot_share())
     }
 
-    /// Extends the leases of these members, each its own; the answers are in the order of the claims.
+    /// Extends each member's own lease, and returns the results in the order of `claims`.
     ///
-    /// A hold in a larger mode, also the exclusive one, is downgraded to the mode given here. No other
-    /// owner gets in between.
+    /// A hold in a stronger mode, including an exclusive one, is atomically downgraded to the given
+    /// mode.
     async fn renew_shared(
         &self,
         claims: &[(Claim, Mode)],
@@ -170,25 +179,27 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         claims.iter().map(|_| Err(cannot_share())).collect()
     }
 
-    /// [`release`](Self::release) of a claim that has ever asked for a shared mode.
+    /// Like [`release`](Self::release), for a hold or request that has ever used a shared mode.
     async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
         self.release(claim).await
     }
 
-    /// All holders and waiters of the lock with their modes, and its limit. Changes nothing.
+    /// Returns all holders and waiters with their modes, and the limit override. Does not modify
+    /// the lock.
     async fn inspect_group(&self, _key: &LockKey) -> Result<GroupInfo, StoreError> {
         Err(cannot_share())
     }
 
-    /// Ends all holds of one owner, and leaves the other members of its group alone; an operator's
-    /// override. Returns whether it held the lock.
+    /// Force-releases all of one owner's holds, and returns whether it had any.
+    ///
+    /// The other members of its group are unaffected.
     async fn remove_member(&self, _key: &LockKey, _owner: OwnerId) -> Result<bool, StoreError> {
         Err(cannot_share())
     }
 
-    /// Replaces the limits of all claims on the lock, until it is set to `None`.
+    /// Overrides the limit of every request for the lock. `None` removes the override.
     ///
-    /// Waiters that fit now get in; no holder loses the lock.
+    /// Waiters that now fit are admitted, and no holder loses the lock.
     async fn set_limit(
         &self,
         _key: &LockKey,
@@ -197,21 +208,24 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         Err(cannot_share())
     }
 
-    /// Another handle on the same store with connections of its own, usable on another runtime.
+    /// Opens another handle to the same store, with separate connections, for use on another
+    /// runtime.
     ///
-    /// The watchdog takes one, so that a busy application cannot starve its renewals.
+    /// The watchdog uses one so that a busy application cannot starve renewals.
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError>;
 
-    /// Returns when requests reach another server than before, for example after a fail-over. The new
-    /// server may not know the last grants and renewals, so the watchdog renews every lock at once.
+    /// Waits until requests start reaching a different server, for example after a failover.
     ///
-    /// The provided body never returns, which is right for a store that loses none.
+    /// The new server may have missed the latest grants and renewals, so the watchdog renews every
+    /// lock immediately. The default implementation never completes, which is correct for a store
+    /// that cannot lose them.
     async fn server_changed(&self) {
         std::future::pending().await
     }
 
-    /// Ends the background tasks and connections of this handle; later verbs fail with
-    /// [`StoreErrorKind::Closed`]. Locks that are held stay held.
+    /// Stops this handle's background tasks and closes its connections.
+    ///
+    /// Later operations fail with [`StoreErrorKind::Closed`]. Held locks are not released.
     async fn close(&self) -> Result<(), StoreError>;
 }
 

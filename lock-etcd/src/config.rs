@@ -12,7 +12,9 @@ use url::Url;
 
 use crate::{EtcdLock, connection::Cluster, handle::Handle, settings};
 
-/// Options for an [`EtcdLock`]; from [`EtcdLock::builder`].
+/// A builder for an [`EtcdLock`], returned by [`EtcdLock::builder`].
+///
+/// # Examples
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -79,32 +81,33 @@ impl EtcdLockBuilder {
         }
     }
 
-    /// The beginning of all keys; `distlock` by default.
+    /// Sets the prefix of all keys. The default is `distlock`.
     ///
-    /// 1 to 100 bytes without colons and control characters. Stores with different prefixes have
-    /// different locks. A role needs the right to read and write the keys that begin with the prefix
-    /// and a colon.
+    /// It must be 1 to 100 bytes without colons or control characters. Locks with different
+    /// prefixes are isolated. The role needs permission to read and write the keys that start with
+    /// the prefix and a colon.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.prefix = prefix.into();
         self
     }
 
-    /// How long one request may take, with connecting and asking other members; 3 s by default, at
-    /// least 1 ms.
+    /// Sets the timeout for one request, including connecting and retries on other members. The
+    /// default is 3 s, and the minimum is 1 ms.
     ///
-    /// Keep it below the operation time-out of the client (5 s by default), and well below the
-    /// ttl.
+    /// Keep it below the client's operation timeout (5 s by default) and well below the TTL.
     pub fn operation_timeout(mut self, limit: Duration) -> Self {
         self.operation_timeout = limit;
         self
     }
 
-    /// A function that returns user and password for each login, instead of those in the URL: for passwords
-    /// that change while locks are held. With an application's own client it has no effect; use that one's
-    /// `update_user`.
+    /// Sets a function that provides the user and password for each login, overriding those in the
+    /// URL.
     ///
-    /// Its time counts as part of connecting, so it has to answer within the operation time-out. After a
-    /// transient error it is called again.
+    /// Use it for passwords that rotate while locks are held. It runs as part of connecting, so it
+    /// must return within the operation timeout. After a transient error it is called again. It has
+    /// no effect on a client that you supply; call that client's `update_user` instead.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # use lock_core::StoreError;
@@ -130,21 +133,21 @@ impl EtcdLockBuilder {
         self
     }
 
-    /// How many unused leases are kept for the next locks; 128 by default, 0 for none.
+    /// Sets how many idle leases to keep for reuse. The default is 128, and 0 turns reuse off.
     ///
-    /// A lock that reuses a lease needs one request less. Keep it above the number of locks that are
-    /// acquired and released at the same time. A lease that is not used for a minute is revoked.
+    /// Reusing a lease saves one request. Keep this above the number of locks that are acquired and
+    /// released concurrently. A lease that is idle for a minute is revoked.
     pub fn lease_pool(mut self, leases: usize) -> Self {
         self.lease_pool = leases;
         self
     }
 
-    /// Certificates for `etcds://` URLs: of the authority to trust instead of the system's, and of the
-    /// client.
+    /// Sets the certificates for `etcds://` URLs: a CA to trust instead of the system roots, and a
+    /// client certificate.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`] when the URL is not for TLS.
+    /// Returns [`Error::InvalidConfig`] if the URL does not use TLS.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, options: etcd_client::TlsOptions) -> Result<Self> {
         match &mut self.source {
@@ -164,12 +167,12 @@ impl EtcdLockBuilder {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`] for options that are out of range; [`Error::Store`] when no member
-    /// can be reached or the user is refused.
+    /// * [`Error::InvalidConfig`] if an option is out of range.
+    /// * [`Error::Store`] if no member is reachable or the user is rejected.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn connect(self) -> Result<EtcdLock> {
         self.connect_boxed().await
     }

@@ -8,11 +8,13 @@ use lock_core::{Error, Fenced, FencingToken, Result, StoreError, Ticket};
 
 use crate::error::Failure;
 
-/// Runs a transaction of the application only if no newer ticket has passed before, and no other owner
-/// with the same token.
+/// A fence that runs a transaction only if its ticket is not stale.
 ///
-/// The locks may be in any store. The last ticket is a key next to the data, `NAME/TOKEN/OWNER`; a
-/// transaction passes if there is no later key than its own.
+/// A ticket is stale if the fence has accepted a newer token, or the same token from another owner.
+/// The locks can be in any store. The latest ticket is kept as a key next to the data,
+/// `NAME/TOKEN/OWNER`.
+///
+/// # Examples
 ///
 /// ```no_run
 /// # async fn example(locks: lock_core::LockClient, client: etcd_client::Client)
@@ -28,7 +30,7 @@ use crate::error::Failure;
 /// # Ok(()) }
 /// ```
 ///
-/// To add conditions of your own, build the transaction from its parts:
+/// To add your own conditions, build the transaction from its parts:
 ///
 /// ```
 /// # use etcd_client::{Compare, CompareOp, Txn, TxnOp};
@@ -46,11 +48,12 @@ pub struct TxnFence {
 }
 
 impl TxnFence {
-    /// A fence whose key begins with `name` and a slash. No other key may begin like that.
+    /// Creates a fence whose keys start with `name` and a slash. No other keys may have that
+    /// prefix.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`] for an empty name.
+    /// Returns [`Error::InvalidConfig`] if the name is empty.
     pub fn new(name: impl Into<String>) -> Result<Self> {
         let name = name.into();
         if name.is_empty() {
@@ -60,20 +63,20 @@ impl TxnFence {
         Ok(Self { name })
     }
 
-    /// Runs the operations in one transaction, if no newer ticket has passed, and returns their
-    /// answers in order.
+    /// Runs the operations in one transaction unless the ticket is stale, and returns their
+    /// responses in order.
     ///
-    /// The same ticket passes again. The operations must not touch the fence's own keys.
+    /// The same ticket can pass any number of times. The operations must not touch the fence's own
+    /// keys.
     ///
     /// # Errors
     ///
-    /// * [`Error::Fenced`] when a newer token has passed, or the same one of another owner; nothing
-    ///   was written.
-    /// * [`Error::Store`] when the cluster failed; the transaction may have run.
+    /// * [`Error::Fenced`] if the ticket is stale. Nothing was written.
+    /// * [`Error::Store`] if the cluster fails. The transaction may have run.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the transaction may still run, as a whole or not at all.
+    /// If the future is dropped, the transaction may still run, but only as a whole.
     pub async fn run(
         &self,
         client: &Client,
@@ -108,8 +111,8 @@ impl TxnFence {
         }
     }
 
-    /// The conditions under which a ticket passes: there is no key with a newer token, and none with the
-    /// same token and another owner.
+    /// Returns the conditions for `ticket` to pass: no key has a newer token, or the same token
+    /// with another owner.
     pub fn compares(&self, ticket: &Ticket) -> Vec<Compare> {
         // A key that does not exist has version 0; a range passes when all its keys do.
         let none = |from: String, to| Compare::version(from, CompareOp::Equal, 0).with_range(to);
@@ -120,7 +123,8 @@ impl TxnFence {
         ]
     }
 
-    /// The operations that record a ticket: they put its key and delete those of older tickets.
+    /// Returns the operations that record `ticket` by putting its key and deleting those of older
+    /// tickets.
     pub fn ops(&self, ticket: &Ticket) -> Vec<TxnOp> {
         let own = self.key(ticket);
         let older = DeleteOptions::new().with_range(own.as_str());

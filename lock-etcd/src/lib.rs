@@ -1,12 +1,14 @@
-//! Distributed locks in etcd: the store [`EtcdLock`].
+//! The etcd store for [distlock](https://docs.rs/distlock).
 //!
-//! A claim is a key that lives as long as its lease. The key that was created first holds the lock,
-//! and the others are the queue. Acquiring a free lock is one transaction, and so is releasing it;
-//! leases are reused. Waiters watch the keys, and a release wakes only the next one. Renewals are
-//! keep-alives, which write nothing.
+//! [`EtcdLock`] keeps each lock request in a key that lives as long as its lease. The oldest key
+//! holds the lock, and the others form a FIFO queue. Leases are reused, so acquiring a free lock
+//! takes one transaction, and so does releasing it. Waiters watch the keys, and a release wakes
+//! only the next one. Renewals are keep-alives, which write nothing.
 //!
-//! It needs etcd 3.4 or later, with one member or several. To build it, you need `protoc`. Requests,
+//! It requires etcd 3.4 or later, with one or more members, and `protoc` to build. Requests,
 //! renewals and watches share one connection.
+//!
+//! # Examples
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -17,7 +19,7 @@
 //! let store = EtcdLock::connect("etcd://one:2379,two:2379,three:2379").await?;
 //! let client = LockClient::new(Arc::new(store));
 //! let guard = client.acquire("orders/42").await?;
-//! // ... work that nobody else may do meanwhile ...
+//! // ... critical section ...
 //! guard.release().await?;
 //! # Ok(()) }
 //! ```

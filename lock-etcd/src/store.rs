@@ -16,10 +16,10 @@ use crate::{
     health, view,
 };
 
-/// Locks in etcd; see the [crate's page](crate).
+/// A store that keeps locks in etcd; see the [crate documentation](crate).
 ///
-/// It needs a tokio runtime with time and I/O enabled. Connections are opened on the runtime that first
-/// needs them, and again on another one when that has ended.
+/// It requires a tokio runtime with the timer and I/O enabled. Connections are opened on the
+/// runtime that first needs them, and reopened on another if that one shuts down.
 pub struct EtcdLock {
     pub(crate) handle: Arc<Handle>,
 }
@@ -34,44 +34,44 @@ impl fmt::Debug for EtcdLock {
 }
 
 impl EtcdLock {
-    /// Connects to the members of a URL with the default options.
+    /// Connects to the members in `url` with the default options.
     ///
-    /// * `etcd://[user:password@]host[:port][,host[:port]]...`; the port is 2379 by default
-    /// * `etcds://…` for TLS, with the feature `tls`
+    /// * `etcd://[user:password@]host[:port][,host[:port]]...`, where the default port is 2379.
+    /// * `etcds://…` for TLS, with the `tls` feature.
     ///
-    /// Name all members: when one fails, the store uses the next one.
+    /// List all members, so that the store can fail over to the next one.
     ///
     /// # Errors
     ///
-    /// As [`EtcdLock::builder`] and [`EtcdLockBuilder::connect`].
+    /// Same as [`EtcdLock::builder`] and [`EtcdLockBuilder::connect`].
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn connect(url: &str) -> Result<Self> {
         Self::builder(url)?.connect().await
     }
 
-    /// Options for a URL as in [`EtcdLock::connect`].
+    /// Returns a builder for `url`; see [`EtcdLock::connect`] for its format.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) when the URL cannot be used.
+    /// Returns [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) if the URL is invalid.
     pub fn builder(url: &str) -> Result<EtcdLockBuilder> {
         EtcdLockBuilder::from_url(url)
     }
 
-    /// Options for a store that uses the client of an application, with its user and its TLS.
+    /// Returns a builder for a store that uses an existing client, with its user and TLS settings.
     ///
-    /// Prefer a URL where you can: then the store keeps its locks even if the application's runtime is
-    /// blocked or ends, and leaves a member that does not answer. Here all handles of the store share
-    /// the client, also that of the watchdog. So renewals depend on the runtime on which the client was
-    /// created, and on how it chooses a member.
+    /// Prefer a URL if you can: the store then keeps its locks even if your runtime is blocked or
+    /// shuts down, and fails over from an unresponsive member. With an existing client, all handles
+    /// share it, including the watchdog's. Renewals then depend on the runtime that created the
+    /// client and on how it selects a member.
     ///
-    /// Create the client with `with_keep_alive` and `with_require_leader(true)`, as the store does for
-    /// a URL: otherwise it does not notice a member that is silent, or cut off from the others. Over
-    /// TLS, use a client for the locks alone: large reads on the same connection delay notifications.
-    /// The store replaces an expired token.
+    /// Create the client with `with_keep_alive` and `with_require_leader(true)`, as the store does
+    /// for a URL. Otherwise it cannot detect a member that is silent or partitioned. Over TLS, use
+    /// a separate client for locks, because large reads on the same connection delay notifications.
+    /// The store replaces an expired authentication token.
     pub fn builder_with(client: Client) -> EtcdLockBuilder {
         EtcdLockBuilder::with_client(client)
     }

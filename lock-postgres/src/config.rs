@@ -12,7 +12,9 @@ use crate::{
     url::{self, Hosts},
 };
 
-/// Options for a [`PostgresLock`].
+/// A builder for a [`PostgresLock`].
+///
+/// # Examples
 ///
 /// ```no_run
 /// use lock_postgres::PostgresLock;
@@ -53,24 +55,24 @@ pub(crate) enum Listen {
     Never,
 }
 
-/// What [`connect`](PostgresLockBuilder::connect) does with the tables.
+/// Whether [`connect`](PostgresLockBuilder::connect) creates the tables or only checks them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SchemaMode {
-    /// Creates missing tables and functions, and adds newer ones; sends no DDL if there are none. If the role
-    /// may not add the newer ones, the store uses the older ones.
+    /// Creates missing tables and functions and adds newer ones, and sends no DDL if all exist. If
+    /// the role lacks permission to add the newer functions, the store uses the older ones.
     #[default]
     Ensure,
-    /// Fails if something is missing, and uses older functions as they are. For roles that may only read and
-    /// write rows.
+    /// Fails if anything is missing, and uses older functions as they are. Use it for roles that
+    /// can only read and write rows.
     Check,
 }
 
-/// Whether a pooler is between this process and the server.
+/// The kind of connection pooler between this process and the server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Pooler {
-    /// Find out: a pooler does not forward the settings with which a session starts.
+    /// Detects a pooler by checking whether a session's startup settings reach the server.
     #[default]
     Detect,
     /// No pooler, or one in session mode, which forwards notifications.
@@ -79,7 +81,8 @@ pub enum Pooler {
     Transaction,
 }
 
-/// How safe a commit must be before the server answers; see `synchronous_commit` in Postgres.
+/// How durable a commit must be before the server replies; see `synchronous_commit` in the Postgres
+/// manual.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SynchronousCommit {
@@ -90,9 +93,9 @@ pub enum SynchronousCommit {
     On,
     /// Also visible on the synchronous standbys.
     RemoteApply,
-    /// On the server's disk; a fail-over may lose a lock.
+    /// On the server's disk. A failover may lose a lock.
     Local,
-    /// Not on disk yet: faster, but a crash of the server may lose its last locks.
+    /// Not yet on disk. This is faster, but a server crash may lose the latest locks.
     Off,
 }
 
@@ -134,14 +137,17 @@ impl PostgresLockBuilder {
         })
     }
 
-    /// The schema of the tables; `public` by default. Applications with different schemas have different
-    /// locks. `connect` creates a missing schema.
+    /// Sets the schema for the lock tables. The default is `public`.
+    ///
+    /// Locks in different schemas are isolated. `connect` creates the schema if it is missing.
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.names.schema = schema.into();
         self
     }
 
-    /// The beginning of the names of tables and functions; `distlock` by default.
+    /// Sets the prefix of table and function names. The default is `distlock`.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # fn example() -> lock_core::Result<()> {
@@ -159,17 +165,18 @@ impl PostgresLockBuilder {
         self
     }
 
-    /// The former name of [`prefix`](Self::prefix).
+    /// Deprecated alias of [`prefix`](Self::prefix).
     #[deprecated(note = "use `prefix`")]
     pub fn table_prefix(self, prefix: impl Into<String>) -> Self {
         self.prefix(prefix)
     }
 
-    /// The address of the server itself, for notifications, if the main address is a pooler.
+    /// Sets the server's direct address for notifications, if the main URL points to a pooler.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) if it is not a Postgres URL.
+    /// Returns [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) if `url` is not a Postgres
+    /// URL.
     pub fn listen_url(mut self, url: &str) -> Result<Self> {
         let target = url::parse(url)?;
         self.listen = Listen::Url(target.hosts);
@@ -177,66 +184,73 @@ impl PostgresLockBuilder {
         Ok(self)
     }
 
-    /// Does not listen for notifications: waiters poll, every [`poll_interval`](Self::poll_interval).
+    /// Turns off notifications, so that waiters poll every [`poll_interval`](Self::poll_interval).
     pub fn without_listen(mut self) -> Self {
         self.listen = Listen::Never;
         self
     }
 
-    /// What to do with the tables; [`SchemaMode::Ensure`] by default.
+    /// Sets whether to create missing tables. The default is [`SchemaMode::Ensure`].
     pub fn schema_mode(mut self, mode: SchemaMode) -> Self {
         self.schema_mode = mode;
         self
     }
 
-    /// Whether there is a pooler; [`Pooler::Detect`] by default.
+    /// Sets the kind of connection pooler. The default is [`Pooler::Detect`].
     pub fn pooler(mut self, pooler: Pooler) -> Self {
         self.pooler = pooler;
         self
     }
 
-    /// How safe a commit must be before the server answers; the server's setting by default.
+    /// Sets the durability of lock commits. The default is the server's setting.
     pub fn synchronous_commit(mut self, level: SynchronousCommit) -> Self {
         self.synchronous_commit = level;
         self
     }
 
-    /// How long one statement may take, or opening a connection; 100 ms to 1 hour, 5 s by default. A
-    /// connection whose statement takes longer is closed. With several hosts, each gets an equal part of the
-    /// time to connect.
+    /// Sets the timeout for one statement or connection attempt, from 100 ms to 1 hour. The default
+    /// is 5 s.
+    ///
+    /// A connection whose statement times out is closed. With several hosts, each gets an equal
+    /// share of the time to connect.
     pub fn operation_timeout(mut self, limit: Duration) -> Self {
         self.request_timeout = limit;
         self
     }
 
-    /// The former name of [`operation_timeout`](Self::operation_timeout).
+    /// Deprecated alias of [`operation_timeout`](Self::operation_timeout).
     #[deprecated(note = "use `operation_timeout`")]
     pub fn request_timeout(self, limit: Duration) -> Self {
         self.operation_timeout(limit)
     }
 
-    /// How many requests are sent in one statement at most; 1 to 1000, 256 by default. Each takes up to one
-    /// entry in the server's lock table.
+    /// Sets the maximum number of requests per statement, from 1 to 1,000. The default is 256.
+    ///
+    /// Each request takes up to one entry in the server's lock table.
     pub fn batch_limit(mut self, requests: usize) -> Self {
         self.batch_limit = requests;
         self
     }
 
-    /// How often this process deletes the rows of idle locks; at least 1 ms, `None` for never, 60 s by
-    /// default. Only the size of the table depends on it.
+    /// Sets how often this process deletes the rows of idle locks: at least 1 ms, or `None` for
+    /// never. The default is 60 s.
+    ///
+    /// This affects only the size of the table.
     pub fn sweep_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
         self.sweep_interval = interval.into();
         self
     }
 
-    /// How long a row is kept after its lock was last held; 10 minutes by default.
+    /// Sets how long to keep a row after its lock was last held. The default is 10 minutes.
     pub fn keep_idle(mut self, age: Duration) -> Self {
         self.keep_idle = age;
         self
     }
 
-    /// How often waiters poll if they cannot be notified; 10 ms to 1 s, 100 ms by default. That is one
-    /// statement for all waiters of the process.
+    /// Sets how often waiters poll when notifications are unavailable, from 10 ms to 1 s. The
+    /// default is 100 ms.
+    ///
+    /// One statement polls for all waiters in the process.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.poll_interval = interval;
         self
@@ -246,13 +260,13 @@ impl PostgresLockBuilder {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) for options that are out of range;
-    /// [`Error::Store`](lock_core::Error::Store) when the server cannot be reached, refuses the user, is a
-    /// standby, or lacks the tables.
+    /// * [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) if an option is out of range.
+    /// * [`Error::Store`](lock_core::Error::Store) if the server is unreachable, rejects the user,
+    ///   is a standby or lacks the tables.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped; tables may have been created.
+    /// If the future is dropped, the tables may have been created.
     pub async fn connect(self) -> Result<PostgresLock> {
         self.connect_boxed().await
     }

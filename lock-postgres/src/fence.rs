@@ -7,10 +7,10 @@ use sqlx::{Encode, PgTransaction, Postgres, Type};
 
 use crate::{error::store_error, guarded};
 
-/// Fences the rows of a table: a transaction writes to a row only if no newer ticket has passed there
-/// before, and no other owner with the same token.
+/// A fence for table rows, which rejects writes under a stale ticket.
 ///
-/// The locks may be in any store. Each row has its last ticket in two columns:
+/// A ticket is stale if the row has accepted a newer token, or the same token from another owner.
+/// The locks can be in any store. Each row keeps its latest ticket in two columns:
 ///
 /// ```sql
 /// ALTER TABLE stock ADD fence_token bigint NOT NULL DEFAULT 0, ADD fence_owner uuid;
@@ -33,7 +33,8 @@ use crate::{error::store_error, guarded};
 /// # Ok(()) }
 /// ```
 ///
-/// Without this type, add a condition to the `UPDATE`. If it changes no row, the ticket was too old:
+/// To fence without this type, add a condition to the `UPDATE`. If it changes no row, the ticket
+/// was stale:
 ///
 /// ```sql
 /// UPDATE stock SET items = items - 1, fence_token = $2, fence_owner = $3
@@ -48,23 +49,24 @@ pub struct RowFence {
 }
 
 impl RowFence {
-    /// A fence for the rows of `table`, which is `name` or `schema.name`. Rows are found by the column `id`,
-    /// and have the columns `fence_token` and `fence_owner`. Write names as Postgres stores them: in lower
-    /// case, unless they were quoted.
+    /// Creates a fence for the rows of `table`, which is `name` or `schema.name`.
+    ///
+    /// Rows are identified by the column `id`, and must have the columns `fence_token` and
+    /// `fence_owner`. Write names as Postgres stores them: in lowercase, unless they were quoted.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`] for a name that is invalid in Postgres.
+    /// Returns [`Error::InvalidConfig`] if a name is invalid in Postgres.
     pub fn new(table: &str, id: &str) -> Result<Self> {
         Self::with_columns(table, id, "fence_token", "fence_owner")
     }
 
-    /// Like [`new`](Self::new), with other names for the columns of the token (`bigint`) and the owner
-    /// (`uuid`).
+    /// Like [`new`](Self::new), with custom names for the token (`bigint`) and owner (`uuid`)
+    /// columns.
     ///
     /// # Errors
     ///
-    /// Those of [`new`](Self::new).
+    /// Same as [`new`](Self::new).
     pub fn with_columns(table: &str, id: &str, token: &str, owner: &str) -> Result<Self> {
         let table: Vec<_> = table.splitn(2, '.').map(quoted).collect::<Result<_>>()?;
         Ok(Self {
@@ -75,20 +77,21 @@ impl RowFence {
         })
     }
 
-    /// Passes if the row has no newer ticket. Records this one in the row, and locks the row until the
-    /// transaction ends.
+    /// Checks the ticket against the row, records it, and locks the row until the transaction ends.
     ///
-    /// Call it before the transaction reads what it will change. The same ticket passes again. A rollback
-    /// also undoes this.
+    /// Call it before reading the data that you will change. The same ticket can pass any number of
+    /// times. A rollback also undoes the recorded ticket.
     ///
     /// # Errors
     ///
-    /// * [`Error::Fenced`] when the row has a newer token, or the same one of another owner: roll back.
-    /// * [`Error::Store`] when there is no such row, table or column, or the database failed.
+    /// * [`Error::Fenced`] if the row has a newer token, or the same token from another owner. Roll
+    ///   back the transaction.
+    /// * [`Error::Store`] if the row, table or column does not exist, or the database fails.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time: the transaction is still usable, and may have passed.
+    /// If the future is dropped, the transaction is still usable, and the ticket may have been
+    /// recorded.
     pub async fn pass<'q, I>(
         &self,
         transaction: &mut PgTransaction<'_>,

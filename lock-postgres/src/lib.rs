@@ -1,15 +1,15 @@
-//! Locks in Postgres, for [distlock](https://docs.rs/distlock).
+//! The Postgres store for [distlock](https://docs.rs/distlock).
 //!
-//! For [`PostgresLock`] a lock is a row. It needs neither a connection nor a session for each lock, so it
-//! works behind a transaction pooler. A process has one connection for requests, one for renewals and one
-//! for notifications. Requests that arrive while a statement is in flight are sent together in the next
-//! one.
+//! [`PostgresLock`] keeps each lock in a row. A lock needs no connection or session, so it works
+//! behind a transaction pooler. A process uses one connection for requests, one for renewals and
+//! one for notifications. Requests that arrive while a statement is in flight are batched into the
+//! next one.
 //!
-//! Leases end by the server's clock, which is read after the row is locked. Waiters queue in a table,
-//! first come, first served. `NOTIFY` wakes them; where there is no `LISTEN`, they poll.
+//! Leases expire by the server's clock, which is read after the row is locked. Waiters queue in a
+//! table in FIFO order. `NOTIFY` wakes them, or they poll if `LISTEN` is unavailable.
 //!
-//! If the data is in the same database, a lock can be tied to a transaction:
-//! [`PostgresLock::lock_in_transaction`] and [`PostgresLock::verify_in`].
+//! If your data is in the same database, you can tie a lock to a transaction with
+//! [`PostgresLock::lock_in_transaction`] or [`PostgresLock::verify_in`].
 
 // docs.rs shows which feature an item needs; that takes a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]

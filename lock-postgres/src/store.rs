@@ -29,11 +29,13 @@ use crate::{
     wakeup::{Waiters, arrives},
 };
 
-/// Locks in a Postgres database.
+/// A store that keeps locks in a Postgres database.
 ///
-/// It has one connection for requests, one for notifications while there are waiters, and one for each
-/// [`dedicated`](DistributedLock::dedicated) handle, such as that of the watchdog. Locks and waiters need no
-/// others.
+/// It uses one connection for requests, one for notifications while there are waiters, and one for
+/// each [`dedicated`](DistributedLock::dedicated) handle, such as the watchdog's, regardless of the
+/// number of locks and waiters.
+///
+/// # Examples
 ///
 /// ```no_run
 /// use std::{num::NonZeroU32, sync::Arc, time::Duration};
@@ -62,38 +64,41 @@ impl PostgresLock {
     ///
     /// # Errors
     ///
-    /// As [`PostgresLockBuilder::connect`].
+    /// Same as [`PostgresLockBuilder::connect`].
     pub async fn connect(url: &str) -> Result<Self> {
         Self::builder(url)?.connect().await
     }
 
-    /// Options for the server at `url`: `postgres://USER:PASSWORD@HOST:PORT/DATABASE?OPTIONS`,
-    /// as sqlx reads it. For TLS, use `sslmode` and the feature `tls`.
+    /// Returns a builder for the server at `url`.
     ///
-    /// Several hosts are written as in libpq, `HOST:PORT,HOST:PORT`. The store uses the primary among them,
-    /// also after a fail-over.
+    /// The URL is `postgres://USER:PASSWORD@HOST:PORT/DATABASE?OPTIONS`, as parsed by sqlx. For
+    /// TLS, set `sslmode` and enable the `tls` feature.
+    ///
+    /// List several hosts as in libpq: `HOST:PORT,HOST:PORT`. The store uses the primary among
+    /// them, and follows failovers.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`] if it is not a Postgres URL.
+    /// Returns [`Error::InvalidConfig`] if `url` is not a Postgres URL.
     pub fn builder(url: &str) -> Result<PostgresLockBuilder> {
         PostgresLockBuilder::from_url(url)
     }
 
-    /// Options for the server of an application's pool.
+    /// Returns a builder that takes its connection settings from an existing pool.
     ///
-    /// Each new connection uses the options that the pool has at that moment: address, credentials and TLS,
-    /// with changes by [`set_connect_options`](PgPool::set_connect_options), such as a new password.
+    /// Each new connection uses the pool's current address, credentials and TLS settings, including
+    /// changes made with [`set_connect_options`](PgPool::set_connect_options), such as a rotated
+    /// password.
     ///
-    /// The store opens its own connections and keeps them: renewals must not wait behind the application's
-    /// queries, and locks take no part in its transactions. So leave room for them (see [`PostgresLock`]) in
-    /// the server's `max_connections`. The store ignores the pool's size and callbacks, and stays open when
-    /// the pool is closed.
+    /// The store opens its own connections, so renewals never wait behind your queries and locks
+    /// stay out of your transactions. Allow for them (see [`PostgresLock`]) in the server's
+    /// `max_connections`. The store ignores the pool's size and callbacks, and stays open when the
+    /// pool is closed.
     pub fn builder_for(pool: &PgPool) -> PostgresLockBuilder {
         PostgresLockBuilder::new(Server::Of(pool.clone()))
     }
 
-    /// Options for a server that is described by sqlx's options.
+    /// Returns a builder that connects with sqlx's `options`.
     pub fn builder_with(options: PgConnectOptions) -> PostgresLockBuilder {
         PostgresLockBuilder::new(Server::At(options.into()))
     }
@@ -193,20 +198,21 @@ impl PostgresLock {
         Err(StoreError::new(StoreErrorKind::NotSupported, why))
     }
 
-    /// Creates missing tables and functions; sends no DDL if there are none. Any number of processes may do
-    /// this at the same time, while others have locks. This store uses new functions from its next connection
-    /// on.
+    /// Creates missing tables and functions, and sends no DDL if all exist.
     ///
-    /// [`connect`](Self::connect) does it already, except with [`SchemaMode::Check`]. The same statements are
-    /// in `sql/schema.sql`.
+    /// Any number of processes can call this concurrently, even while locks are held. This store
+    /// uses new functions from its next connection on.
+    ///
+    /// [`connect`](Self::connect) already does this, except with [`SchemaMode::Check`]. The same
+    /// statements are in `sql/schema.sql`.
     ///
     /// # Errors
     ///
-    /// [`Error::Store`], permanent when the role may not create them.
+    /// Returns [`Error::Store`], which is permanent if the role lacks permission to create them.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped; tables may have been created, and are complete then.
+    /// If the future is dropped, the tables may have been created, but never partially.
     pub async fn ensure_schema(&self) -> Result<()> {
         let created = self.connector.ensure_schema().await;
         created.map_err(|source| Error::Store {
@@ -216,13 +222,13 @@ impl PostgresLock {
         })
     }
 
-    /// Makes every later fencing token larger than `token`.
+    /// Ensures that every later fencing token is larger than `token`.
     ///
-    /// For operators who have restored an old backup. It never lowers a token.
+    /// Use it after restoring an old backup. It never lowers a token.
     ///
     /// # Errors
     ///
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the database fails.
     pub async fn raise_token_floor(&self, token: FencingToken) -> Result<()> {
         let raised = async {
             let mut session = self.connector.connect().await?;

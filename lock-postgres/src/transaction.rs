@@ -17,15 +17,17 @@ use crate::{
 };
 
 impl PostgresLock {
-    /// Locks `key` until `transaction` ends, by commit or by rollback.
+    /// Locks `key` until `transaction` commits or rolls back.
     ///
-    /// It waits for other transactions that have locked the key, as for a row, with the transaction's
-    /// `lock_timeout`. It does not wait for leases: if `key` has a holder or a waiter, it fails with
-    /// [`Error::Busy`], and the transaction is still usable. While the transaction has the lock, nobody gets a
-    /// lease on `key`: attempts are busy, or wait.
+    /// Like a row lock, it waits for other transactions that have locked the key, up to the
+    /// transaction's `lock_timeout`. It does not wait for leases: if `key` has a holder or a
+    /// waiter, it fails with [`Error::Busy`]. While the transaction holds the lock, no lease on
+    /// `key` is granted; attempts wait or find it busy.
     ///
-    /// The transaction must be in the store's database. The lock works with every isolation level, but only
-    /// with READ COMMITTED do later reads see all changes of previous holders.
+    /// The transaction must be in the store's database. The lock works at every isolation level,
+    /// but only at READ COMMITTED do later reads see all changes by previous holders.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # async fn example(store: lock_postgres::PostgresLock, pool: sqlx::PgPool)
@@ -42,12 +44,13 @@ impl PostgresLock {
     ///
     /// # Errors
     ///
-    /// [`Error::Busy`] or [`Error::Store`]. The transaction is still usable after both, unless its connection
-    /// is lost.
+    /// Returns [`Error::Busy`] or [`Error::Store`]. In both cases the transaction is still usable,
+    /// unless its connection is lost.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time: the transaction is still usable, and may have the lock until it ends.
+    /// If the future is dropped, the transaction is still usable, and may hold the lock until it
+    /// ends.
     pub async fn lock_in_transaction(
         &self,
         transaction: &mut PgTransaction<'_>,
@@ -99,16 +102,18 @@ impl PostgresLock {
         ended.map(drop).map_err(|why| failed(store_error(why)))
     }
 
-    /// Makes sure that `transaction` commits only if nobody else has got the lock of `guard`. It checks that
-    /// the lease is still the current one. From then on until the transaction ends, nobody else can get the
-    /// lock, even if the lease ends.
+    /// Verifies that `guard` still holds its lock, and pins the lock until `transaction` ends.
     ///
-    /// Call it anywhere in the transaction before the commit. The lease can still be renewed.
+    /// No other owner can acquire a pinned lock, even if the lease expires, so the transaction
+    /// commits under the lock. Call this at any point before the commit. The lease can still be
+    /// renewed.
     ///
-    /// For a shared guard, it checks that member's own lease, and keeps writers out until the transaction
-    /// ends. Other members can still join, so a permit that expires after the check can be granted again
-    /// before the commit. With a semaphore, call it last. Likewise, readers can join once an exclusive
-    /// guard has expired whose owner also holds a read lock.
+    /// For a shared guard, it checks that member's own lease and keeps writers out until the
+    /// transaction ends. Other members can still join, so a permit that expires after the check can
+    /// be granted again before the commit. With a semaphore, call it last. Likewise, readers can
+    /// join after an exclusive guard expires if its owner also holds a read lock.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # async fn example(
@@ -129,12 +134,13 @@ impl PostgresLock {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lease is not the current one: roll back. [`Error::Store`].
+    /// * [`Error::Lost`] if the lease is no longer current. Roll back the transaction.
+    /// * [`Error::Store`] if the database fails.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lease was perhaps not checked, and the lock may be pinned until the
-    /// transaction ends.
+    /// If the future is dropped, the lease may not have been checked, and the lock may be pinned
+    /// until the transaction ends.
     pub async fn verify_in(
         &self,
         transaction: &mut PgTransaction<'_>,

@@ -22,7 +22,9 @@ use crate::{
     url::{self, Watched},
 };
 
-/// Options for a [`RedisLock`]; from [`RedisLock::builder`].
+/// A builder for a [`RedisLock`], returned by [`RedisLock::builder`].
+///
+/// # Examples
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -119,69 +121,75 @@ impl RedisLockBuilder {
         }
     }
 
-    /// The beginning of all keys and channels; `distlock` by default.
+    /// Sets the prefix of all keys and channels. The default is `distlock`.
     ///
-    /// 1 to 100 bytes without braces and control characters. Stores with different prefixes or databases
-    /// have different locks.
+    /// It must be 1 to 100 bytes without braces or control characters. Locks with different
+    /// prefixes or databases are isolated.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.options.prefix = prefix.into();
         self
     }
 
-    /// How long one command may take, with connecting; 3 s by default, at least 1 ms.
+    /// Sets the timeout for one command, including connecting. The default is 3 s, and the minimum
+    /// is 1 ms.
     ///
-    /// A connection that does not answer in time is closed, and the next command opens another one. Keep
-    /// it below the operation time-out of the client (5 s by default), and well below the ttl.
+    /// A connection that times out is closed, and the next command opens a new one. Keep this below
+    /// the client's operation timeout (5 s by default) and well below the TTL.
     pub fn operation_timeout(mut self, limit: Duration) -> Self {
         self.options.operation_timeout = limit;
         self
     }
 
-    /// After a hand-over, how long the first waiter has to claim the lock before the next one gets it; 2 s
-    /// by default, at least 1 ms.
+    /// Sets how long a released lock is reserved for the first waiter. The default is 2 s, and the
+    /// minimum is 1 ms.
     ///
-    /// A waiter that hangs delays those behind it by this time. One whose process is gone does not delay
-    /// them.
+    /// A hung waiter delays the queue by this long. A waiter whose process has exited does not
+    /// delay it.
     pub fn claim_window(mut self, window: Duration) -> Self {
         self.options.claim_window = window;
         self
     }
 
-    /// How long the server remembers the last token of a lock; 2 h by default, at least 1 s.
+    /// Sets how long the server keeps a lock's last token. The default is 2 hours, and the minimum
+    /// is 1 s.
     ///
-    /// Tokens follow the server's clock, so the last one only matters if that clock is set back: tokens
-    /// keep growing if the step is shorter than this time. It costs one small key for each name that was
-    /// used within this time.
+    /// Tokens follow the server's clock, so the last one matters only if that clock is set back:
+    /// tokens keep increasing if the step is shorter than this time. It costs one small key for
+    /// each lock used within this time.
     pub fn token_retention(mut self, time: Duration) -> Self {
         self.options.token_retention = time;
         self
     }
 
-    /// How many replicas must acknowledge a lock before it counts as granted or renewed; none by default.
-    /// `?acks=1` in the URL does the same.
+    /// Sets how many replicas must acknowledge each grant and renewal, like `?acks=1` in the URL.
+    /// The default is 0.
     ///
-    /// A fail-over to a replica that has acknowledged a lock does not lose it. Only with the number of all
-    /// replicas is that certain, since it is not known which ones have acknowledged; but then nothing can
-    /// be locked while one of them is unreachable. Too few acknowledgements are a transient error.
+    /// A lock survives a failover to a replica that has acknowledged it. That is certain only if
+    /// all replicas must acknowledge, in which case no lock can be acquired while one is
+    /// unreachable. Too few acknowledgments are a transient error.
     pub fn acks(mut self, replicas: u32) -> Self {
         self.options.acks = replicas;
         self
     }
 
-    /// The longest lease on several independent servers (`redlock://`); 60 s by default, at least 1 s.
+    /// Sets the maximum TTL on independent servers (`redlock://`). The default is 60 s, and the
+    /// minimum is 1 s.
     ///
-    /// After a restart, a server may have forgotten locks, so its grants do not count for this time. It must
-    /// be the same for all clients.
+    /// A restarted server may have forgotten locks, so its grants do not count for this long. All
+    /// clients must use the same value.
     pub fn max_ttl(mut self, longest: Duration) -> Self {
         self.options.max_ttl = longest;
         self
     }
 
-    /// A function that returns user and password for each new connection, instead of those in the URL. It
-    /// is for tokens that last only minutes, such as those of a cloud's identity service.
+    /// Sets a function that provides the user and password for each new connection, overriding
+    /// those in the URL.
     ///
-    /// Its time counts as part of connecting, so it has to answer within the operation time-out. After a
-    /// transient error it is called again.
+    /// Use it for short-lived tokens, such as those from a cloud identity service. It runs as part
+    /// of connecting, so it must return within the operation timeout. After a transient error it is
+    /// called again.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # use lock_core::StoreError;
@@ -205,12 +213,13 @@ impl RedisLockBuilder {
         self
     }
 
-    /// Certificates in PEM format for `rediss://` URLs: of the authority to trust instead of the system's,
-    /// and of the client with its key.
+    /// Sets PEM certificates for `rediss://` URLs: a CA to trust instead of the system roots, and a
+    /// client certificate with its key.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`] when they cannot be read, or the URL is not for TLS.
+    /// Returns [`Error::InvalidConfig`] if the certificates are invalid or the URL does not use
+    /// TLS.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, certificates: redis::TlsCertificates) -> Result<Self> {
         let info = self.client.get_connection_info().clone();
@@ -223,18 +232,18 @@ impl RedisLockBuilder {
 
     /// Connects, and logs a warning if the server's settings weaken the guarantees.
     ///
-    /// For a `rediss://` URL, rustls needs a crypto provider for the whole process. If there is none, this
-    /// installs `ring`; to use another one, install it before.
+    /// For a `rediss://` URL, rustls needs a process-wide crypto provider. This installs `ring` if
+    /// there is none; to use another provider, install it first.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`] for options that are out of range, and for several independent servers,
-    /// which [`open`](Self::open) connects to; [`Error::Store`] when the server cannot be reached, refuses
-    /// the user or is too old.
+    /// * [`Error::InvalidConfig`] if an option is out of range, or the URL names independent
+    ///   servers, which require [`open`](Self::open).
+    /// * [`Error::Store`] if the server is unreachable, rejects the user or is too old.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn connect(self) -> Result<RedisLock> {
         self.connect_boxed().await
     }
@@ -257,19 +266,19 @@ impl RedisLockBuilder {
         opened.map_err(not_connected)
     }
 
-    /// Like [`connect`](Self::connect), but for every URL: also for several independent servers, of which
-    /// more than half must grant a lock (Redlock).
+    /// Like [`connect`](Self::connect), but also accepts independent servers, a majority of which
+    /// must grant a lock (Redlock).
     ///
     /// Their URL is `redlock://[user:password@]host[:port],host[:port],host[:port][/database]`, or
-    /// `redlocks://…` for TLS. All clients must name the same servers in the same order.
+    /// `redlocks://…` for TLS. All clients must list the same servers in the same order.
     ///
     /// # Errors
     ///
-    /// Those of [`connect`](Self::connect), or when half of the servers or more cannot be reached.
+    /// Same as [`connect`](Self::connect). Also fails if no majority of the servers is reachable.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn open(self) -> Result<Arc<dyn DistributedLock>> {
         self.open_boxed().await
     }

@@ -5,11 +5,13 @@ use redis::{FromRedisValue, RedisError, Script, ToRedisArgs, aio::ConnectionLike
 
 use crate::error::store_error;
 
-/// A Lua script of the application that runs only if no newer ticket has passed before, and no other
-/// owner with the same token.
+/// A Lua script that runs only if its ticket is not stale.
 ///
-/// The locks may be in any store. The last ticket is in a key next to the data, the *fence*. It never
-/// expires; if it is deleted or evicted, the next ticket passes, whatever its age.
+/// A ticket is stale if the fence has accepted a newer token, or the same token from another owner.
+/// The locks can be in any store. The latest ticket is kept in a key next to the data, the *fence*.
+/// That key never expires; if it is deleted or evicted, any ticket passes.
+///
+/// # Examples
 ///
 /// ```no_run
 /// # async fn example(locks: lock_core::LockClient, mut connection: redis::aio::MultiplexedConnection)
@@ -28,7 +30,7 @@ use crate::error::store_error;
 pub struct ScriptFence(Script);
 
 impl ScriptFence {
-    /// A script with this body. It has the caller's keys and arguments as `KEYS` and `ARGV`, and may
+    /// Creates a fenced script from `body`, which receives the caller's `KEYS` and `ARGV` and can
     /// return any value.
     pub fn new(body: &str) -> Self {
         let check = include_str!("lua/fence.lua");
@@ -39,18 +41,16 @@ impl ScriptFence {
         )))
     }
 
-    /// Runs the script if the key `fence` has no newer ticket, and records this one there, in one atomic
-    /// step.
+    /// Atomically checks the ticket against the key `fence`, records it and runs the script.
     ///
-    /// `keys` and `args` are one value each, or several in a slice or a tuple, or `None::<&str>`. The same
-    /// ticket passes again. In a cluster, the fence and the keys must be in the same slot, by a `{tag}` in
-    /// their names.
+    /// `keys` and `args` are each a single value, a slice, a tuple or `None::<&str>`. The same
+    /// ticket can pass any number of times. In a cluster, use a `{tag}` to put the fence and the
+    /// keys in the same slot.
     ///
     /// # Errors
     ///
-    /// * [`Error::Fenced`] when a newer token has passed, or the same one of another owner; the script
-    ///   did not run.
-    /// * [`Error::Store`] when the server or the script failed; the script may have run.
+    /// * [`Error::Fenced`] if the ticket is stale. The script did not run.
+    /// * [`Error::Store`] if the server or the script fails. The script may have run.
     ///
     /// # Cancel safety
     ///

@@ -1,14 +1,16 @@
-//! Distributed locks in Redis or Valkey: the store [`RedisLock`].
+//! The Redis and Valkey store for [distlock](https://docs.rs/distlock).
 //!
-//! Every verb is one script and one round trip. Waiters queue in the server, first come, first served. A
-//! release hands the lock to the first waiter and notifies only that one, so that nobody polls. A store
-//! has one connection for commands, and a second one for notifications while there are waiters, however
-//! many locks that concerns; in a cluster, it has these for each node.
+//! [`RedisLock`] runs each operation as one script in one round trip. Waiters queue on the server
+//! in FIFO order. A release hands the lock to the first waiter and notifies only that one, so
+//! waiters do not poll. For any number of locks, a store uses one connection for commands and,
+//! while there are waiters, one for notifications. In a cluster, it uses these per node.
 //!
-//! It needs Redis 6.2 or Valkey 7.2, or later: one server, a master with Sentinels, a cluster, or several
-//! independent servers (Redlock). What holds after a crash, a clock step or a fail-over depends on the
-//! server's settings; [`capabilities`](lock_core::DistributedLock::capabilities) reports what weakens the
-//! guarantees.
+//! It requires Redis 6.2 or Valkey 7.2 or later, as a single server, a master with Sentinels, a
+//! cluster or independent servers (Redlock). The guarantees after a crash, a clock step or a
+//! failover depend on the server's settings;
+//! [`capabilities`](lock_core::DistributedLock::capabilities) reports those that weaken them.
+//!
+//! # Examples
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -19,7 +21,7 @@
 //! let store = RedisLock::connect("redis://127.0.0.1/").await?;
 //! let client = LockClient::new(Arc::new(store));
 //! let guard = client.acquire("orders/42").await?;
-//! // ... work that nobody else may do meanwhile ...
+//! // ... critical section ...
 //! guard.release().await?;
 //! # Ok(()) }
 //! ```

@@ -21,10 +21,10 @@ use crate::{
     waiters::Waiters,
 };
 
-/// Locks in Redis or Valkey; see the [crate's page](crate).
+/// A store that keeps locks in Redis or Valkey; see the [crate documentation](crate).
 ///
-/// It needs a tokio runtime with time and I/O enabled. Connections are opened on the runtime that first
-/// needs them, and again on another one when that has ended.
+/// It requires a tokio runtime with the timer and I/O enabled. Connections are opened on the
+/// runtime that first needs them, and reopened on another if that one shuts down.
 pub struct RedisLock(Deployment);
 
 /// What has the locks.
@@ -47,44 +47,46 @@ impl fmt::Debug for RedisLock {
 }
 
 impl RedisLock {
-    /// Connects to the server of a URL with the default options.
+    /// Connects to the server at `url` with the default options.
     ///
-    /// * `redis://[user][:password@]host[:port][/database]`, also as `valkey://`
-    /// * `rediss://…` or `valkeys://…` for TLS, with the feature `tls`
-    /// * `unix:///path/to/socket[?db=1&user=…&pass=…]`
-    /// * `redis+sentinel://[user:password@]host[:port][,…]/NAME[/database]` for the master that these
-    ///   Sentinels know as `NAME`, or `redis-sentinel://…/[database]?sentinelMasterId=NAME`; `rediss…` for
-    ///   TLS to all of them. The parameters `sentinel_username` and `sentinel_password` are for Sentinels
-    ///   that require a login
-    /// * `redis-cluster://[user:password@]host[:port][,…]` for a cluster that contains these nodes;
-    ///   `rediss-cluster://…` for TLS. All nodes must be reachable at the addresses that they report
+    /// * `redis://[user][:password@]host[:port][/database]`, or `valkey://…`, for a single server.
+    /// * `rediss://…` or `valkeys://…` for TLS, with the `tls` feature.
+    /// * `unix:///path/to/socket[?db=1&user=…&pass=…]` for a Unix socket.
+    /// * `redis+sentinel://[user:password@]host[:port][,…]/NAME[/database]` or
+    ///   `redis-sentinel://…/[database]?sentinelMasterId=NAME` for the master that these Sentinels
+    ///   know as `NAME`. `rediss…` uses TLS for all of them. If the Sentinels require a login, add
+    ///   the parameters `sentinel_username` and `sentinel_password`.
+    /// * `redis-cluster://[user:password@]host[:port][,…]` for a cluster that contains these nodes,
+    ///   or `rediss-cluster://…` for TLS. All nodes must be reachable at the addresses that they
+    ///   report.
     ///
-    /// The parameter `acks=NUMBER` is [`RedisLockBuilder::acks`].
+    /// The parameter `acks=NUMBER` sets [`RedisLockBuilder::acks`].
     ///
     /// # Errors
     ///
-    /// As [`RedisLock::builder`] and [`RedisLockBuilder::connect`].
+    /// Same as [`RedisLock::builder`] and [`RedisLockBuilder::connect`].
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn connect(url: &str) -> Result<Self> {
         Self::builder(url)?.connect().await
     }
 
-    /// Options for a URL as in [`RedisLock::connect`].
+    /// Returns a builder for `url`; see [`RedisLock::connect`] for its format.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) when the URL cannot be used.
+    /// Returns [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) if the URL is invalid.
     pub fn builder(url: &str) -> Result<RedisLockBuilder> {
         RedisLockBuilder::from_url(url)
     }
 
-    /// Options for the server of an existing client, with its address, user, and TCP and TLS settings.
+    /// Returns a builder that takes its address, user, TCP and TLS settings from an existing
+    /// client.
     ///
-    /// The store opens its own connections: notifications and renewals must not queue behind the
-    /// application's commands.
+    /// The store opens its own connections, so notifications and renewals never wait behind your
+    /// commands.
     pub fn builder_with(client: Client) -> RedisLockBuilder {
         RedisLockBuilder::with_client(client)
     }

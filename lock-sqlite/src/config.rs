@@ -12,7 +12,9 @@ use url::Url;
 
 use crate::{SqliteLock, settings, store};
 
-/// The path and the settings of a [`SqliteLock`], to be opened.
+/// A builder for a [`SqliteLock`].
+///
+/// # Examples
 ///
 /// ```
 /// use std::time::Duration;
@@ -48,7 +50,8 @@ impl Default for Settings {
 }
 
 impl SqliteLockBuilder {
-    /// A store in the file at `path`, which is created when it is missing; its folder is not.
+    /// Returns a builder for the file at `path`. A missing file is created, but its directory must
+    /// exist.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {
             path: path.into(),
@@ -57,13 +60,14 @@ impl SqliteLockBuilder {
         }
     }
 
-    /// A store in this user's state folder: `distlock/locks.db` in `$XDG_STATE_HOME`, which is
-    /// `~/.local/state` when it is not set. Folders that are missing are created for this user
-    /// only.
+    /// Returns a builder for `distlock/locks.db` in the user's state directory.
+    ///
+    /// That is `$XDG_STATE_HOME`, or `~/.local/state` if it is not set. Missing directories are
+    /// created with access for this user only.
     ///
     /// # Errors
     ///
-    /// A permanent [`StoreError`] when the user has no home folder.
+    /// Returns a permanent [`StoreError`] if the user has no home directory.
     pub fn in_state_folder() -> Result<Self, StoreError> {
         let folders = etcetera::choose_base_strategy().map_err(|why| {
             StoreError::permanent("there is no home folder to keep locks in").with_source(why)
@@ -75,13 +79,15 @@ impl SqliteLockBuilder {
         })
     }
 
-    /// The store of a URL: `sqlite:///absolute/path` or `sqlite:relative/path`, with special
-    /// characters percent-encoded, or `sqlite:` for the [state folder](Self::in_state_folder).
-    /// Settings may follow: `?busy_timeout_ms=2000&poll_interval_ms=10&claim_window_ms=1900`.
+    /// Returns a builder for a SQLite URL.
+    ///
+    /// The URL is `sqlite:///absolute/path` or `sqlite:relative/path`, with special characters
+    /// percent-encoded, or just `sqlite:` for the [state directory](Self::in_state_folder). It can
+    /// end with settings: `?busy_timeout_ms=2000&poll_interval_ms=10&claim_window_ms=1900`.
     ///
     /// # Errors
     ///
-    /// A permanent [`StoreError`] that names the part it cannot use.
+    /// Returns a permanent [`StoreError`] that names the invalid part.
     pub fn from_url(url: &str) -> Result<Self, StoreError> {
         // The URL may be meant for another store, and contain a secret.
         let shown = url
@@ -128,46 +134,52 @@ impl SqliteLockBuilder {
         Ok(builder)
     }
 
-    /// Where the file is, or will be.
+    /// Returns the path of the file, which may not exist yet.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// How long a call waits while another program keeps the file locked: at most 1 minute, 3 s by
-    /// default.
+    /// Sets how long a call waits while another program has the file locked, up to 1 minute. The
+    /// default is 3 s.
     pub fn busy_timeout(mut self, timeout: Duration) -> Self {
         self.settings.busy_timeout = timeout;
         self
     }
 
-    /// How often a process with waiters checks the file, while it changes or where the system does not
-    /// report changes: between 1 ms and 1 s, 10 ms by default.
+    /// Sets how often a process with waiters polls the file, from 1 ms to 1 s. The default is
+    /// 10 ms.
+    ///
+    /// Polling happens only while the file is changing, or if the system does not report changes.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.settings.poll_interval = interval;
         self
     }
 
-    /// How long a waiter without a heartbeat keeps its queue position: between 0.1 s and 10 s, 1.9 s
-    /// by default. A killed waiter delays those behind it by this time.
+    /// Sets how long an unresponsive waiter keeps its queue position, from 0.1 s to 10 s. The
+    /// default is 1.9 s.
+    ///
+    /// A killed waiter delays the queue by this long.
     pub fn claim_window(mut self, window: Duration) -> Self {
         self.settings.claim_window = window;
         self
     }
 
-    /// How long a lock must be unused before its row may be deleted: at most 10 years, 1 day by default.
-    /// Later tokens are still larger.
+    /// Sets how long a lock must be idle before its row may be deleted, up to 10 years. The default
+    /// is 1 day.
+    ///
+    /// Later grants still get larger tokens.
     pub fn forget_after(mut self, idle: Duration) -> Self {
         self.settings.forget_after = idle;
         self
     }
 
-    /// Opens the file, and creates it or its tables when they are missing.
+    /// Opens the file, creating it and its tables if they are missing.
     ///
     /// # Errors
     ///
-    /// Permanent if a setting is out of its range, if rights are missing, or if the file is not SQLite's,
-    /// belongs to another program, is damaged or has a newer version; transient if the file stays locked
-    /// or the disk is full.
+    /// * A permanent error if a setting is out of range or permissions are missing, or if the file
+    ///   is not a SQLite database, belongs to another program, is corrupt or has a newer version.
+    /// * A transient error if the file stays locked or the disk is full.
     pub async fn open(self) -> Result<SqliteLock, StoreError> {
         self.open_boxed().await
     }

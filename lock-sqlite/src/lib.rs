@@ -1,5 +1,13 @@
-//! The embedded store of [distlock](https://docs.rs/distlock): locks in one SQLite file, for any
-//! number of processes on one machine, with nothing to install.
+//! The embedded SQLite store for [distlock](https://docs.rs/distlock).
+//!
+//! [`SqliteLock`] keeps locks in one file, for any number of processes on one machine, and needs no
+//! server. The file must be on a local disk: SQLite's write-ahead log relies on shared memory, so
+//! it does not work on a network file system or across machines.
+//!
+//! # Examples
+//!
+//! Applications pass the store to a `LockClient`, which handles waiting, renewal and cleanup. This
+//! example calls it directly:
 //!
 //! ```
 //! use lock_core::{Asker, Attempt, Claim, DistributedLock, HoldId, OwnerId, Ttl};
@@ -22,11 +30,6 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(()) })?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
-//!
-//! Applications pass the store to a `LockClient`, which waits, renews and cleans up.
-//!
-//! The file must be on a local disk: SQLite's write-ahead log needs memory that all processes
-//! share, so a network file system or two machines on one file do not work.
 
 mod claims;
 mod config;

@@ -41,12 +41,13 @@ use crate::{
     version,
 };
 
-/// Locks in one SQLite file, for the processes of one machine.
+/// A store that keeps locks in one SQLite file, for the processes of one machine.
 ///
-/// It needs a tokio runtime with time enabled where its futures are awaited. All handles of a
-/// process on one file know each other's waiters, even on different runtimes.
+/// Its futures must run on a tokio runtime with the timer enabled. Within a process, all handles to
+/// one file know each other's waiters, even across runtimes.
 ///
-/// It has one connection to write and one to read, for any number of locks and waiters.
+/// It uses one connection for writing and one for reading, regardless of the number of locks and
+/// waiters.
 #[derive(Debug)]
 pub struct SqliteLock {
     pub(crate) settings: Settings,
@@ -79,30 +80,30 @@ const FORGET_WAITER_MS: i64 = 60_000;
 const ATTEMPTS: u32 = 4;
 
 impl SqliteLock {
-    /// Opens the store of a URL, see [`SqliteLockBuilder::from_url`].
+    /// Opens the store at `url`; see [`SqliteLockBuilder::from_url`] for its format.
     ///
     /// # Errors
     ///
-    /// As [`SqliteLockBuilder::from_url`] and [`SqliteLockBuilder::open`].
+    /// Same as [`SqliteLockBuilder::from_url`] and [`SqliteLockBuilder::open`].
     pub async fn connect(url: &str) -> Result<Self, StoreError> {
         SqliteLockBuilder::from_url(url)?.open().await
     }
 
-    /// Opens the file at `path`, which is created when it is missing.
+    /// Opens the file at `path`, creating it if it is missing.
     ///
     /// # Errors
     ///
-    /// As [`SqliteLockBuilder::open`].
+    /// Same as [`SqliteLockBuilder::open`].
     pub async fn open(path: impl Into<PathBuf>) -> Result<Self, StoreError> {
         Self::builder(path).open().await
     }
 
-    /// A store in the file at `path`, to change a setting before it is opened.
+    /// Returns a builder for the file at `path`.
     pub fn builder(path: impl Into<PathBuf>) -> SqliteLockBuilder {
         SqliteLockBuilder::new(path)
     }
 
-    /// The file, as an absolute path.
+    /// Returns the absolute path of the file.
     pub fn path(&self) -> &Path {
         &self.file.path
     }

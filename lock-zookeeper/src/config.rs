@@ -10,7 +10,9 @@ use url::Url;
 use crate::tls::{Certificates, Tls};
 use crate::{ZooKeeperLock, settings};
 
-/// Options for a [`ZooKeeperLock`]; from [`ZooKeeperLock::builder`].
+/// A builder for a [`ZooKeeperLock`], returned by [`ZooKeeperLock::builder`].
+///
+/// # Examples
 ///
 /// ```
 /// use std::time::Duration;
@@ -113,36 +115,39 @@ impl ZooKeeperLockBuilder {
         })
     }
 
-    /// The node that all locks are below; `distlock` by default. It is 1 to 100 bytes that ZooKeeper accepts as the
-    /// name of a node. Stores with different prefixes do not see each other's locks.
+    /// Sets the parent node of all locks. The default is `distlock`.
+    ///
+    /// It must be a valid node name of 1 to 100 bytes. Locks with different prefixes are isolated.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.prefix = prefix.into();
         self
     }
 
-    /// How long one request may take, connecting included; 3 s by default, above zero.
+    /// Sets the timeout for one request, including connecting. The default is 3 s, and it must be
+    /// greater than zero.
     pub fn operation_timeout(mut self, limit: Duration) -> Self {
         self.operation_timeout = limit;
         self
     }
 
-    /// The authorities to trust instead of the system's, in PEM form. For `zks://` URLs.
+    /// Sets the PEM-encoded CA certificates to trust instead of the system roots, for `zks://`
+    /// URLs.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`] when the URL is not for TLS. The certificates are checked by
-    /// [`connect`](Self::connect), before anything is sent.
+    /// Returns [`Error::InvalidConfig`] if the URL does not use TLS. [`connect`](Self::connect)
+    /// validates the certificates before it sends anything.
     #[cfg(feature = "tls")]
     pub fn ca_certificate(mut self, pem: impl Into<String>) -> Result<Self> {
         self.secure()?.authorities = Some(pem.into());
         Ok(self)
     }
 
-    /// The client's own certificate and its key, in PEM form. For `zks://` URLs.
+    /// Sets the PEM-encoded client certificate and its key, for `zks://` URLs.
     ///
     /// # Errors
     ///
-    /// As [`ca_certificate`](Self::ca_certificate).
+    /// Same as [`ca_certificate`](Self::ca_certificate).
     #[cfg(feature = "tls")]
     pub fn identity(
         mut self,
@@ -162,19 +167,19 @@ impl ZooKeeperLockBuilder {
             })
     }
 
-    /// Connects, and asks for the shortest possible lease.
+    /// Connects, and determines the minimum TTL that the ensemble supports.
     ///
-    /// For a `zks://` URL rustls needs a cryptography provider for the whole process: `ring` is installed unless
-    /// there is one. To use another one, install it before.
+    /// For a `zks://` URL, rustls needs a process-wide crypto provider. This installs `ring` if
+    /// there is none; to use another provider, install it first.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`] for options that are out of range, and certificates that cannot be used;
-    /// [`Error::Store`] when no member can be reached, or the login is refused.
+    /// * [`Error::InvalidConfig`] if an option is out of range or a certificate is invalid.
+    /// * [`Error::Store`] if no member is reachable or the login is rejected.
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn connect(self) -> Result<ZooKeeperLock> {
         self.connect_boxed().await
     }

@@ -1,10 +1,12 @@
-//! Distributed locks in ZooKeeper: the store [`ZooKeeperLock`].
+//! The ZooKeeper store for [distlock](https://docs.rs/distlock).
 //!
-//! A claim is an ephemeral sequential node below the node of its lock, and the first one holds it. Each
-//! waiter watches the one before it, so that a release wakes one process. Locks with the same ttl share a
-//! session, which this store keeps alive on a thread of its own.
+//! [`ZooKeeperLock`] keeps each lock request in an ephemeral sequential node under the lock's node,
+//! and the first one holds the lock. Each waiter watches its predecessor, so a release wakes one
+//! process. Locks with the same TTL share a session, which a background thread keeps alive.
 //!
-//! It needs ZooKeeper 3.5 or newer.
+//! It requires ZooKeeper 3.5 or later.
+//!
+//! # Examples
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -15,7 +17,7 @@
 //! let store = ZooKeeperLock::connect("zk://zk1,zk2,zk3").await?;
 //! let client = LockClient::new(Arc::new(store));
 //! let guard = client.acquire("orders/42").await?;
-//! // ... work that nobody else may do meanwhile ...
+//! // ... critical section ...
 //! guard.release().await?;
 //! # Ok(()) }
 //! ```

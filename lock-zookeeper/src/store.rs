@@ -32,7 +32,7 @@ use crate::{
     view::read_data,
 };
 
-/// Locks in ZooKeeper; see the [crate's page](crate).
+/// A store that keeps locks in ZooKeeper; see the [crate documentation](crate).
 #[derive(Debug)]
 pub struct ZooKeeperLock {
     shared: Arc<Shared>,
@@ -55,25 +55,25 @@ pub(crate) struct Shared {
 impl ZooKeeperLock {
     /// Connects to an ensemble with the default options.
     ///
-    /// The URL is `zk://[user:password@]host[:port][,host[:port]…][/path]`, with the path of a node that the locks
-    /// are below.
+    /// The URL is `zk://[user:password@]host[:port][,host[:port]…][/path]`, where the optional path
+    /// is the node under which locks are kept.
     ///
     /// # Errors
     ///
-    /// As [`ZooKeeperLock::builder`] and [`ZooKeeperLockBuilder::connect`].
+    /// Same as [`ZooKeeperLock::builder`] and [`ZooKeeperLockBuilder::connect`].
     ///
     /// # Cancel safety
     ///
-    /// May be dropped at any time.
+    /// This method is cancel safe.
     pub async fn connect(url: &str) -> Result<Self> {
         Self::builder(url)?.connect().await
     }
 
-    /// Options for the ensemble of a URL, as for [`ZooKeeperLock::connect`].
+    /// Returns a builder for `url`; see [`ZooKeeperLock::connect`] for its format.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) when the URL cannot be used.
+    /// Returns [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) if the URL is invalid.
     pub fn builder(url: &str) -> Result<ZooKeeperLockBuilder> {
         ZooKeeperLockBuilder::from_url(url)
     }

@@ -45,18 +45,21 @@ const REGROUP_PAUSE: Duration = Duration::from_millis(2);
 /// For how many tries a queued reader keeps its place while a store is missing.
 const REGROUP_TRIES_IN_PLACE: u32 = 3;
 
-/// A lock in several independent stores, held while more than half of them grant it: the method known
-/// as Redlock.
+/// A store that holds a lock while a majority of independent stores grant it, as in the Redlock
+/// algorithm.
 ///
-/// The first store that answers orders the claims: it has the queue, and only a claim that it grants asks
-/// the other stores. So nobody takes votes from the first in the queue. All stores use the token of this
-/// grant, so that every later majority has a larger one.
+/// The first store that responds keeps the queue, and only a request that it grants is sent to the
+/// others. No request can therefore take votes from the first waiter. All stores adopt that grant's
+/// token, so every later majority has a larger one.
 ///
-/// The stores must implement [`DistributedLock::try_acquire_above`], as Redis and the memory store do. Without
-/// a majority of such stores, an acquisition fails with [`StoreErrorKind::NotSupported`] and holds nothing.
+/// The stores must implement [`DistributedLock::try_acquire_above`], as Redis and the memory store
+/// do. Without a majority of such stores, an acquisition fails with
+/// [`StoreErrorKind::NotSupported`] and holds nothing.
 ///
-/// It is safe as long as the clocks of the stores run steadily and the stores forget no locks: one that has
-/// lost its data must not answer before the longest lease has ended.
+/// It is safe as long as the stores' clocks run steadily and the stores forget no locks. A store
+/// that has lost its data must not respond until the longest lease has expired.
+///
+/// # Examples
 ///
 /// ```
 /// use std::sync::Arc;
@@ -92,11 +95,12 @@ impl Member {
 }
 
 impl Majority {
-    /// Locks in these stores: at least three. All clients must have the same ones in the same order.
+    /// Combines at least three stores. All clients must use the same stores in the same order.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidConfig`] when there are fewer: of two stores, neither may fail.
+    /// Returns [`Error::InvalidConfig`] for fewer than three stores, which could not tolerate a
+    /// failure.
     pub fn new(stores: impl IntoIterator<Item = Arc<dyn DistributedLock>>) -> Result<Self, Error> {
         let members: Vec<_> = stores
             .into_iter()

@@ -23,10 +23,12 @@ use crate::{
     Renewal, SharedAttempt, SharedRenewal, Sharing, StoreError, SystemClock, TokenSource,
 };
 
-/// Locks in the memory of this process, for tests and for programs of one process.
+/// An in-memory store, for tests and single-process programs.
 ///
-/// [`MemoryLock::handle`] and [`dedicated`](DistributedLock::dedicated) give more handles on the
-/// same locks, as other processes would have on a server.
+/// [`MemoryLock::handle`] and [`dedicated`](DistributedLock::dedicated) return further handles to
+/// the same locks, which can stand in for other processes.
+///
+/// # Examples
 ///
 /// ```
 /// use std::sync::Arc;
@@ -53,12 +55,12 @@ impl Default for MemoryLock {
 }
 
 impl MemoryLock {
-    /// An empty store on the machine's clock.
+    /// Creates an empty store that uses the system clock.
     pub fn new() -> Self {
         Self::with_clock(Arc::new(SystemClock))
     }
 
-    /// An empty store on a clock of your own, such as a [`ManualClock`](crate::ManualClock).
+    /// Creates an empty store that uses `clock`, such as a [`ManualClock`](crate::ManualClock).
     pub fn with_clock(clock: Arc<dyn Clock>) -> Self {
         Self {
             shared: Arc::new(Shared {
@@ -69,7 +71,7 @@ impl MemoryLock {
         }
     }
 
-    /// Another handle on the same locks.
+    /// Returns another handle to the same locks.
     pub fn handle(&self) -> Self {
         Self {
             shared: self.shared.clone(),
