@@ -202,7 +202,8 @@ mod tests {
         assert!(options(false, &[]).accept(&warning));
         assert!(!options(true, &["eviction"]).accept(&warning));
         assert!(options(true, &["eviction", "persistence"]).accept(&warning));
-        let failure = Finding::failure("persistence", "the disk is full", "no lock can be taken");
+        let failure =
+            Finding::failure("persistence", "the disk is full", "no lock can be acquired");
         assert!(!options(false, &["persistence"]).accept(&failure));
     }
 }

@@ -40,7 +40,7 @@ impl Failure {
     /// A stream has ended, or does not answer.
     pub(crate) fn silent() -> Self {
         Self {
-            error: StoreError::transient("the stream ended, or gave no sign of life"),
+            error: StoreError::transient("the stream ended or stopped responding"),
             recovery: Recovery::NextMember,
         }
     }
@@ -85,7 +85,7 @@ impl From<Error> for Failure {
             _ => (
                 Permanent,
                 Recovery::GiveUp,
-                "the connection is set up wrongly",
+                "the connection is misconfigured",
             ),
         };
         Self {
@@ -138,7 +138,7 @@ const CODES: &[(&[i32], Meaning)] = &[
     // Deadline exceeded, resource exhausted.
     (&[4, 8], (Transient, Recovery::NextMember, "the member could not answer in time")),
     (&[16], (Permanent, Recovery::Authenticate, "the server refused the user")),
-    (&[7], (Permanent, Recovery::GiveUp, "the user lacks a right on the keys of the prefix")),
+    (&[7], (Permanent, Recovery::GiveUp, "the user lacks a permission on the keys of the prefix")),
     (&[12], (NotSupported, Recovery::GiveUp, "the server does not support the request")),
     (&[5], (Permanent, Recovery::GiveUp, "the server did not find it")),
 ];

@@ -168,7 +168,7 @@ impl Handle {
         };
         let limit = self.connection.cluster().operation_timeout();
         if timeout(limit, revoked).await.is_err() {
-            tracing::debug!("some leases were not revoked; they end by themselves");
+            tracing::debug!("some leases were not revoked; they will expire");
         }
         self.connection.close();
     }

@@ -57,7 +57,7 @@ pub(crate) async fn findings(
         Ok(status) => Some(status),
         Err(why) if why.error.to_string().contains("no leader") => {
             let why = why.error.to_string();
-            let meaning = "locks cannot be taken, and held ones end, until there is one";
+            let meaning = "locks cannot be acquired, and held ones expire, until there is one";
             return Ok(vec![Finding::failure("leader", why, meaning)]);
         }
         Err(why) if why.error.is_transient() => return Err(why.error),
@@ -111,10 +111,10 @@ fn alarms(errors: &[String]) -> Vec<Finding> {
     let failure = |error: &String| {
         let meaning = match error {
             e if e.contains("NOSPACE") => {
-                "no lock can be taken; compact and defragment, raise the quota, disarm the alarm"
+                "no lock can be acquired; compact and defragment, raise the quota, disarm the alarm"
             }
             e if e.contains("CORRUPT") => "nothing is guaranteed; replace the damaged member",
-            _ => "locks cannot be taken until it has passed",
+            _ => "locks cannot be acquired until it clears",
         };
         Finding::failure("alarm", format!("the server reports {error}"), meaning)
     };

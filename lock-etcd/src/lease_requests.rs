@@ -123,7 +123,7 @@ pub(crate) async fn revoke_all(connection: &Connection, leases: Vec<i64>) {
     let mut revokes = revokes.buffer_unordered(32);
     while let Some(revoked) = revokes.next().await {
         if let Err(why) = revoked {
-            tracing::debug!(%why, "a lease was not revoked; it ends by itself");
+            tracing::debug!(%why, "a lease was not revoked; it will expire");
         }
     }
 }

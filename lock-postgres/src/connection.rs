@@ -538,7 +538,7 @@ impl Session {
         .bind(started.clone());
         match self.rows(query).await?.first() {
             Some(row) if !row.try_get::<bool, _>(0)? => Err(sqlx::Error::Protocol(
-                "the server process does not end".into(),
+                "the server process does not terminate".into(),
             )),
             _ => Ok(()),
         }

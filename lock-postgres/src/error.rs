@@ -36,7 +36,7 @@ pub(crate) fn store_error(error: sqlx::Error) -> StoreError {
         ),
         sqlx::Error::PoolTimedOut => (
             StoreErrorKind::Transient,
-            "no connection within the time-out".to_owned(),
+            "no connection within the timeout".to_owned(),
         ),
         sqlx::Error::Protocol(_) => (
             StoreErrorKind::Transient,
@@ -110,7 +110,7 @@ fn meaning(code: &str) -> (StoreErrorKind, &'static str) {
         "57P05" => (Transient, "the connection was idle for too long: "),
         "57014" => (
             Transient,
-            "cancelled by an administrator or by statement_timeout: ",
+            "canceled by an administrator or by statement_timeout: ",
         ),
         "55P03" => (Transient, "another session has locked a table: "),
         "53300" => (Transient, "too many connections: "),
@@ -128,7 +128,7 @@ fn meaning(code: &str) -> (StoreErrorKind, &'static str) {
         ),
         "42501" => (
             Permanent,
-            "the role lacks a right (as the owner run lock-postgres/sql/schema.sql, then GRANT USAGE \
+            "the role lacks a permission (as the owner run lock-postgres/sql/schema.sql, then GRANT USAGE \
              ON SCHEMA and SELECT, INSERT, UPDATE, DELETE ON its tables): ",
         ),
         "28000" | "28P01" => (Permanent, "the server refuses the user: "),

@@ -117,13 +117,13 @@ fn durability(facts: &ServerFacts) -> Vec<Finding> {
         warn(
             "replication",
             "synchronous_commit waits until the standbys have written, not until it is on their disks",
-            "a fail-over may lose locks if the standby's machine crashes as well",
+            "a failover may lose locks if the standby's machine crashes as well",
         );
     } else if facts.synchronous_standbys && !facts.waits_for_standbys() {
         warn(
             "replication",
             "synchronous_commit does not wait for the standbys",
-            "a fail-over may lose locks",
+            "a failover may lose locks",
         );
     }
     findings
@@ -225,6 +225,6 @@ async fn rights(connector: &Connector, session: &mut Session) -> Result<Finding,
     Ok(Finding::failure(
         "rights",
         format!("the role {role} lacks {missing}"),
-        "locks cannot be taken, and perhaps not inspected",
+        "locks cannot be acquired, and perhaps not inspected",
     ))
 }

@@ -49,7 +49,7 @@ impl Names {
             || self.prefix.len() > 40
         {
             return invalid(format!(
-                "the table prefix {:?} is not a word of 1 to 40 lower-case ASCII letters, digits \
+                "the table prefix {:?} is not a word of 1 to 40 lowercase ASCII letters, digits \
                  and underscores",
                 self.prefix
             ));

@@ -73,7 +73,7 @@ pub(crate) async fn hosts(connector: &Connector) -> Vec<Finding> {
             Seen::Nothing(why) => findings.push(Finding::warning(
                 "hosts",
                 format!("{host} cannot be used: {why}"),
-                "after a fail-over to it, no lock could be granted or renewed",
+                "after a failover to it, no lock could be granted or renewed",
             )),
         }
     }
@@ -154,30 +154,30 @@ pub(crate) async fn standbys(
         (0, _) if connector.primary.can_move() => Some(Finding::warning(
             "replication",
             "no standby follows this server",
-            "a fail-over to another host loses the locks that it has not received",
+            "a failover to another host loses the locks that it has not received",
         )),
         (0, _) => None,
         // Whatever is hidden, the server answers no commit before a synchronous standby has it.
         _ if hidden > 0 && session.facts.waits_for_standbys() => Some(Finding::ok(
             "replication",
-            "a synchronous standby has every lock before it is granted; a fail-over to that one keeps it",
+            "a synchronous standby has every lock before it is granted; a failover to that one keeps it",
         )),
         _ if hidden > 0 => Some(Finding::note(
             "replication",
             format!("the role {role} may not see how this server is replicated (standbys: {all})"),
-            "a fail-over to an asynchronous standby may lose the last locks; GRANT pg_read_all_stats to \
+            "a failover to an asynchronous standby may lose the last locks; GRANT pg_read_all_stats to \
              find out",
         )),
         (_, 0) => Some(Finding::warning(
             "replication",
             format!("replication is asynchronous (standbys: {all})"),
-            "a fail-over may lose the last locks, and then there are two holders until the older one's next \
+            "a failover may lose the last locks, and then there are two holders until the older one's next \
              renewal",
         )),
         _ if session.facts.waits_for_standbys() => Some(Finding::ok(
             "replication",
             format!(
-                "{synchronous} of {all} standbys are synchronous; a fail-over to \
+                "{synchronous} of {all} standbys are synchronous; a failover to \
                  {successor} keeps every lock"
             ),
         )),

@@ -304,7 +304,7 @@ impl Cluster {
                 Err(why) => cluster.push(Finding::failure(
                     "cluster",
                     why.to_string(),
-                    "its locks can neither be taken nor renewed",
+                    "its locks can neither be acquired nor renewed",
                 )),
             }
         }
@@ -314,7 +314,7 @@ impl Cluster {
             missing => Finding::failure(
                 "cluster",
                 format!("slots without a node: {missing}"),
-                "their locks can neither be taken nor renewed",
+                "their locks can neither be acquired nor renewed",
             ),
         });
         let mut findings = merge(&found, mark);

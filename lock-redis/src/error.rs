@@ -105,7 +105,7 @@ pub(crate) fn store_error(error: &RedisError) -> StoreError {
         ErrorKind::Io => return StoreError::transient(format!("the connection broke: {error}")),
         ErrorKind::Parse | ErrorKind::UnexpectedReturnType => (
             StoreErrorKind::Transient,
-            "the server sent something that is no Redis reply",
+            "the server sent an invalid Redis reply",
         ),
         ErrorKind::AuthenticationFailed => (
             StoreErrorKind::Permanent,
@@ -131,7 +131,7 @@ fn meaning(code: &str) -> (StoreErrorKind, &'static str) {
         "LOADING" => (Transient, "the server is still loading its data"),
         "READONLY" => (
             Transient,
-            "the server is a read-only replica; a fail-over may be in progress",
+            "the server is a read-only replica; a failover may be in progress",
         ),
         "MASTERDOWN" => (Transient, "the replica has lost its master"),
         "BUSY" | "UNKILLABLE" => (Transient, "a script keeps the server busy"),
@@ -169,7 +169,7 @@ fn meaning(code: &str) -> (StoreErrorKind, &'static str) {
         "NOSCRIPT" => (Transient, "the server does not know the script"),
         "NOAUTH" => (Permanent, "the server requires a password"),
         "WRONGPASS" => (Permanent, "the server refused the user or the password"),
-        "NOPERM" => (Permanent, "the user lacks a right on the server"),
+        "NOPERM" => (Permanent, "the user lacks a permission on the server"),
         "WRONGTYPE" => (
             Permanent,
             "a key of the lock has another type, and is left alone",

@@ -377,12 +377,12 @@ impl<'a> Setup<'a> {
             _ if acks > 0 => Finding::warning(
                 "replication",
                 format!("{acks} of {replicas} replicas acknowledge each lock"),
-                "a fail-over to another one can lose the last locks, and they can be granted again",
+                "a failover to another one can lose the last locks, and they can be granted again",
             ),
             _ => Finding::warning(
                 "replication",
                 format!("replication is asynchronous (replicas: {replicas})"),
-                "a fail-over can lose the last locks, and they can be granted again",
+                "a failover can lose the last locks, and they can be granted again",
             ),
         })
     }

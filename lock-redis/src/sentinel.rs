@@ -178,7 +178,7 @@ impl Sentinels {
         });
         if is_older {
             return Err(StoreError::transient(format!(
-                "only {count} of {} Sentinels answer, and they have missed the last fail-over",
+                "only {count} of {} Sentinels answer, and they have missed the last failover",
                 self.0.clients.len()
             )));
         }
@@ -198,7 +198,7 @@ impl Sentinels {
             Finding::warning(
                 "sentinel",
                 what,
-                "a fail-over needs a majority of the Sentinels; name all of them",
+                "a failover needs a majority of the Sentinels; name all of them",
             )
         }
     }

@@ -310,7 +310,7 @@ impl Server {
         };
         match role.first().and_then(record::text) {
             Some("slave") => Err(StoreError::transient(format!(
-                "the server at {self} is a read-only replica; a fail-over may be in progress: READONLY"
+                "the server at {self} is a read-only replica; a failover may be in progress: READONLY"
             ))),
             Some("sentinel") => Err(StoreError::new(
                 StoreErrorKind::NotSupported,

@@ -70,7 +70,7 @@ impl SqliteLockBuilder {
     /// Returns a permanent [`StoreError`] if the user has no home directory.
     pub fn in_state_folder() -> Result<Self, StoreError> {
         let folders = etcetera::choose_base_strategy().map_err(|why| {
-            StoreError::permanent("there is no home folder to keep locks in").with_source(why)
+            StoreError::permanent("there is no home directory to keep locks in").with_source(why)
         })?;
         let state = folders.state_dir().unwrap_or_else(|| folders.data_dir());
         Ok(Self {
@@ -224,7 +224,7 @@ fn create_private(folder: &Path) -> Result<(), StoreError> {
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
     builder.recursive(true).create(folder).map_err(|why| {
-        StoreError::permanent(format!("cannot create the folder {}", folder.display()))
+        StoreError::permanent(format!("cannot create the directory {}", folder.display()))
             .with_source(why)
     })
 }

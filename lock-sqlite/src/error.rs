@@ -79,11 +79,11 @@ fn meaning(code: i32) -> (StoreErrorKind, &'static str) {
         FULL => (Transient, "the disk or the file is full"),
         IOERR => (Transient, "the disk failed"),
         NOMEM | INTERRUPT | PROTOCOL | SCHEMA => (Transient, "SQLite could not do it now"),
-        READONLY => (Permanent, "it, or its folder, cannot be written"),
+        READONLY => (Permanent, "it, or its directory, cannot be written"),
         PERM | AUTH => (Permanent, "access is refused"),
         CANTOPEN => (
             Permanent,
-            "it cannot be opened or created; check that its folder exists and can be written",
+            "it cannot be opened or created; check that its directory exists and can be written",
         ),
         CORRUPT => (Permanent, "it is damaged"),
         NOTADB => (

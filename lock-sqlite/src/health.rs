@@ -52,7 +52,7 @@ pub(crate) async fn findings(file: &File, reader: &Connection) -> Result<Vec<Fin
         Err(why) => Finding::failure(
             "rights",
             format!("this user may not write the file ({why})"),
-            "locks can be looked at, but not taken",
+            "locks can be inspected, but not acquired",
         ),
     });
     Ok(findings)

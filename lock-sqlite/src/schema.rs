@@ -117,7 +117,7 @@ fn check_rights(file: &File) -> Result<(), StoreError> {
     match disk::may_write(&file.path) {
         Err(why) if why.kind() != io::ErrorKind::NotFound && folder_is_open => {
             Err(StoreError::permanent(format!(
-                "lock file {}: this user may not write it; to see its locks, be a user who may",
+                "lock file {}: this user may not write it; inspecting its locks also requires write permission",
                 file.path.display()
             ))
             .with_source(why))

@@ -152,7 +152,7 @@ impl SqliteLock {
             .bind(claim.key.as_str().to_owned())
             .bind(claim.hold.to_string());
         if let Err(error) = self.writer.rows(statement).await {
-            tracing::warn!(%error, key = %claim.key, "a granted claim is still in the queue");
+            tracing::warn!(%error, key = %claim.key, "a granted request is still in the queue");
         }
     }
 

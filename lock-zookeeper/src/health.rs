@@ -38,7 +38,7 @@ pub(crate) async fn findings(session: &Client) -> Result<Vec<Finding>, StoreErro
         None => Finding::note(
             "members",
             "the user may not read how many members vote",
-            "with less than three no machine may fail",
+            "with fewer than three, no machine may fail",
         ),
         Some(few @ 0..3) => Finding::warning(
             "members",
@@ -51,7 +51,7 @@ pub(crate) async fn findings(session: &Client) -> Result<Vec<Finding>, StoreErro
     let shortest = Finding::note(
         "sessions",
         format!("the shortest session takes {length:?}"),
-        "a holder that dies keeps its locks for so long at least, whatever their ttl",
+        "a holder that dies keeps its locks for at least this long, regardless of their TTL",
     );
     Ok(vec![members, shortest])
 }

@@ -52,7 +52,7 @@ impl Certificates {
         roots.add_parsable_certificates(certificates(authorities)?);
         let config = ClientConfig::builder().with_root_certificates(roots);
         let options = TlsOptions::new().with_pem_ca(authorities);
-        let mut options = options.map_err(|why| format!("the authorities to trust: {why}"))?;
+        let mut options = options.map_err(|why| format!("the CA certificates: {why}"))?;
         let config = match &self.identity {
             Some((certificate, key)) => {
                 let unusable = |why: String| format!("the key of the certificate: {why}");
@@ -85,7 +85,7 @@ fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
 fn system_authorities() -> Result<String, String> {
     let found = rustls_native_certs::load_native_certs();
     if found.certs.is_empty() {
-        return Err("the system has no authorities to trust; name one".to_owned());
+        return Err("the system has no trusted CA certificates; specify one".to_owned());
     }
     let pem = found.certs.iter().map(|certificate| {
         let text = BASE64_STANDARD.encode(certificate);

@@ -268,7 +268,7 @@ async fn missing_rights_are_permanent() {
             matches!(&why, Error::Store { .. }) && !why.is_retryable(),
             "{why}"
         );
-        assert!(why.to_string().contains("right"), "{why}");
+        assert!(why.to_string().contains("lacks a permission"), "{why}");
     }
 }
 

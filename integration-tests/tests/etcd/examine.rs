@@ -56,5 +56,5 @@ async fn an_alarm_is_found() {
     let found = about(&store, "alarm").await;
     assert_eq!(found[0].severity, Severity::Failure);
     assert!(found[0].what.contains("NOSPACE"), "{found:?}");
-    assert!(found[0].meaning.contains("no lock can be taken"));
+    assert!(found[0].meaning.contains("no lock can be acquired"));
 }

@@ -368,7 +368,7 @@ async fn time_outs_of_the_administrator() {
         loop {
             let why = store.renew(&a).await.unwrap_err();
             assert!(why.is_transient(), "{why}");
-            if why.to_string().contains("cancelled") {
+            if why.to_string().contains("canceled") {
                 break;
             }
         }

@@ -109,7 +109,7 @@ async fn a_role_without_ddl() {
     let store = place.builder_at(&url).connect().await.unwrap();
     let why = store.try_acquire(&claim("k", 1_000)).await.unwrap_err();
     assert_eq!(why.kind(), StoreErrorKind::Permanent, "{why}");
-    assert!(why.to_string().contains("right"), "{why}");
+    assert!(why.to_string().contains("lacks a permission"), "{why}");
 
     server
         .sql(&format!(

@@ -190,7 +190,10 @@ async fn missing_rights_are_permanent() {
     server.command(&[
         "ACL", "SETUSER", "mute", "on", ">pw", "~*", "&*", "+@all", "-eval", "-evalsha",
     ]);
-    for (user, needle) in [("other", "right"), ("mute", "right")] {
+    for (user, needle) in [
+        ("other", "lacks a permission"),
+        ("mute", "lacks a permission"),
+    ] {
         let store = open(&format!("redis://{user}:pw@{}", server.address())).await;
         let (kind, text) = kind_and_text(store.try_acquire(&claim("l")).await);
         assert_eq!(kind, StoreErrorKind::Permanent, "{text}");

@@ -198,7 +198,7 @@ async fn foreign_files_are_left_alone() {
         .await
         .unwrap_err();
     assert_eq!(missing.kind(), StoreErrorKind::Permanent);
-    assert!(missing.to_string().contains("folder"), "{missing}");
+    assert!(missing.to_string().contains("directory"), "{missing}");
 }
 
 /// A damaged file is an error, not an empty store; so are values of other programs.
