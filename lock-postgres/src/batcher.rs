@@ -330,16 +330,11 @@ impl Batcher {
     }
 
     /// The pause before a request is repeated that has found the row of its lock locked for `age`. Many sessions
-    /// may compete for the row: those that join or leave the queue back off, so that handovers get through.
+    /// may compete for the row: those that join the queue back off, so that handovers and withdrawals get through.
     fn locked_pause(&self, request: &Request, age: Duration) -> Duration {
         const MS: Duration = Duration::from_millis(1);
-        let waiter = request.hold().and_then(|hold| self.waiters.is_queued(hold));
-        let may_wait = match request.verb {
-            Verb::Acquire => waiter == Some(false),
-            Verb::Release => waiter.is_some(),
-            _ => false,
-        };
-        if may_wait {
+        let is_queued = request.hold().and_then(|hold| self.waiters.is_queued(hold));
+        if request.verb == Verb::Acquire && is_queued == Some(false) {
             (age * 2).clamp(2 * MS, 400 * MS)
         } else {
             (age / 4).clamp(2 * MS, 50 * MS)

@@ -185,6 +185,17 @@ impl PostgresLock {
         })
     }
 
+    /// Whether the claim's owner neither holds the lock nor waits for it. The client repeats a withdrawal in case an
+    /// attempt is applied late; unlike a release, this read does not compete for the row of the lock.
+    async fn is_absent(&self, claim: &Claim) -> Result<bool, StoreError> {
+        let Some(info) = self.inspect(&claim.key).await? else {
+            return Ok(true);
+        };
+        let holder = info.holder.map(|holder| holder.owner);
+        let mut owners = info.waiters.iter().map(|waiter| waiter.owner).chain(holder);
+        Ok(!owners.any(|owner| owner == claim.owner || owner == OwnerId::GROUP))
+    }
+
     fn may_be_member(&self, claim: &Claim) -> bool {
         self.capabilities.sharing == Sharing::Full && may_be_member(claim)
     }
@@ -320,8 +331,20 @@ impl DistributedLock for PostgresLock {
     }
 
     async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        if self.waiters.was_withdrawn(claim.hold) && self.is_absent(claim).await? {
+            return Ok(Release::NotHeld);
+        }
         let request = Request::new(Verb::Release, claim.clone());
-        match self.task.request(request, Delay::None).await? {
+        let answer = self.task.request(request, Delay::None).await?;
+        if claim.queue
+            && matches!(
+                answer,
+                Answer::Release(Release::Withdrawn | Release::NotHeld)
+            )
+        {
+            self.waiters.note_withdrawn(claim.hold);
+        }
+        match answer {
             Answer::Release(Release::NotHeld) if self.may_be_member(claim) => {
                 self.groups.leave(claim).await
             }

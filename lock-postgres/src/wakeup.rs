@@ -1,7 +1,7 @@
 //! The waiters of this process, and the connection on which they are notified.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -31,7 +31,9 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
     waiters: Mutex<HashMap<HoldId, Waiter>>,
-    /// How many of them are certainly in the queue.
+    /// The last waiters that were withdrawn, oldest first.
+    withdrawn: Mutex<VecDeque<HoldId>>,
+    /// How many waiters are certainly in the queue.
     waiting: AtomicUsize,
     /// Wakes the batcher: a waiter was notified, or a heartbeat has become urgent.
     changed: Notify,
@@ -84,6 +86,20 @@ impl Waiters {
         {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
         }
+    }
+
+    /// Records that a release has found the claim in the queue, or nowhere.
+    pub(crate) fn note_withdrawn(&self, hold: HoldId) {
+        const REMEMBERED: usize = 64;
+        let mut withdrawn = self.withdrawn.lock();
+        if withdrawn.len() == REMEMBERED {
+            withdrawn.pop_front();
+        }
+        withdrawn.push_back(hold);
+    }
+
+    pub(crate) fn was_withdrawn(&self, hold: HoldId) -> bool {
+        self.withdrawn.lock().contains(&hold)
     }
 
     /// Notifies a waiter that it may try again.
