@@ -99,8 +99,9 @@ impl Acquire {
 
     /// Sets how many permits of a semaphore to acquire. The default and minimum is 1.
     ///
-    /// Any other value requires a [`limit`](Self::limit). Requesting more permits than exist takes
-    /// them all. See [Sharing a lock](Self#sharing-a-lock) for an example.
+    /// Any other value requires a [`limit`](Self::limit). The permits are capped by that limit, even
+    /// if [`set_limit`](LockClient::set_limit) has set a larger one, and then by the override.
+    /// See [Sharing a lock](Self#sharing-a-lock) for an example.
     pub fn permits(mut self, permits: u32) -> Self {
         self.permits = permits;
         self

@@ -27,12 +27,13 @@ const MAX_NOTIFIED: usize = 8;
 const NOTIFY_TRIES: usize = 3;
 
 type Answer<T> = Result<T, StoreError>;
+type Loaded = Answer<(LockState, Version)>;
 
 /// Reads and writes the rows of shared locks. Concurrent reads share a statement, and so do writes.
 #[derive(Debug)]
 pub(crate) struct GroupRows {
     task: Arc<ConnectionTask>,
-    loads: KeyBatcher<(), (LockKey, Option<Focus>), Answer<(LockState, Version)>>,
+    loads: KeyBatcher<(), (LockKey, Option<Focus>), Loaded>,
     writes: KeyBatcher<(), Write, Answer<(Written, bool)>>,
 }
 
@@ -50,7 +51,7 @@ impl GroupRows {
 impl Rows for GroupRows {
     type Version = Version;
 
-    async fn load(&self, key: &LockKey, focus: Option<Focus>) -> Answer<(LockState, Version)> {
+    async fn load(&self, key: &LockKey, focus: Option<Focus>) -> Loaded {
         let task = self.task.clone();
         let serve = move |locks| load_all(task.clone(), locks);
         self.loads.send((), (key.clone(), focus), serve).await?
@@ -83,7 +84,7 @@ impl Rows for GroupRows {
 async fn load_all(
     task: Arc<ConnectionTask>,
     locks: Vec<(LockKey, Option<Focus>)>,
-) -> Answer<Vec<Answer<(LockState, Version)>>> {
+) -> Answer<Vec<Loaded>> {
     let mut answers = Vec::with_capacity(locks.len());
     for locks in locks.chunks(task.batch_limit) {
         let rows = task.send(Load(locks.to_vec())).await?.rows;

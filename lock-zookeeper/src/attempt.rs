@@ -22,7 +22,7 @@ const MEMBERS_READ: usize = 8;
 /// A claim's own node.
 pub(crate) enum OwnNode {
     /// It was created now, so its session is alive; with the queue as it was then.
-    Created(ClaimNode, Option<Queue>),
+    Created(ClaimNode, Option<Arc<Queue>>),
     Existing(ClaimNode),
 }
 
@@ -37,7 +37,7 @@ impl Shared {
         let id = claim_path(&lock, claim);
         loop {
             let (claim_node, is_new, queue) = match self.own_node(claim, mode, &id, &lock).await? {
-                OwnNode::Created(claim_node, Some(queue)) => (claim_node, true, Arc::new(queue)),
+                OwnNode::Created(claim_node, Some(queue)) => (claim_node, true, queue),
                 // Its session has just created the node, so it is up to date.
                 OwnNode::Created(claim_node, None) => {
                     let queue = self.read_queue(&claim_node.session, &lock).await?;
@@ -183,7 +183,7 @@ impl Shared {
         let others = others.transpose().map_err(store_error)?;
         let others = others.filter(|(_, lock)| lock.data_length == 0);
         let queue = others.map(|(names, lock)| Queue::new(names, &Entries::default(), &lock));
-        Ok(OwnNode::Created(claim_node, queue))
+        Ok(OwnNode::Created(claim_node, queue.map(Arc::new)))
     }
 
     /// Confirms that the claim's node holds the lock. After a wait this writes to the node, which proves that its

@@ -232,8 +232,8 @@ impl Shared {
         let serve = move |calls: Vec<()>| {
             let (session, lock) = (session.clone(), lock.clone());
             async move {
-                let queue = read(&session, &lock).await.map_err(store_error)?;
-                Ok(vec![Arc::new(queue); calls.len()])
+                let queue = Arc::new(read(&session, &lock).await.map_err(store_error)?);
+                Ok(vec![queue; calls.len()])
             }
         };
         self.reads.send(key, (), serve).await
