@@ -114,7 +114,7 @@ impl Inner {
         }
         let [ttl, longest] = [ttl, self.max_ttl].map(Ttl::as_duration);
         Err(Error::InvalidConfig {
-            what: format!("ttl is {ttl:?}; this store's maximum TTL is {longest:?}"),
+            what: format!("ttl is {ttl:?}; on this store it must be at most {longest:?}"),
         })
     }
 
