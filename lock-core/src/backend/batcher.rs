@@ -22,6 +22,9 @@ use crate::StoreError;
 const MAX_IN_FLIGHT: usize = 2;
 /// How long a request that may wait does so while nothing is in flight.
 const MAX_DELAY: Duration = Duration::from_millis(1);
+/// After how long a request that was sent alone stops counting as in flight. Its caller may have stopped
+/// polling it, which must not block the queue.
+const STALE_AFTER: Duration = Duration::from_millis(100);
 
 /// How a store sends batches.
 pub trait Transport: Send + Sync + Sized + 'static {
@@ -100,9 +103,26 @@ struct State<T: Transport> {
     in_flight: usize,
     /// How many requests they contain.
     requests: usize,
+    /// How many of these commands are requests that were sent alone, and when the last one was.
+    alone: (usize, Instant),
+    /// How often those were written off as stale.
+    epoch: u64,
     /// The size of the last batch.
     last_batch: usize,
     queue: VecDeque<QueuedRequest<T>>,
+}
+
+impl<T: Transport> State<T> {
+    /// Stops counting the requests that were sent alone, if all of them are stale.
+    fn write_off_stale(&mut self) {
+        let (count, last) = self.alone;
+        if count > 0 && last.elapsed() >= STALE_AFTER {
+            self.in_flight -= count;
+            self.requests -= count;
+            self.alone.0 = 0;
+            self.epoch += 1;
+        }
+    }
 }
 
 impl<T: Transport + fmt::Debug> fmt::Debug for Batcher<T> {
@@ -125,6 +145,8 @@ impl<T: Transport> Batcher<T> {
         let state = State {
             in_flight: 0,
             requests: 0,
+            alone: (0, Instant::now()),
+            epoch: 0,
             last_batch: 0,
             queue: VecDeque::new(),
         };
@@ -180,8 +202,10 @@ impl<T: Transport> Batcher<T> {
         if is_light && state.queue.is_empty() && !T::may_wait(request) {
             state.in_flight += 1;
             state.requests += 1;
+            state.alone = (state.alone.0 + 1, Instant::now());
             return Ok(Some(InFlight {
                 batcher: self.clone(),
+                alone_in: Some(state.epoch),
                 requests: Some(1),
             }));
         }
@@ -202,7 +226,7 @@ impl<T: Transport> Batcher<T> {
         let (start, limit) = (Instant::now(), self.transport.operation_timeout());
         loop {
             let left = limit.saturating_sub(start.elapsed());
-            let pause = if may_wait { left.min(MAX_DELAY) } else { left };
+            let pause = left.min(if may_wait { MAX_DELAY } else { STALE_AFTER });
             match timeout(pause, &mut outcome).await {
                 // If the channel was closed, the task that was to send the request has ended, for example
                 // with its runtime. It may have sent it.
@@ -210,7 +234,11 @@ impl<T: Transport> Batcher<T> {
                 Err(_) if start.elapsed() >= limit => {
                     return Outcome::Answered(Err(self.transport.no_answer().into()));
                 }
-                Err(_) => self.flush(self.state.lock(), true),
+                Err(_) => {
+                    let mut state = self.state.lock();
+                    state.write_off_stale();
+                    self.flush(state, true);
+                }
             }
         }
     }
@@ -231,6 +259,7 @@ impl<T: Transport> Batcher<T> {
         drop(state);
         let mut in_flight = InFlight {
             batcher: self.clone(),
+            alone_in: None,
             requests: None,
         };
         runtime.spawn(async move {
@@ -246,6 +275,8 @@ impl<T: Transport> Batcher<T> {
 /// Counts a command as in flight until it is dropped.
 struct InFlight<T: Transport> {
     batcher: Arc<Batcher<T>>,
+    /// The epoch, for a request that is sent alone.
+    alone_in: Option<u64>,
     /// How many requests the command contains; `None` until it is sent.
     requests: Option<usize>,
 }
@@ -269,6 +300,11 @@ impl<T: Transport> InFlight<T> {
 impl<T: Transport> Drop for InFlight<T> {
     fn drop(&mut self) {
         let mut state = self.batcher.state.lock();
+        match self.alone_in {
+            Some(epoch) if epoch != state.epoch => return,
+            Some(_) => state.alone.0 -= 1,
+            None => {}
+        }
         state.in_flight -= 1;
         match self.requests {
             Some(requests) => {
@@ -403,6 +439,17 @@ mod tests {
         };
         assert_eq!(tokio::join!(others, queued).1, Ok((6, false)));
         assert_eq!(*batcher.batches.lock(), [[3]]);
+    }
+
+    #[tokio::test]
+    async fn requests_that_are_not_polled_block_no_batch() {
+        let batcher = batcher();
+        let mut parked = Box::pin(join_all([0, 1].map(|number| double(&batcher, number))));
+        assert!(poll!(&mut parked).is_pending());
+        assert_eq!(double(&batcher, 2).await, Ok((4, false)));
+        assert_eq!(parked.await, [Ok((0, false)), Ok((2, false))]);
+        let state = batcher.state.lock();
+        assert_eq!((state.in_flight, state.requests), (0, 0));
     }
 
     #[tokio::test]
