@@ -165,17 +165,19 @@ impl Node {
         }
     }
 
-    /// Whether an exclusive claim that was not found may belong to a member of a group: its owner may have begun to
-    /// read in another process. Only then does a client without shared locks need the permissions for them.
-    async fn may_be_member(&self, claim: &Claim) -> Result<bool, Failure> {
+    /// Under which owner an exclusive claim that was not found may still be: the group, if its owner reads too,
+    /// perhaps in another process; or its own, if that group has just ended. Only for a group does a client
+    /// without shared locks need the permissions for them.
+    async fn possible_holder(&self, claim: &Claim) -> Result<Option<OwnerId>, Failure> {
         if !may_be_member(claim) {
-            return Ok(false);
+            return Ok(None);
         }
         if self.shares.load(Ordering::Relaxed) {
-            return Ok(true);
+            return Ok(Some(OwnerId::GROUP));
         }
         let holder = self.inspect(&claim.key).await?.and_then(|info| info.holder);
-        Ok(holder.is_some_and(|holder| holder.owner == OwnerId::GROUP))
+        let owner = holder.map(|holder| holder.owner);
+        Ok(owner.filter(|owner| [OwnerId::GROUP, claim.owner].contains(owner)))
     }
 
     pub(crate) async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, Failure> {
@@ -245,7 +247,7 @@ impl Node {
 
     /// Renews an exclusive hold of a lock that shows another holder, which may be a group of its owner.
     async fn renew_in_group(&self, claim: &Claim) -> Result<Renewal, Failure> {
-        if !self.may_be_member(claim).await? {
+        if self.possible_holder(claim).await?.is_none() {
             return Ok(Renewal::Gone { taken_over: true });
         }
         Ok(
@@ -260,10 +262,14 @@ impl Node {
 
     pub(crate) async fn release(&self, claim: &Claim) -> Result<Release, Failure> {
         let answer = self.withdraw(claim).await?;
-        if answer == Release::NotHeld && self.may_be_member(claim).await? {
-            return self.leave(claim).await;
+        if answer != Release::NotHeld {
+            return Ok(answer);
         }
-        Ok(answer)
+        match self.possible_holder(claim).await? {
+            Some(OwnerId::GROUP) => self.leave(claim).await,
+            Some(_) => self.withdraw(claim).await,
+            None => Ok(answer),
+        }
     }
 
     /// Releases a claim that belongs to no group, or removes it from the queue. There it may have blocked

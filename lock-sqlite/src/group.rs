@@ -273,7 +273,8 @@ impl SqliteLock {
         }
         let statement = query(IN_GROUP)
             .bind(claim.key.as_str().to_owned())
-            .bind(claim.hold.to_string());
+            .bind(claim.hold.to_string())
+            .bind(claim.owner.to_string());
         Ok(self.reader.row(statement).await?.is_some())
     }
 

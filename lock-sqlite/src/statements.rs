@@ -121,10 +121,12 @@ pub(crate) const STORE: &str = "
     WHERE token = ?11 AND owner IS ?12 AND holds = ?13 AND expires = ?14 AND revocation IS ?15
     RETURNING 1";
 
-/// `?1` key, `?2` hold. A row: the hold is one of a group.
+/// `?1` key, `?2` hold, `?3` owner. A row: the hold is one of a group, or of the exclusive lock that the group
+/// has just become.
 pub(crate) const IN_GROUP: &str = "
-    SELECT 1 FROM locks WHERE key = ?1 AND owner = 'ffffffffffffffffffffffffffffffff'
-      AND instr(holds, ?2)";
+    SELECT 1 FROM locks WHERE key = ?1 AND instr(holds, ?2)
+      AND (owner = 'ffffffffffffffffffffffffffffffff'
+        OR owner = ?3 AND expires > (SELECT now FROM clock))";
 
 /// A row: the file has the tables for shared locks.
 pub(crate) const HAS_SHARING: &str = "SELECT 1 FROM sqlite_schema WHERE name = 'limits'";

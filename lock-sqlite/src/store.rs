@@ -270,7 +270,7 @@ impl SqliteLock {
                     ttl: self.ttl(claim),
                     revocation,
                 },
-                None if taken_over && self.is_in_group(claim).await? => {
+                None if self.is_in_group(claim).await? => {
                     match self.renew_member(claim, Mode::Exclusive).await? {
                         SharedRenewal::Renewed(Membership {
                             ttl, revocation, ..

@@ -69,6 +69,28 @@ pub async fn an_owner_reenters_through_a_set(subject: &dyn Subject) {
     outer.release().await.expect("the outer hold has stayed");
 }
 
+/// A write is renewed and released at any moment while reads of its owner begin and end. Clauses 1 and 3.
+pub async fn a_write_outlasts_the_reads_inside_it(subject: &dyn Subject) {
+    let (client, key) = (client(subject).await, key("outlast"));
+    if !shares(&client) {
+        return;
+    }
+    let owner = client.owner();
+    let read = async || owner.lock(&key).shared().await.expect("its own lock");
+    for _ in 0..10 {
+        let write = owner.lock(&key).await.expect("a free lock");
+        let inner = read().await;
+        let (renewed, released) = tokio::join!(write.renew(WATCHED), inner.release());
+        renewed.expect("a renewal of the write");
+        released.expect("a release of the read");
+        let inner = read().await;
+        let (first, second) = tokio::join!(write.release(), inner.release());
+        first.expect("a release of the write");
+        second.expect("a release of the read");
+        assert_eq!(modes(&client, &key).await, []);
+    }
+}
+
 /// A read inside a write becomes a plain read when the write ends; a write inside a read leaves the reader
 /// with a valid ticket. Clauses 3 and 4.
 pub async fn reads_and_writes_of_one_owner_nest_either_way(subject: &dyn Subject) {

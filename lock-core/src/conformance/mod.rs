@@ -283,6 +283,7 @@ macro_rules! __with_behaviours {
             lifecycle::a_refused_set_can_be_retried_at_once,
             lifecycle::an_owner_reenters_through_a_set,
             lifecycle::reads_and_writes_of_one_owner_nest_either_way,
+            lifecycle::a_write_outlasts_the_reads_inside_it,
             lifecycle::an_upgrade_dropped_at_any_step_leaves_a_reader,
             lifecycle::a_handoff_keeps_what_its_owner_shares,
             lifecycle::min_hold_is_not_the_ttl,

@@ -26,8 +26,14 @@ local function refuse()
 end
 
 if claim and claim.owner == owner then
-	if permits == ALL or renews and not has_hold(claim.holds, hold) then
+	if renews and not has_hold(claim.holds, hold) or permits == ALL and not renews then
 		return refuse()
+	elseif permits == ALL then
+		-- The group has become a normal grant again since the caller looked.
+		if redis.call('PTTL', CLAIM) < ttl then
+			redis.call('PEXPIRE', CLAIM, digits(ttl))
+		end
+		return { 1, claim.token, owner, select(2, string.gsub(claim.holds, '%x+', '')), reason_of(claim) }
 	end
 	form_group(claim)
 elseif not claim then

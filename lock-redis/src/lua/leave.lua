@@ -5,11 +5,16 @@
 --
 -- Replies
 --   0, 1, …     ended; so many holds are left
---   -2          it has no such hold in a group
+--   -2          it has no such hold
 --   DISTLOCK …  the claim was not written by distlock
 local claim, foreign = current()
 if foreign then
 	return foreign
+end
+if claim and claim.owner == owner and hold ~= '' and has_hold(claim.holds, hold) then
+	-- The group may have become a normal grant again since the caller looked.
+	form_group(claim)
+	claim = read_claim(redis.call('GET', CLAIM))
 end
 if not is_group(claim) then
 	return -2
