@@ -81,7 +81,7 @@ fn every_scenario_has_figures() {
     );
     let tables = fs::read_to_string(folder.path().join("r.md")).unwrap();
     assert!(
-        tables.contains("### Acquire and release: time of a pair"),
+        tables.contains("### Acquire and release: cycle time"),
         "{tables}"
     );
 }
@@ -93,10 +93,7 @@ fn without_a_file_the_tables_are_printed() {
     let output = bench(folder.path(), &args);
     assert!(output.status.success(), "{}", stderr(&output));
     let text = String::from_utf8(output.stdout).unwrap();
-    assert!(
-        text.contains("### Enter again: time of a re-entry"),
-        "{text}"
-    );
+    assert!(text.contains("### Reentrant acquire: cycle time"), "{text}");
     assert!(!text.contains("### Acquire and release"), "{text}");
 }
 

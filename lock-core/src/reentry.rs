@@ -1,4 +1,4 @@
-//! Re-entry within a process: the locks that each owner holds here, so that it enters them again without
+//! Reentrancy within a process: the locks that each owner holds here, so that it enters them again without
 //! a request.
 
 use std::{

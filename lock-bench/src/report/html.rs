@@ -58,7 +58,7 @@ pub(super) fn page(report: &Report) -> String {
                 p { "Measured " (report.date) " in " (report.took) " s on " (report.machine) "." }
                 p { (report.versions.join(" · ")) }
                 p {
-                    "The floor is the bare store: the same requests from the same client library, "
+                    "The baseline, named floor, sends the same requests from the same client library, "
                     "and no more; figures in brackets are multiples of it. Figures are medians of "
                     "interleaved rounds; all axes are logarithmic, except for sales."
                 }
@@ -95,43 +95,33 @@ enum Drawn {
 
 const SECTIONS: &[Section] = &[
     Section {
-        title: "Nobody competes",
+        title: "Uncontended locks",
         scenarios: &[Scenario::Pairs],
         plots: &[
-            Drawn::Stores(
-                Scenario::Pairs,
-                Metric::PairsPerSecond,
-                "tasks",
-                "pairs a second",
-            ),
-            Drawn::OverTasks(
-                Scenario::Pairs,
-                Metric::PairsPerSecond,
-                "tasks",
-                "pairs a second",
-            ),
-            Drawn::Times(Scenario::Pairs, 1, Metric::PairLatency, "one pair, µs"),
+            Drawn::Stores(Scenario::Pairs, Metric::PairsPerSecond, "tasks", "cycles/s"),
+            Drawn::OverTasks(Scenario::Pairs, Metric::PairsPerSecond, "tasks", "cycles/s"),
+            Drawn::Times(Scenario::Pairs, 1, Metric::PairLatency, "one cycle, µs"),
         ],
     },
     Section {
-        title: "Re-entry",
+        title: "Reentrant locks",
         scenarios: &[Scenario::Reentry],
         plots: &[Drawn::All(
             Scenario::Reentry,
             Metric::ReentryLatency,
-            "To enter again and leave",
+            "Reentrant acquire and release",
             "µs",
         )],
     },
     Section {
-        title: "Many compete for one key",
+        title: "Contended locks",
         scenarios: &[Scenario::Handover, Scenario::HandoverProcesses],
         plots: &[
             Drawn::Stores(
                 Scenario::Handover,
                 Metric::HandoversPerSecond,
                 "compete",
-                "hand-overs a second",
+                "handovers/s",
             ),
             Drawn::OverTasks(
                 Scenario::Handover,
@@ -143,7 +133,7 @@ const SECTIONS: &[Section] = &[
                 Scenario::Handover,
                 Metric::HandoversPerSecond,
                 "compete",
-                "hand-overs a second",
+                "handovers/s",
             ),
             Drawn::Times(
                 Scenario::Handover,
@@ -154,7 +144,7 @@ const SECTIONS: &[Section] = &[
             Drawn::All(
                 Scenario::Handover,
                 Metric::RequestsPerHandover,
-                "Requests for a hand-over",
+                "Requests per handover",
                 "requests",
             ),
             Drawn::All(
@@ -181,7 +171,7 @@ const SECTIONS: &[Section] = &[
         )],
     },
     Section {
-        title: "At rest",
+        title: "Idle holders and waiters",
         scenarios: &[
             Scenario::Held,
             Scenario::Waiting,
@@ -193,7 +183,7 @@ const SECTIONS: &[Section] = &[
                 Scenario::Held,
                 Metric::RequestsPerSecond,
                 "Requests",
-                "requests a second",
+                "requests/s",
             ),
             Drawn::All(
                 Scenario::Held,
@@ -201,12 +191,7 @@ const SECTIONS: &[Section] = &[
                 "Connections of the client",
                 "connections",
             ),
-            Drawn::All(
-                Scenario::Held,
-                Metric::ClientCpu,
-                "Processor time of the client",
-                "ms a second",
-            ),
+            Drawn::All(Scenario::Held, Metric::ClientCpu, "Client CPU time", "ms/s"),
             Drawn::All(
                 Scenario::Held,
                 Metric::ClientMemory,
@@ -217,7 +202,7 @@ const SECTIONS: &[Section] = &[
                 Scenario::Waiting,
                 Metric::RequestsPerSecond,
                 "Requests",
-                "requests a second",
+                "requests/s",
             ),
             Drawn::All(
                 Scenario::Waiting,
@@ -228,8 +213,8 @@ const SECTIONS: &[Section] = &[
             Drawn::All(
                 Scenario::Waiting,
                 Metric::ClientCpu,
-                "Processor time of the client",
-                "ms a second",
+                "Client CPU time",
+                "ms/s",
             ),
             Drawn::All(
                 Scenario::Waiting,
@@ -240,20 +225,20 @@ const SECTIONS: &[Section] = &[
         ],
     },
     Section {
-        title: "More and more locks",
+        title: "Scaling",
         scenarios: &[Scenario::Growth],
         plots: &[
             Drawn::Stores(
                 Scenario::Growth,
                 Metric::CpuPerRenewal,
                 "locks held",
-                "µs of client a lock and renewal",
+                "client CPU per renewal, µs",
             ),
             Drawn::Stores(
                 Scenario::Growth,
                 Metric::MemoryPerLock,
                 "locks held",
-                "bytes of client a lock",
+                "client memory per lock, bytes",
             ),
         ],
     },
@@ -331,7 +316,7 @@ impl Drawn {
                     });
                     let size = table::size(*scenario, *tasks);
                     let title = format!("{}, {size}", table::store(store));
-                    let across = "so many are at least as fast";
+                    let across = "percentile";
                     lines_plot(&title, (across, PERCENTILES), up, lines.collect())
                 })
                 .collect(),

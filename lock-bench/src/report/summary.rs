@@ -12,11 +12,10 @@ pub(super) fn others(report: &Report) -> Option<Table> {
     let rows: Vec<_> = report.stores().into_iter().flat_map(asked).collect();
     (!rows.is_empty()).then(|| Table {
         scenario: None,
-        title: "In short: distlock and the best of the others".to_owned(),
-        text: "On each store that has others, whoever of them is best at the figure. In Postgres that is \
-               a lock of the session, which writes nothing and costs a connection for each lock and \
-               each waiter: not a fast way to the same, but another thing. The last column is the middle of \
-               the rounds, each compared by itself.".to_owned(),
+        title: "Summary: distlock and the best alternative".to_owned(),
+        text: "The best other library for each store and figure. On Postgres that is an advisory lock, which \
+               writes nothing but needs a connection for each holder and waiter. The last column is the \
+               median of the per-round ratios.".to_owned(),
         head: [
             "store",
             "figure",
@@ -57,35 +56,35 @@ const ASKED: [Asked; 7] = [
         scenario: Scenario::Pairs,
         tasks: 64,
         metric: Metric::PairsPerSecond,
-        what: "pairs a second, 64 tasks on 64 keys",
+        what: "cycles/s, 64 tasks on 64 keys",
         better: Better::More,
     },
     Asked {
         scenario: Scenario::Handover,
         tasks: 16,
         metric: Metric::HandoverLatency,
-        what: "release to grant, 16 compete, µs",
+        what: "release to grant, 16 tasks, µs",
         better: Better::Less,
     },
     Asked {
         scenario: Scenario::Handover,
         tasks: 16,
         metric: Metric::HandoversPerSecond,
-        what: "hand-overs a second, 16 compete",
+        what: "handovers/s, 16 tasks",
         better: Better::More,
     },
     Asked {
         scenario: Scenario::Handover,
         tasks: 16,
         metric: Metric::RequestsPerHandover,
-        what: "requests for a hand-over, 16 compete",
+        what: "requests per handover, 16 tasks",
         better: Better::Less,
     },
     Asked {
         scenario: Scenario::Waiting,
         tasks: 1000,
         metric: Metric::RequestsPerSecond,
-        what: "requests a second of 1,000 waiters at rest",
+        what: "requests/s of 1,000 idle waiters",
         better: Better::Less,
     },
     Asked {
@@ -186,8 +185,8 @@ pub(super) fn growth(report: &Report) -> Option<Table> {
         .collect();
     (!rows.is_empty()).then(|| Table {
         scenario: None,
-        title: "In short: a lock among 100,000".to_owned(),
-        text: "Of the client with distlock: processor time in µs for each lock and renewal, and \
+        title: "Summary: cost per lock at scale".to_owned(),
+        text: "The distlock client's CPU time in µs per renewal, and \
                memory in bytes for each lock."
             .to_owned(),
         head: [

@@ -67,7 +67,8 @@ fn features(report: &Report) -> Option<Table> {
     Some(Table {
         scenario: None,
         title: "Contenders".to_owned(),
-        text: "Their features besides speed; the floor is the bare store.".to_owned(),
+        text: "Their features besides speed. The contender floor is the baseline: the bare store."
+            .to_owned(),
         head: head.map(str::to_owned).to_vec(),
         rows: rows.collect(),
     })
@@ -250,15 +251,15 @@ pub(super) fn store(kind: Kind) -> &'static str {
 fn title(scenario: Scenario) -> &'static str {
     match scenario {
         Scenario::Pairs => "Acquire and release",
-        Scenario::Reentry => "Enter again",
-        Scenario::Handover => "Hand over in a process",
-        Scenario::HandoverProcesses => "Hand over between processes",
+        Scenario::Reentry => "Reentrant acquire",
+        Scenario::Handover => "Handover within a process",
+        Scenario::HandoverProcesses => "Handover between processes",
         Scenario::Death => "A holder dies",
         Scenario::Held => "Locks held",
         Scenario::Waiting => "Waiters for one lock",
         Scenario::WaitingApart => "Waiters for as many locks",
         Scenario::Clients => "Many clients",
-        Scenario::Growth => "More and more locks",
+        Scenario::Growth => "Scaling",
         Scenario::Rush => "Flash sale",
     }
 }
@@ -266,20 +267,20 @@ fn title(scenario: Scenario) -> &'static str {
 /// A metric with its unit.
 fn unit(metric: Metric) -> &'static str {
     match metric {
-        Metric::PairLatency => "time of a pair, µs",
-        Metric::PairsPerSecond => "pairs a second",
-        Metric::ReentryLatency => "time of a re-entry, µs",
+        Metric::PairLatency => "cycle time, µs",
+        Metric::PairsPerSecond => "cycles/s",
+        Metric::ReentryLatency => "cycle time, µs",
         Metric::HandoverLatency => "release to grant, µs",
-        Metric::HandoversPerSecond => "hand-overs a second",
-        Metric::TurnsPerSecond => "grants a second",
-        Metric::RequestsPerHandover => "requests for a hand-over",
+        Metric::HandoversPerSecond => "handovers/s",
+        Metric::TurnsPerSecond => "grants/s",
+        Metric::RequestsPerHandover => "requests per handover",
         Metric::DeathToGrant => "death to the next grant, ms",
-        Metric::RequestsPerSecond => "requests a second",
+        Metric::RequestsPerSecond => "requests/s",
         Metric::Connections => "connections",
-        Metric::ClientCpu => "processor time, ms a second",
+        Metric::ClientCpu => "CPU, ms/s",
         Metric::ClientMemory => "memory, KiB",
-        Metric::CpuPerRenewal => "processor time for a renewal, µs",
-        Metric::MemoryPerLock => "memory for a lock, bytes",
+        Metric::CpuPerRenewal => "CPU per renewal, µs",
+        Metric::MemoryPerLock => "memory per lock, bytes",
         Metric::SalesPerSecond => "sales a second",
         Metric::LongestWait => "longest wait, ms",
         Metric::FailedBuyers => "errors, % of buyers",
@@ -290,19 +291,19 @@ fn what(scenario: Scenario) -> &'static str {
     match scenario {
         Scenario::Pairs => "Tasks acquire and release, each with its own key.",
         Scenario::Reentry => {
-            "A holder enters its lock again, and leaves again; contenders without re-entry are missing."
+            "A holder acquires and releases its own lock. Contenders that are not reentrant are omitted."
         }
         Scenario::Handover => {
-            "Tasks of one process compete for one key; the floor is one task alone, since the bare store has no waiters."
+            "Tasks of one process compete for one key; the baseline is one task alone, since the bare store has no waiters."
         }
         Scenario::HandoverProcesses => {
-            "Four processes compete for one key; the floor is one task alone."
+            "Four processes compete for one key; the baseline is one task alone."
         }
         Scenario::Death => {
             "A holder with a lease of 2 s is killed 1 s after its grant, while there is a waiter."
         }
         Scenario::Held => {
-            "Locks with a lease of 6 s are held; the floor renews each with a separate request every 2 s."
+            "Locks with a lease of 6 s are held; the baseline renews each with a separate request every 2 s."
         }
         Scenario::Waiting => "Many tasks wait for one lock that stays held.",
         Scenario::WaitingApart => {
@@ -321,31 +322,25 @@ fn what(scenario: Scenario) -> &'static str {
 fn means(metric: Metric) -> &'static str {
     match metric {
         Metric::PairLatency => {
-            "The time of a pair in µs: median / 99th percentile (times the floor's)."
+            "Time of an acquire/release cycle in µs: median / 99th percentile (relative to the baseline)."
         }
-        Metric::PairsPerSecond => "Pairs a second, of all tasks (times the floor's).",
-        Metric::ReentryLatency => "The time of both in µs: median / 99th percentile.",
+        Metric::PairsPerSecond => "Cycles per second of all tasks (relative to the baseline).",
+        Metric::ReentryLatency => "Time of a reentrant cycle in µs: median / 99th percentile.",
         Metric::HandoverLatency => {
-            "From just before a release to the grant to another task in µs: median / 99th percentile (times the floor's release and acquire)."
+            "From just before a release to the grant to another task in µs: median / 99th percentile (relative to the baseline's release and acquire)."
         }
         Metric::HandoversPerSecond => {
-            "How often in a second the lock gets another holder (times the floor's pairs)."
+            "Changes of holder per second (relative to the baseline's cycles)."
         }
-        Metric::TurnsPerSecond => {
-            "How often in a second it is granted, also to the same task again."
-        }
-        Metric::RequestsPerHandover => {
-            "Requests that the store answered for each change of the holder."
-        }
+        Metric::TurnsPerSecond => "Grants per second, including those to the same task.",
+        Metric::RequestsPerHandover => "Requests per handover, counted by the store.",
         Metric::DeathToGrant => "From its death to the next grant in ms: median / 99th percentile.",
-        Metric::RequestsPerSecond => "Requests that the store answered in a second.",
+        Metric::RequestsPerSecond => "Requests per second, counted by the store.",
         Metric::Connections => "Connections of the client.",
-        Metric::ClientCpu => "Processor time of the client in ms a second.",
+        Metric::ClientCpu => "CPU time of the client in ms per second.",
         Metric::ClientMemory => "Additional memory of the client in KiB.",
-        Metric::CpuPerRenewal => {
-            "Processor time of the client in µs, for each lock and third of its lease."
-        }
-        Metric::MemoryPerLock => "Additional memory of the client for each lock in bytes.",
+        Metric::CpuPerRenewal => "CPU time of the client in µs, per lock and third of its lease.",
+        Metric::MemoryPerLock => "Additional memory of the client per lock in bytes.",
         Metric::SalesPerSecond => {
             "Sales a second, after the first 2 s. In the calm sale, eight buyers take turns and never give up."
         }

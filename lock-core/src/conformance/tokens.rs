@@ -31,7 +31,7 @@ pub async fn every_new_grant_has_a_larger_token(subject: &dyn Subject) {
     }
 }
 
-/// Re-entry, repeats and renewals keep the token, exactly, wherever it is read. Clauses 3 and 4.
+/// Reentrant acquisitions, repeats and renewals keep the token, exactly, wherever it is read. Clauses 3 and 4.
 pub async fn re_entry_and_renewal_keep_the_token(subject: &dyn Subject) {
     let key = key("same-token");
     let outer = Actor::open(subject, &key, "outer").await;
