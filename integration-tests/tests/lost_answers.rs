@@ -19,7 +19,10 @@ use futures_util::{
 use integration_tests::{
     proxy::Proxy,
     servers::{
-        etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer, zookeeper::ZooKeeper,
+        etcd::EtcdCluster,
+        postgres::PostgresServer,
+        redis::RedisServer,
+        zookeeper::{NO_LIMITS, ZooKeeper},
     },
 };
 use lock_core::{
@@ -84,7 +87,7 @@ async fn a_lost_answer_of_zookeeper_ends_nothing_else_of_a_shared_lock() {
 }
 
 async fn check_zookeeper(all: &[Cases]) {
-    let server = ZooKeeper::of(1);
+    let server = ZooKeeper::with(1, &[NO_LIMITS]);
     let url = |address: &str| format!("zk://{address}");
     for cases in all {
         check(&server.addresses()[0], url, cases).await;
@@ -112,7 +115,7 @@ async fn a_resent_override_spares_the_next_holder_in_postgres() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resent_override_spares_the_next_holder_in_zookeeper() {
-    let server = ZooKeeper::of(1);
+    let server = ZooKeeper::with(1, &[NO_LIMITS]);
     check_overrides(&server.addresses()[0], |address| format!("zk://{address}")).await;
 }
 

@@ -1,7 +1,10 @@
 //! A private server of each kind.
 
 use integration_tests::servers::{
-    etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer, zookeeper::ZooKeeper,
+    etcd::EtcdCluster,
+    postgres::PostgresServer,
+    redis::RedisServer,
+    zookeeper::{NO_LIMITS, ZooKeeper},
 };
 
 /// Set up as one would for locks: what is committed is on disk, in Postgres, etcd and Redlock.
@@ -28,7 +31,7 @@ impl Servers {
             postgres,
             etcd: EtcdCluster::durable(1),
             redlock: [(); 3].map(|()| RedisServer::durable()),
-            zookeeper: ZooKeeper::of(1),
+            zookeeper: ZooKeeper::with(1, &[NO_LIMITS]),
         }
     }
 

@@ -13,8 +13,13 @@ use crate::{
     history::wall_millis,
     process::Process,
     servers::{
-        cluster::RedisCluster, etcd::EtcdCluster, pair::PostgresPair, postgres::PostgresServer,
-        redis::RedisServer, sentinel::Watched, zookeeper::ZooKeeper,
+        cluster::RedisCluster,
+        etcd::EtcdCluster,
+        pair::PostgresPair,
+        postgres::PostgresServer,
+        redis::RedisServer,
+        sentinel::Watched,
+        zookeeper::{NO_LIMITS, SHORT_TICKS, ZooKeeper},
     },
 };
 
@@ -119,7 +124,7 @@ impl Server {
             }
             StoreKind::Etcd => Self::Etcd(EtcdCluster::one()),
             StoreKind::Etcd3 => Self::Etcd(EtcdCluster::divisible()),
-            StoreKind::Zookeeper => Self::Zookeeper(ZooKeeper::of(3)),
+            StoreKind::Zookeeper => Self::Zookeeper(ZooKeeper::with(3, &[SHORT_TICKS, NO_LIMITS])),
             // One that does not write each change to its disk has no vote for a minute after it was away.
             StoreKind::Redlock => Self::Redlock(array::from_fn(|_| RedisServer::durable())),
             StoreKind::Sqlite => Self::Sqlite(tempfile::tempdir().expect("a temporary folder")),

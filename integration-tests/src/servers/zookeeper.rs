@@ -4,6 +4,7 @@ use std::{
     fs,
     io::{Read, Write},
     net::TcpStream,
+    path::PathBuf,
     process::{Command, Stdio},
     time::Duration,
 };
@@ -20,8 +21,21 @@ pub const CLASSPATH: &str = "DISTLOCK_TEST_ZOOKEEPER";
 const FOR_TLS: &str = "/usr/share/java/netty-codec.jar:/usr/share/java/netty-resolver.jar:\
                        /usr/share/java/netty-transport-native-unix-common.jar";
 
-/// Members on free ports on loopback, with their data in a temporary folder. A tick takes 100 ms, so that
-/// sessions may be as short as 200 ms. By SASL the user `me` logs in with the password `right`.
+/// The settings of `zoo_sample.cfg`. Sessions then last 4 to 40 s, and an address may have 60 connections.
+const STOCK: &str = "tickTime=2000\ninitLimit=10\nsyncLimit=5\n";
+
+/// Settings for a server that many tests share, or that grants leases of up to an hour.
+pub const NO_LIMITS: &str = "maxSessionTimeout=3600000\nmaxClientCnxns=0\n";
+
+/// Settings with which sessions end on time, and a silent member is dropped after 2 s.
+pub const SHORT_TICKS: &str =
+    "tickTime=100\nmaxSessionTimeout=3600000\ninitLimit=100\nsyncLimit=20\n";
+
+/// Settings with which the user `me` logs in by SASL, with the password `right`.
+pub const SASL: &str =
+    "authProvider.sasl=org.apache.zookeeper.server.auth.SASLAuthenticationProvider\n";
+
+/// Members on free ports on loopback, with their data in a temporary directory.
 #[derive(Debug)]
 pub struct ZooKeeper {
     members: Vec<Member>,
@@ -37,13 +51,22 @@ struct Member {
 }
 
 impl ZooKeeper {
-    /// An ensemble of one or more.
+    /// An ensemble of one or more members with stock settings.
     ///
     /// # Panics
     ///
     /// When it does not start: a test that needs it fails without it.
     pub fn of(size: usize) -> Self {
-        Self::start(size, None, "")
+        Self::with(size, &[])
+    }
+
+    /// An ensemble with lines of `zoo.cfg` that override the stock settings.
+    ///
+    /// # Panics
+    ///
+    /// As [`ZooKeeper::of`].
+    pub fn with(size: usize, settings: &[&str]) -> Self {
+        Self::start(size, None, &settings.join("\n"))
     }
 
     /// One server that clients reach by TLS as well, if they have a certificate of the authority. Clients without TLS
@@ -61,7 +84,7 @@ impl ZooKeeper {
              serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory\n\
              ssl.keyStore.location={identity}\nssl.keyStore.type=PEM\n\
              ssl.trustStore.location={authority}\nssl.trustStore.type=PEM\n\
-             enforce.auth.enabled=true\nenforce.auth.schemes=x509,sasl\n"
+             enforce.auth.enabled=true\nenforce.auth.schemes=x509,sasl\n{SASL}"
         );
         Self::start(1, Some(port), &settings)
     }
@@ -82,10 +105,8 @@ impl ZooKeeper {
             fs::create_dir(&data).expect("a folder");
             fs::write(data.join("myid"), n.to_string()).expect("a number");
             let config = format!(
-                "tickTime=100\nmaxSessionTimeout=3600000\ninitLimit=100\nsyncLimit=20\ndataDir={}\nclientPort={port}\n\
-                 clientPortAddress=127.0.0.1\nadmin.enableServer=false\nmaxClientCnxns=0\n\
-                 4lw.commands.whitelist=srvr\n\
-                 authProvider.sasl=org.apache.zookeeper.server.auth.SASLAuthenticationProvider\n{settings}{servers}",
+                "{STOCK}dataDir={}\nclientPort={port}\nclientPortAddress=127.0.0.1\n\
+                 admin.enableServer=false\n{settings}\n{servers}",
                 data.display()
             );
             fs::write(data.join("zoo.cfg"), config).expect("a configuration");
@@ -143,6 +164,26 @@ impl ZooKeeper {
         self.members[member].process.as_ref()
     }
 
+    /// The directory with a member's data and its `zoo.cfg`.
+    pub fn directory(&self, member: usize) -> PathBuf {
+        self.folder.path().join(member.to_string())
+    }
+
+    /// A figure that a member reports to `srvr`, such as `Received` (requests) or `Connections`. Both include this
+    /// query.
+    ///
+    /// # Panics
+    ///
+    /// When the member does not report it for a while.
+    pub fn statistic(&self, member: usize, name: &str) -> u64 {
+        let mut figure = None;
+        until("a member reports its statistics", || {
+            figure = self.report(member, name).parse().ok();
+            figure.is_some()
+        });
+        figure.expect("there is one")
+    }
+
     /// The member that leads.
     ///
     /// # Panics
@@ -185,7 +226,7 @@ impl ZooKeeper {
     fn spawn(&mut self, member: usize) {
         let classes = std::env::var(CLASSPATH);
         let classes = classes.unwrap_or_else(|_| "/usr/share/java/zookeeper.jar".to_owned());
-        let config = self.folder.path().join(member.to_string()).join("zoo.cfg");
+        let config = self.directory(member).join("zoo.cfg");
         let users = self.folder.path().join("users");
         let mut java = Command::new("java");
         java.args([
@@ -213,6 +254,10 @@ impl ZooKeeper {
 
     /// `leader`, `follower` or `standalone`; empty while it does not serve.
     fn mode(&self, member: usize) -> String {
+        self.report(member, "Mode")
+    }
+
+    fn report(&self, member: usize, name: &str) -> String {
         let asked = || {
             let mut stream = TcpStream::connect(("127.0.0.1", self.members[member].port))?;
             stream.set_read_timeout(Some(Duration::from_secs(1)))?;
@@ -222,7 +267,8 @@ impl ZooKeeper {
             std::io::Result::Ok(said)
         };
         let said = asked().unwrap_or_default();
-        let mode = said.lines().find_map(|line| line.strip_prefix("Mode: "));
-        mode.unwrap_or_default().to_owned()
+        let mut lines = said.lines();
+        let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+        value.unwrap_or_default().to_owned()
     }
 }

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use integration_tests::{claims::*, servers::zookeeper::ZooKeeper};
+use integration_tests::{
+    claims::*,
+    servers::zookeeper::{SHORT_TICKS, ZooKeeper},
+};
 use lock_core::{DistributedLock, LostReason};
 use lock_zookeeper::ZooKeeperLock;
 
@@ -40,7 +43,7 @@ enum Fault {
 /// lock after the guard is lost, and not before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_guard_outlives_its_session() {
-    let mut ensemble = ZooKeeper::of(3);
+    let mut ensemble = ZooKeeper::with(3, &[SHORT_TICKS]);
     for fault in [
         Fault::FollowerAlone,
         Fault::LeaderStopped,

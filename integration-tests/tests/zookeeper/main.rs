@@ -10,7 +10,10 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use integration_tests::{
     claims::*,
-    servers::{Shared, zookeeper::ZooKeeper},
+    servers::{
+        Shared,
+        zookeeper::{NO_LIMITS, SASL, ZooKeeper},
+    },
     shared_model,
     taker::Taker,
 };
@@ -20,7 +23,8 @@ use lock_core::{
 };
 use lock_zookeeper::ZooKeeperLock;
 
-/// An ensemble that other tests use as well, with a root node for this test.
+/// An ensemble that other tests use as well, with a root node for this test. The conformance suite needs
+/// leases of 15 minutes.
 struct Common(Arc<ZooKeeper>, String);
 
 impl Common {
@@ -28,7 +32,7 @@ impl Common {
         static ONE: Shared<ZooKeeper> = Shared::new();
         static THREE: Shared<ZooKeeper> = Shared::new();
         let shared = if size == 1 { &ONE } else { &THREE };
-        let ensemble = shared.get_or_start(|| ZooKeeper::of(size));
+        let ensemble = shared.get_or_start(|| ZooKeeper::with(size, &[NO_LIMITS, SASL]));
         Self(ensemble, HoldId::random().to_string())
     }
 }
