@@ -116,7 +116,18 @@ impl<'a> Acquisition<'a> {
         if !pass.is_held_back() || self.within_wait(pass.admitted()).await {
             return Ok(());
         }
+        // A short wait is owed one full attempt. It shares the one that is in flight, or takes its place.
+        if self.is_short() && self.inner.check_open(self.open_until()).is_ok() {
+            let answered = timeout(self.inner.options.operation_timeout, pass.first_answer());
+            if answered.await == Ok(false) {
+                return Ok(());
+            }
+        }
         Err(self.refused(pass.last_refusal()))
+    }
+
+    fn is_short(&self) -> bool {
+        matches!(self.wait, Wait::AtMost(wait) if wait < SHORT_WAIT)
     }
 
     /// Enters a lock that the owner holds in this process, or competes for it.
@@ -194,12 +205,13 @@ impl<'a> Acquisition<'a> {
         if pass.is_none() {
             pass = self.arrive(is_holder)?;
         }
-        let mut is_full = matches!(self.wait, Wait::AtMost(wait) if wait < SHORT_WAIT);
+        let mut is_full = self.is_short();
         if let Some(pass) = &mut pass
             && pass.is_held_back()
         {
             Box::pin(self.wait_for_admission(pass)).await?;
-            (now, is_full) = (self.inner.clock.now(), false);
+            now = self.inner.clock.now();
+            is_full &= pass.last_refusal().is_none();
         }
         let mut pending = Pending::new(self.inner, self.claim(owner), self.mode, pass);
         let mut retry = Retry::default();

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, mem, time::Duration};
 
 use smallvec::SmallVec;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::{
     backlog::{Backlog, Call},
@@ -60,6 +60,8 @@ pub(super) struct Gate {
     pub(super) queued: Queued,
     /// The last refusal or failure that any call has got.
     pub(super) last_refusal: Option<Box<Result<Busy, StoreError>>>,
+    /// Dropped when there is a first one.
+    pub(super) unanswered: Option<watch::Sender<()>>,
     /// How many waiters of other clients were in the store's queue at the last answer.
     others: usize,
     /// How many clients that would be if each had as many as this one.
@@ -176,11 +178,16 @@ impl Gate {
         let own = self.queued.len();
         self.others = (busy.queued as usize).saturating_sub(own);
         self.clients = busy.queued / (own.max(1) as u32 + self.overload.withdrawn(now));
-        self.last_refusal = Some(Box::new(Ok(busy.clone())));
+        self.set_refusal(Ok(busy.clone()));
         if let Some(holder) = busy.holder.as_ref().filter(|it| it.owner != OwnerId::GROUP) {
             self.set_holders([holder.owner]);
         }
         self.admit(now);
+    }
+
+    pub(super) fn set_refusal(&mut self, refusal: Result<Busy, StoreError>) {
+        self.last_refusal = Some(Box::new(refusal));
+        self.unanswered = None;
     }
 
     /// Removes a call that got the lock. `rank` is its last rank in the store's queue.
@@ -197,7 +204,7 @@ impl Gate {
         }
         if !matches!(self.last_refusal.as_deref(), Some(Ok(_))) {
             // The store works: local waiters that give up now have timed out.
-            self.last_refusal = Some(Box::new(Ok(Busy::default())));
+            self.set_refusal(Ok(Busy::default()));
         }
         self.left_store(Duration::ZERO, now);
     }

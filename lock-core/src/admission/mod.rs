@@ -205,6 +205,23 @@ impl Pass<'_> {
         }
     }
 
+    /// Waits until the store has answered any call for the lock, or this one is admitted without such an answer.
+    /// Returns whether there is an answer.
+    pub(crate) async fn first_answer(&mut self) -> bool {
+        let unanswered = self.admission.with_gate(&self.key, |gate| {
+            let is_unanswered = gate.last_refusal.is_none();
+            is_unanswered.then(|| gate.unanswered.get_or_insert_default().subscribe())
+        });
+        let Some(mut unanswered) = unanswered.flatten() else {
+            return true;
+        };
+        tokio::select! {
+            biased;
+            _ = unanswered.changed() => true,
+            () = self.admitted() => false,
+        }
+    }
+
     /// The last refusal or failure that any call of this client has got for the lock.
     pub(crate) fn last_refusal(&self) -> Option<Result<Busy, StoreError>> {
         let last = self.admission.with_gate(&self.key, |it| last_refusal(it));
@@ -227,8 +244,7 @@ impl Pass<'_> {
 
     /// Records an attempt that failed.
     pub(crate) fn failed(&self, error: &StoreError) {
-        let failure = Some(Box::new(Err(error.clone())));
-        let record = |gate: &mut Gate| gate.last_refusal = failure;
+        let record = |gate: &mut Gate| gate.set_refusal(Err(error.clone()));
         self.admission.with_gate(&self.key, record);
     }
 

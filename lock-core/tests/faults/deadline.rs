@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use lock_core::{Error, LockClient, LockGuard, MemoryLock};
 use tokio::time::timeout;
 
@@ -64,4 +65,20 @@ async fn only_a_short_wait_outlasts_its_deadline_for_the_first_attempt() {
     faulty.faults.acquire.set(Fault::Hang);
     let error = acquire(&client, 1000 * MS).await.unwrap_err();
     assert!(store_error(&error).is_transient());
+}
+
+/// The later calls are held back behind the first attempt, and their waits end before its reply.
+#[tokio::test]
+async fn short_waits_share_a_slow_first_attempt() {
+    let (store, faulty, client) = setup();
+    let _held = rival(&store).acquire("k").await.unwrap();
+    faulty.faults.acquire.set(Fault::Late(400 * MS));
+    let later = async {
+        tokio::time::sleep(10 * MS).await;
+        join_all((0..20).map(|_| acquire(&client, 50 * MS))).await
+    };
+    let (first, later) = tokio::join!(biased; acquire(&client, 50 * MS), later);
+    for result in later.into_iter().chain([first]) {
+        assert!(matches!(result, Err(Error::Timeout { .. })), "{result:?}");
+    }
 }
