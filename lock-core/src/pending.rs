@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    Claim, HoldId, Mode, Moment, SharedAttempt, StoreError, admission::Pass, client::Inner, verbs,
-    watchdog::Withdrawal,
+    Claim, HoldId, Mode, Moment, SharedAttempt, StoreError, StoreErrorKind, admission::Pass,
+    client::Inner, verbs, watchdog::Withdrawal,
 };
 
 /// A claim without a guard. Dropping it takes back what the store may have of it.
@@ -30,7 +30,7 @@ enum State {
     Over,
     /// Unclear: an attempt was not answered.
     Unknown,
-    /// A hold or a queued claim.
+    /// At most a hold or a queued claim.
     Known,
 }
 
@@ -95,6 +95,8 @@ impl<'a> Pending<'a> {
             Ok(SharedAttempt::Busy(_)) if self.claim.queue => self.state = State::Known,
             Ok(SharedAttempt::Busy(_)) => self.state = State::Over,
             Err(why) if why.is_transient() => self.attempt_in_flight = true,
+            // The store may have failed after it applied the attempt, for example while replicating it.
+            Err(why) if why.kind() == StoreErrorKind::Permanent => self.state = State::Known,
             Err(_) => self.state = before,
         }
         answer

@@ -101,16 +101,16 @@ async fn an_answer_after_the_ttl_is_not_a_grant() {
     assert!(guard.is_held());
 }
 
-/// A busy lock and a permanent error leave nothing to take back.
+/// A busy lock leaves nothing to cancel. A permanent error may have come after the grant.
 #[tokio::test]
-async fn nothing_is_released_that_was_not_granted() {
+async fn only_what_may_have_been_granted_is_released() {
     let (store, faulty, client) = setup();
     let _held = rival(&store).acquire("k").await.unwrap();
     assert!(client.try_acquire("k").await.is_err());
     faulty.faults.acquire.set(Fault::Forbid);
     assert!(client.acquire("k").await.is_err());
     assert!(client.shutdown().await.is_clean());
-    assert_eq!(faulty.faults.release.calls(), 0);
+    assert_eq!(faulty.faults.release.calls(), 1);
 }
 
 /// An idle connection may have died unnoticed, which the store learns when a request fails. An acquisition
