@@ -56,12 +56,7 @@ impl Doctor {
 }
 
 async fn examine(client: &LockClient) -> Result<Report, Failure> {
-    let examined = client.store().examine().await;
-    let mut findings = examined.map_err(|source| Error::Store {
-        operation: "examine the store",
-        key: None,
-        source,
-    })?;
+    let mut findings = client.examine().await?;
     let key = own_key()?;
     findings.push(round_trip(client, &key).await.unwrap_or_else(|why| {
         Finding::failure(

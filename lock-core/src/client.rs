@@ -5,7 +5,7 @@ use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
 use futures_util::poll;
 
 use crate::{
-    Acquire, Asker, Capabilities, Claim, Clock, DistributedLock, Error, FencingToken,
+    Acquire, Asker, Capabilities, Claim, Clock, DistributedLock, Error, FencingToken, Finding,
     LockClientBuilder, LockGuard, LockInfo, LockKey, LockPage, Mode, Owner, OwnerId, Page, Release,
     Renewal, Result, RunError, StoreError, SystemClock, Ttl,
     admission::Admission,
@@ -648,5 +648,41 @@ impl LockClient {
             .send(self.inner.store.request_release(&key, None, reason))
             .await;
         answer.map_err(|why| Error::store("request the release of", &key, why))
+    }
+
+    /// Checks the store's setup against this client's settings, as `distlock doctor` does.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// for finding in locks.examine().await? {
+    ///     if finding.severity >= Severity::Warning {
+    ///         eprintln!("{finding}");
+    ///     }
+    /// }
+    /// # Ok::<(), lock_core::Error>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`].
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn examine(&self) -> Result<Vec<Finding>> {
+        let findings = self.inner.store.examine().await;
+        let findings = findings.map_err(|source| Error::Store {
+            operation: "examine the store",
+            key: None,
+            source,
+        })?;
+        let ttl = self.inner.options.ttl;
+        Ok(findings.into_iter().map(|it| it.with_ttl(ttl)).collect())
     }
 }

@@ -21,6 +21,9 @@ pub struct Finding {
     pub what: String,
     /// The effect on the guarantees, or an empty string if there is none.
     pub meaning: String,
+    /// The shortest TTL that is safe, if this finding is about one.
+    #[serde(skip)]
+    min_ttl: Option<Duration>,
 }
 
 /// How serious a [`Finding`] is.
@@ -82,7 +85,34 @@ impl Finding {
             subject,
             what: what.into(),
             meaning: meaning.into(),
+            min_ttl: None,
         }
+    }
+
+    /// Creates a note on how long the store is unavailable during a failover, by its `setting`.
+    ///
+    /// [`LockClient::examine`](crate::LockClient::examine) turns it into a warning if the client's
+    /// locks would not survive that.
+    pub fn failover(takes: Duration, setting: &str) -> Self {
+        // A third of the lease may be gone when the failover begins, and work must stop before its end.
+        let min_ttl = takes.saturating_mul(2);
+        Self {
+            min_ttl: Some(min_ttl),
+            ..Self::note(
+                "failover",
+                format!("a failover takes about {takes:.0?} ({setting})"),
+                format!("locks with a TTL below {min_ttl:.0?} can be lost in a failover"),
+            )
+        }
+    }
+
+    /// Applies the finding to a client whose default TTL is `ttl`.
+    pub(crate) fn with_ttl(mut self, ttl: Duration) -> Self {
+        if self.min_ttl.is_some_and(|min| ttl < min) {
+            self.severity = Severity::Warning;
+            self.meaning += &format!("; the TTL is {ttl:?}, so raise it or lower that setting");
+        }
+        self
     }
 
     /// Compares a server's wall clock with this machine's, and warns if they differ by 1 s or more.
