@@ -7,7 +7,7 @@ mod common;
 use std::{sync::Arc, task::Poll};
 
 use async_trait::async_trait;
-use common::{Fault, Faulty, MS, is_free};
+use common::{Fault, Faulty, MS, eventually, is_free};
 use lock_core::{
     Asker, Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, HoldId,
     LockClient, LockInfo, LockKey, LockPage, Majority, Membership, MemoryLock, Mode, OwnerId, Page,
@@ -142,6 +142,142 @@ async fn granted(store: &dyn DistributedLock, claim: &Claim) -> Option<FencingTo
         Ok(Attempt::Granted(grant)) => Some(grant.token),
         _ => None,
     }
+}
+
+async fn holder_at(store: &dyn DistributedLock) -> Option<OwnerId> {
+    let info = store.inspect(&"l".parse().unwrap()).await.unwrap();
+    Some(info?.holder?.owner)
+}
+
+/// Each store in turn forgets the lock, as in a rolling restart, while another client waits for it.
+#[tokio::test]
+async fn a_renewal_restores_a_lost_vote() {
+    for mode in [Mode::Exclusive, Mode::READ] {
+        let (stores, majority) = three();
+        let locks = LockClient::new(Arc::new(majority));
+        let request = locks.lock("l").manual_renewal().ttl(600_000 * MS);
+        let request = if mode.is_exclusive() {
+            request
+        } else {
+            request.shared()
+        };
+        let guard = request.await.unwrap();
+        let (token, owner) = (guard.token(), holder_at(&stores[0]).await);
+        let other = Majority::new(stores.iter().map(Faulty::store)).unwrap();
+        let other = LockClient::new(Arc::new(other));
+        let waiter = tokio::spawn(async move { other.lock("l").wait(120_000 * MS).await });
+        eventually("it waits", async || {
+            !locks
+                .inspect("l")
+                .await
+                .unwrap()
+                .unwrap()
+                .waiters
+                .is_empty()
+        })
+        .await;
+        for store in &stores {
+            store.force_release(guard.key(), None).await.unwrap();
+            eventually("the vote is back", async || {
+                guard.renew(600_000 * MS).await.unwrap();
+                holder_at(store).await == owner
+            })
+            .await;
+        }
+        assert!(!waiter.is_finished(), "two holders");
+        let last = guard.token();
+        guard.release().await.unwrap();
+        assert!(waiter.await.unwrap().unwrap().token() > token.max(last));
+    }
+}
+
+#[tokio::test]
+async fn a_grant_that_only_the_first_store_has_blocks_nothing() {
+    let (stores, majority) = three();
+    let stale = claim();
+    acquire(&stores[0], &stale).await;
+    let listed = majority.list("", Page::default()).await.unwrap();
+    assert_eq!(listed.locks, []);
+
+    let holder = reader();
+    acquire(&majority, &holder).await;
+    let listed = majority.list("", Page::default()).await.unwrap();
+    let owners: Vec<_> = listed
+        .locks
+        .iter()
+        .map(|it| it.holder.as_ref().unwrap().owner)
+        .collect();
+    assert_eq!(owners, [holder.owner]);
+
+    let waiter = claim();
+    let Attempt::Busy(busy) = majority.try_acquire(&waiter).await.unwrap() else {
+        panic!("two holders");
+    };
+    assert_eq!(busy.holder.as_ref().unwrap().owner, holder.owner);
+    majority.release(&holder).await.unwrap();
+    timeout(20_000 * MS, majority.wait(&waiter, &busy))
+        .await
+        .unwrap();
+    acquire(&majority, &waiter).await;
+}
+
+#[tokio::test]
+async fn a_lock_that_the_first_store_has_forgotten_is_listed() {
+    let (stores, majority) = three();
+    let holder = claim();
+    acquire(&majority, &holder).await;
+    stores[0].force_release(&holder.key, None).await.unwrap();
+    let listed = majority.list("", Page::default()).await.unwrap();
+    assert_eq!(listed.locks.len(), 1);
+}
+
+/// A waiter has the vote of the only store that is up.
+#[tokio::test]
+async fn an_outage_is_not_reported_as_busy() {
+    let stores = [(); 3].map(|()| Arc::new(MemoryLock::new()));
+    let all = stores
+        .iter()
+        .map(|store| store.clone() as Arc<dyn DistributedLock>);
+    let majority = Majority::new(all).unwrap();
+    acquire(&*stores[0], &claim()).await;
+    for store in &stores[1..] {
+        store.close().await.unwrap();
+    }
+    let error = majority.try_acquire(&reader()).await.unwrap_err();
+    assert!(error.to_string().contains("1 of 3 stores"), "{error}");
+}
+
+/// Each waiter starts with the vote of another store, as if its client listed them in another order.
+#[tokio::test]
+async fn split_votes_are_given_back() {
+    let (stores, _) = three();
+    let waiters = [(); 3].map(|()| claim());
+    for (store, waiter) in stores.iter().zip(&waiters) {
+        acquire(store, waiter).await;
+    }
+    let turns = waiters.iter().enumerate().map(async |(first, waiter)| {
+        let rotated = stores.iter().cycle().skip(first).take(3);
+        let majority = Majority::new(rotated.map(Faulty::store)).unwrap();
+        eventually("it is granted", async || {
+            granted(&majority, waiter).await.is_some()
+        })
+        .await;
+        majority.release(waiter).await.unwrap();
+    });
+    futures_util::future::join_all(turns).await;
+}
+
+/// An interrupted upgrade leaves a larger token in one store.
+#[tokio::test]
+async fn inspect_reports_the_token_of_the_majority() {
+    let (stores, majority) = three();
+    let holder = claim();
+    let token = granted(&majority, &holder).await.unwrap();
+    let larger = FencingToken::new(token.as_u64() + 1).unwrap();
+    let raised = stores[0].try_acquire_above(&holder, Mode::Exclusive, larger);
+    raised.await.unwrap();
+    let info = majority.inspect(&holder.key).await.unwrap().unwrap();
+    assert_eq!(info.holder.unwrap().token, token);
 }
 
 /// A read request that does not queue.

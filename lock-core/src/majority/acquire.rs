@@ -1,0 +1,380 @@
+//! Acquiring a lock: one store grants it or queues the request, and the others confirm its answer.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::{
+    Majority,
+    answers::{Answers, agreed, no_answer},
+    voters::STRAGGLER_TIMEOUT,
+};
+use crate::{
+    Busy, Claim, FencingToken, HoldId, Holder, LockKey, Membership, Mode, SharedAttempt,
+    StoreError,
+    backend::{CLAIM_WINDOW, backoff, timeout},
+    verbs,
+};
+
+/// How long the store that keeps the queue may take before the next one is asked.
+pub(super) const FIRST_ANSWER: Duration = Duration::from_secs(2);
+
+/// How long a reader keeps trying while the stores have different groups.
+const REGROUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// For how many tries a queued reader keeps its position while a store is missing.
+const REGROUP_TRIES_IN_PLACE: u32 = 3;
+
+/// The shortest pause between two tries within one attempt.
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+
+/// How long an acquisition or a release may take to reach the other stores. A grant that only a minority
+/// has for longer is stale.
+const SETTLING_TIME: Duration = Duration::from_millis(500);
+
+/// How long a waiter keeps the first store's vote while other stores refuse it.
+const KEEP_VOTE_FOR: Duration = Duration::from_secs(1);
+
+/// How many stale grants are remembered.
+const MAX_STALE: usize = 256;
+
+/// What the handles of one majority lock remember about stores that disagree.
+#[derive(Default)]
+pub(super) struct Disputes {
+    /// The waiters that are not simply in the first store's queue.
+    detours: Mutex<HashMap<HoldId, Detour>>,
+    /// Grants that have outlasted [`SETTLING_TIME`] in a minority, oldest first.
+    stale: Mutex<VecDeque<(LockKey, FencingToken)>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Detour {
+    /// The store at which the request queues, if not the first.
+    store: Option<usize>,
+    /// Since when it has that store's vote, but no majority.
+    short_since: Option<Instant>,
+}
+
+impl Disputes {
+    /// The store at which a request queues, if not the first.
+    pub(super) fn queue_of(&self, claim: &Claim) -> Option<usize> {
+        self.detours.lock().get(&claim.hold)?.store
+    }
+
+    pub(super) fn forget(&self, claim: &Claim) {
+        self.detours.lock().remove(&claim.hold);
+    }
+
+    fn move_to(&self, claim: &Claim, store: usize) {
+        if claim.queue {
+            let detour = Detour {
+                store: Some(store),
+                short_since: None,
+            };
+            self.detours.lock().insert(claim.hold, detour);
+        }
+    }
+
+    /// Whether a waiter without a majority may still keep its first vote.
+    fn may_keep_vote(&self, claim: &Claim) -> bool {
+        let mut detours = self.detours.lock();
+        let since = &mut detours.entry(claim.hold).or_default().short_since;
+        since.get_or_insert_with(Instant::now).elapsed() < KEEP_VOTE_FOR
+    }
+
+    fn is_stale(&self, key: &LockKey, token: FencingToken) -> bool {
+        let stale = self.stale.lock();
+        stale.iter().any(|it| it.1 == token && it.0 == *key)
+    }
+
+    fn mark_stale(&self, key: &LockKey, token: FencingToken) {
+        let mut stale = self.stale.lock();
+        if stale.len() == MAX_STALE {
+            stale.pop_front();
+        }
+        stale.push_back((key.clone(), token));
+    }
+}
+
+/// What follows from one round of an attempt.
+enum Step {
+    Done(Result<SharedAttempt, StoreError>),
+    /// Start again from the same store, after a pause.
+    Again,
+    /// Start again from this store.
+    MoveTo(usize),
+}
+
+/// What one attempt remembers between its rounds.
+struct Rounds {
+    begin: Instant,
+    /// How many there were before this one.
+    count: u32,
+    /// The grant that only a minority had in the last round, and since when.
+    doubted: Option<(FencingToken, Instant)>,
+}
+
+impl Majority {
+    /// One attempt in any mode.
+    pub(super) async fn attempt(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedAttempt, StoreError> {
+        let mut start = self.disputes.queue_of(claim);
+        let mut rounds = Rounds {
+            begin: Instant::now(),
+            count: 0,
+            doubted: None,
+        };
+        let mut moves = 0;
+        loop {
+            let step = match self.first_answer(claim, mode, start).await? {
+                (first, SharedAttempt::Admitted(grant)) => {
+                    self.confirm_grant(claim, mode, first, grant, &rounds).await
+                }
+                (first, SharedAttempt::Busy(busy)) => {
+                    let confirmed = self.confirm_busy(claim, mode, first, busy, &mut rounds);
+                    confirmed.await
+                }
+            };
+            rounds.count += 1;
+            match step {
+                Step::Done(answer) => return answer,
+                Step::Again => sleep(backoff(rounds.count, MIN_PAUSE, STRAGGLER_TIMEOUT)).await,
+                Step::MoveTo(store) => {
+                    self.disputes.move_to(claim, store);
+                    (start, moves) = (Some(store), moves + 1);
+                    if moves > self.voters.len() {
+                        return Err(disagreement());
+                    }
+                }
+            }
+        }
+    }
+
+    /// The answer of the store that keeps the queue, or of `start`, and its index.
+    async fn first_answer(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        start: Option<usize>,
+    ) -> Result<(usize, SharedAttempt), StoreError> {
+        let mut order: Vec<_> = (0..self.voters.len()).collect();
+        order.sort_by_cached_key(|index| (start != Some(*index), self.voters[*index].is_suspect()));
+        let mut failure = no_answer();
+        for index in order {
+            let voter = &self.voters[index];
+            let answer = timeout(FIRST_ANSWER, verbs::acquire(&*voter.store, claim, mode)).await;
+            voter.set_suspect(!matches!(answer, Ok(Ok(_))));
+            match answer {
+                Ok(Ok(attempt)) => {
+                    if start.is_some_and(|start| start != index) {
+                        self.disputes.move_to(claim, index);
+                    }
+                    return Ok((index, attempt));
+                }
+                Ok(Err(error)) => failure = error,
+                Err(_) => {}
+            }
+        }
+        Err(failure)
+    }
+
+    /// Collects a majority for the grant that the store `first` has made, or returns the votes.
+    async fn confirm_grant(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        first: usize,
+        grant: Membership,
+        rounds: &Rounds,
+    ) -> Step {
+        let majority = self.voters.majority();
+        let answers = self.replicate_grant(claim, mode, first, grant).await;
+        let grants: Vec<_> = answers.given().filter_map(admitted).cloned().collect();
+        // Any later majority includes a store that knows this token, and so gets a larger one. An owner
+        // that reenters keeps its token, even if a store has another one for it.
+        if let Some(agreed) = agreed(&grants, majority) {
+            self.disputes.forget(claim);
+            return Step::Done(Ok(SharedAttempt::Admitted(agreed)));
+        }
+        // Groups begin and end at different moments in each store, so readers can be admitted to groups
+        // with different tokens. They all leave, and the first to return starts a new group.
+        if !mode.is_exclusive()
+            && grants.len() >= majority
+            && rounds.begin.elapsed() < REGROUP_TIMEOUT
+        {
+            // If a store is missing, the others may be no majority without the first store's group.
+            let keeps_position = claim.queue
+                && (rounds.count < REGROUP_TRIES_IN_PLACE || grants.len() == self.voters.len());
+            self.return_votes(claim, mode, first, keeps_position).await;
+            return Step::Again;
+        }
+        let mut by_store = answers.by_store.iter().enumerate();
+        let refusal = by_store.find_map(|(index, answer)| match answer {
+            Ok(SharedAttempt::Busy(busy)) => Some((index, busy.clone())),
+            _ => None,
+        });
+        let Some((refuser, busy)) = refusal else {
+            // After a permanent error the caller does not retry, so nothing may stay.
+            let error = answers.failure();
+            let keeps_position = claim.queue && error.is_transient();
+            self.return_votes(claim, mode, first, keeps_position).await;
+            return Step::Done(Err(error));
+        };
+        // Usually the last holder's release is still on its way to the other stores, so a waiter keeps its
+        // turn for a while. It yields at once to a request that has an earlier store's vote, which settles a
+        // split vote. Waiting where it was refused leaves the first store free for a holder that lacks its vote.
+        let yields = refuser < first && !self.is_known_stale(claim, &busy);
+        let keeps_position = claim.queue && !yields && self.disputes.may_keep_vote(claim);
+        self.return_votes(claim, mode, first, keeps_position).await;
+        if claim.queue && !keeps_position {
+            return Step::MoveTo(refuser);
+        }
+        Step::Done(Ok(SharedAttempt::Busy(Busy {
+            remaining: busy.remaining.min(STRAGGLER_TIMEOUT),
+            position: claim.queue.then_some(1),
+            ..busy
+        })))
+    }
+
+    fn is_known_stale(&self, claim: &Claim, busy: &Busy) -> bool {
+        let is_stale = |holder: &Holder| self.disputes.is_stale(&claim.key, holder.token);
+        busy.holder.as_ref().is_some_and(is_stale)
+    }
+
+    /// Checks the refusal of the store `first` against the others: it may have missed a release, or be the
+    /// only one that is up.
+    async fn confirm_busy(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        first: usize,
+        busy: Busy,
+        rounds: &mut Rounds,
+    ) -> Step {
+        let known = &busy.holder;
+        let holders = self.voters.ask(|index, store| async move {
+            if index == first {
+                return Ok(known.clone());
+            }
+            let info = store.inspect(&claim.key).await?;
+            Ok(info.and_then(|info| info.holder))
+        });
+        let holders = match holders.await.require_majority() {
+            Ok(holders) => holders,
+            Err(error) => return Step::Done(Err(error)),
+        };
+        // Only one store knows of a handover until the waiter has claimed the lock.
+        let Some(holder) = known.as_ref().filter(|_| busy.remaining > CLAIM_WINDOW) else {
+            return Step::Done(Ok(SharedAttempt::Busy(busy)));
+        };
+        let is_past = |other: &Option<Holder>| {
+            let is_later = |it: &Holder| it.owner != holder.owner && it.token > holder.token;
+            other.as_ref().is_none_or(is_later)
+        };
+        let past = holders.given().filter(|other| is_past(other)).count();
+        let (doubted, since) = *rounds.doubted.get_or_insert((holder.token, Instant::now()));
+        // A store whose holder has changed is not stuck.
+        if holders.given().count() - past >= self.voters.majority() || doubted != holder.token {
+            return Step::Done(Ok(SharedAttempt::Busy(busy)));
+        }
+        if !self.disputes.is_stale(&claim.key, holder.token) {
+            if since.elapsed() < SETTLING_TIME {
+                return Step::Again;
+            }
+            self.disputes.mark_stale(&claim.key, holder.token);
+        }
+        // The stale grant stays: a slow client may still count that vote.
+        let mut by_store = holders.by_store.iter();
+        let next = by_store.position(|other| other.as_ref().is_ok_and(is_past));
+        let Some(next) = next.filter(|_| past >= self.voters.majority()) else {
+            return Step::Done(Err(disagreement()));
+        };
+        if claim.queue {
+            let withdrawal = verbs::release(&*self.voters[first].store, claim, mode);
+            // If this fails, the release of the lock removes the request.
+            timeout(FIRST_ANSWER, withdrawal).await.ok();
+        }
+        rounds.doubted = None;
+        Step::MoveTo(next)
+    }
+
+    /// Asks the other stores for the grant that the store `first` has made, with the same token. If one has
+    /// given a larger token before, all are asked again for that one.
+    async fn replicate_grant(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        first: usize,
+        grant: Membership,
+    ) -> Answers<SharedAttempt> {
+        let claim = Claim {
+            queue: false,
+            ..claim.clone()
+        };
+        let mut token = grant.token;
+        let mut known = vec![None; self.voters.len()];
+        known[first] = Some(grant);
+        loop {
+            let answers = self.voters.ask(|index, store| {
+                let done = known[index].clone();
+                let done = done.filter(|grant: &Membership| grant.token == token);
+                let claim = &claim;
+                async move {
+                    match done {
+                        Some(grant) => Ok(SharedAttempt::Admitted(grant)),
+                        None => store.try_acquire_above(claim, mode, token).await,
+                    }
+                }
+            });
+            let answers = answers.await;
+            for (known, answer) in known.iter_mut().zip(&answers.by_store) {
+                *known = answer.as_ref().ok().and_then(admitted).cloned();
+            }
+            let grants = || known.iter().flatten();
+            let agree = grants().filter(|grant| grant.token == token).count();
+            let largest = grants().map(|grant| grant.token).max();
+            // Other readers may already have this majority's ticket. Raising one more store to its token
+            // could pair that token with another founder.
+            let all: Vec<_> = grants().cloned().collect();
+            if !mode.is_exclusive() && agreed(&all, self.voters.majority()).is_some() {
+                return answers;
+            }
+            match largest.filter(|largest| *largest > token) {
+                Some(largest)
+                    if agree < self.voters.majority()
+                        && grants().count() >= self.voters.majority() =>
+                {
+                    token = largest;
+                }
+                _ => return answers,
+            }
+        }
+    }
+
+    /// Releases a request that got no majority: everywhere, or in all stores but `first`.
+    async fn return_votes(&self, claim: &Claim, mode: Mode, first: usize, keeps_first: bool) {
+        if keeps_first {
+            self.release_except(claim, mode, first).await;
+        } else {
+            self.release_everywhere(claim, mode, Some(first)).await;
+        }
+    }
+}
+
+fn admitted(attempt: &SharedAttempt) -> Option<&Membership> {
+    match attempt {
+        SharedAttempt::Admitted(grant) => Some(grant),
+        SharedAttempt::Busy(_) => None,
+    }
+}
+
+fn disagreement() -> StoreError {
+    StoreError::transient("no majority of the stores agrees on whether the lock is held")
+}

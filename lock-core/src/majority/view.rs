@@ -1,0 +1,155 @@
+//! What a majority of the stores says about locks, and about themselves.
+
+use futures_util::future::{join_all, try_join_all};
+
+use super::{
+    Majority,
+    answers::{Answers, no_answer},
+};
+use crate::{
+    Finding, GroupInfo, Holder, LockInfo, LockKey, LockPage, Member, Page, StoreError,
+    StoreErrorKind,
+};
+
+impl Majority {
+    /// What each store knows of a lock, if a majority answers.
+    pub(super) async fn views(
+        &self,
+        key: &LockKey,
+    ) -> Result<Answers<Option<LockInfo>>, StoreError> {
+        let views = self.voters.ask(|_, store| store.inspect(key));
+        views.await.require_majority()
+    }
+
+    /// The holder that a majority knows, and the longest queue.
+    pub(super) fn merge(&self, views: &Answers<Option<LockInfo>>) -> Option<LockInfo> {
+        let known = || views.given().flatten();
+        let holders = || known().filter_map(|info| info.holder.as_ref());
+        let is_majority = |is_same: &dyn Fn(&&Holder) -> bool| {
+            holders().filter(is_same).count() >= self.voters.majority()
+        };
+        // A single store may have lost the lock, still have an old grant, or have a larger token for this one.
+        let held = || holders().filter(|one| is_majority(&|other| other.owner == one.owner));
+        let holder = held()
+            .find(|one| is_majority(&|other| other.token == one.token))
+            .or_else(|| held().min_by_key(|one| one.token));
+        let longest = known().max_by_key(|info| info.waiters.len())?;
+        let info = LockInfo {
+            holder: holder.cloned(),
+            ..longest.clone()
+        };
+        (info.holder.is_some() || !info.waiters.is_empty()).then_some(info)
+    }
+
+    /// The members that a majority knows, and the longest queue.
+    pub(super) async fn group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
+        let answers = self
+            .voters
+            .ask(|_, store| store.inspect_group(key))
+            .await
+            .require_majority()?;
+        let all = || answers.given().flat_map(|group| &group.members);
+        let mut members = Vec::<Member>::new();
+        for member in all() {
+            let same = all().filter(|other| other.owner == member.owner);
+            if same.count() >= self.voters.majority()
+                && members.iter().all(|m| m.owner != member.owner)
+            {
+                members.push(member.clone());
+            }
+        }
+        let waiters = answers.given().map(|group| &group.waiters);
+        let waiters = waiters.max_by_key(|waiters| waiters.len());
+        Ok(GroupInfo::new(
+            members,
+            waiters.cloned().unwrap_or_default(),
+            None,
+        ))
+    }
+
+    /// Lists one store after the other. A cursor is the index of a store, a colon and that store's cursor.
+    pub(super) async fn list_all(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
+        let position = page.cursor.as_deref().and_then(|it| it.split_once(':'));
+        let (from, mut cursor) = match position {
+            Some((index, cursor)) => (index.parse().unwrap_or(0), Some(cursor)),
+            None => (0, None),
+        };
+        let mut found = LockPage::default();
+        let mut failures = Vec::new();
+        for (index, voter) in self.voters.iter().enumerate().skip(from) {
+            let page = Page {
+                limit: page.limit.saturating_sub(found.locks.len()).max(1),
+                cursor: cursor.take().map(str::to_owned),
+            };
+            let listed = match voter.store.list(prefix, page.clone()).await {
+                Ok(listed) => listed,
+                // Its remaining locks would be missed: they are not listed with a later store.
+                Err(error) if page.cursor.is_some() => return Err(error),
+                Err(error) => {
+                    failures.push(error);
+                    continue;
+                }
+            };
+            let locks = listed.locks.iter().map(|it| self.listed_at(index, &it.key));
+            found
+                .locks
+                .extend(try_join_all(locks).await?.into_iter().flatten());
+            if let Some(next) = listed.next {
+                found.next = Some(format!("{index}:{next}"));
+                break;
+            }
+        }
+        if failures.len() > self.voters.len() - self.voters.majority() {
+            return Err(failures.pop().unwrap_or_else(no_answer));
+        }
+        Ok(found)
+    }
+
+    /// A lock as a majority knows it, unless a store before `index` has it and so lists it.
+    async fn listed_at(&self, index: usize, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
+        let views = self.views(key).await?;
+        let mut earlier = views.by_store[..index].iter();
+        let is_listed = earlier.any(|view| matches!(view, Ok(Some(_))));
+        Ok(self.merge(&views).filter(|_| !is_listed))
+    }
+
+    pub(super) async fn findings(&self) -> Result<Vec<Finding>, StoreError> {
+        let answers = join_all(self.voters.iter().map(|voter| voter.store.examine())).await;
+        let closed = |error: &&StoreError| error.kind() == StoreErrorKind::Closed;
+        if let Some(closed) = answers
+            .iter()
+            .filter_map(|it| it.as_ref().err())
+            .find(closed)
+        {
+            return Err(closed.clone());
+        }
+        let answered = answers.iter().filter(|answer| answer.is_ok()).count();
+        let all = answers.len();
+        let what = format!("{answered} of {all} stores answer");
+        let mut findings = vec![match answered {
+            few if few < self.voters.majority() => {
+                let meaning = format!(
+                    "no lock is granted or renewed until {} do",
+                    self.voters.majority()
+                );
+                Finding::failure("majority", what, meaning)
+            }
+            some if some < all => {
+                let meaning = "fewer failures can be tolerated";
+                Finding::warning("majority", what, meaning)
+            }
+            _ => Finding::ok("majority", what),
+        }];
+        for (index, answer) in answers.into_iter().enumerate() {
+            let own = answer.unwrap_or_else(|error| {
+                let meaning = "it has no vote until it answers";
+                vec![Finding::warning("server", error.to_string(), meaning)]
+            });
+            findings.extend(own.into_iter().map(|mut finding| {
+                finding.what = format!("store {}: {}", index + 1, finding.what);
+                finding
+            }));
+        }
+        Ok(findings)
+    }
+}

@@ -1,0 +1,159 @@
+//! The stores of a majority lock, and how long to wait for each.
+
+use std::{
+    ops::Deref,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::answers::{Answers, no_answer};
+use crate::{DistributedLock, StoreError, backend::timeout};
+
+/// How much longer a store may take once a majority has answered.
+pub(super) const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// How long a store that has missed that timeout is not given another one.
+const LATE_FOR: Duration = Duration::from_secs(2);
+
+/// How long a store that has failed an attempt does not keep the queue.
+const SUSPECT_FOR: Duration = Duration::from_secs(10);
+
+/// How many releases are repeated at a time for a store that does not answer.
+const MAX_REPEATS: usize = 1024;
+
+/// The stores, in the order of the configuration.
+#[derive(Clone)]
+pub(super) struct Voters(Arc<[Voter]>);
+
+pub(super) struct Voter {
+    pub(super) store: Arc<dyn DistributedLock>,
+    /// A permit for each release that may be repeated in the background.
+    pub(super) repeats: Arc<Semaphore>,
+    suspect_since: Mutex<Option<Instant>>,
+    late_since: Mutex<Option<Instant>>,
+}
+
+impl Voter {
+    pub(super) fn is_suspect(&self) -> bool {
+        is_within(&self.suspect_since, SUSPECT_FOR)
+    }
+
+    pub(super) fn set_suspect(&self, is_suspect: bool) {
+        *self.suspect_since.lock() = is_suspect.then(Instant::now);
+    }
+
+    fn is_late(&self) -> bool {
+        is_within(&self.late_since, LATE_FOR)
+    }
+
+    fn record(&self, has_answered: bool) {
+        if has_answered {
+            *self.late_since.lock() = None;
+        } else if !self.is_late() {
+            *self.late_since.lock() = Some(Instant::now());
+            // It stays a suspect for as long as it keeps failing.
+            self.set_suspect(self.is_suspect());
+        }
+    }
+}
+
+fn is_within(since: &Mutex<Option<Instant>>, period: Duration) -> bool {
+    since.lock().is_some_and(|since| since.elapsed() < period)
+}
+
+impl Deref for Voters {
+    type Target = [Voter];
+
+    fn deref(&self) -> &[Voter] {
+        &self.0
+    }
+}
+
+impl FromIterator<Arc<dyn DistributedLock>> for Voters {
+    fn from_iter<I: IntoIterator<Item = Arc<dyn DistributedLock>>>(stores: I) -> Self {
+        let voters = stores.into_iter().map(|store| Voter {
+            store,
+            repeats: Arc::new(Semaphore::new(MAX_REPEATS)),
+            suspect_since: Mutex::default(),
+            late_since: Mutex::default(),
+        });
+        Self(voters.collect())
+    }
+}
+
+impl Voters {
+    /// How many stores are more than half.
+    pub(super) fn majority(&self) -> usize {
+        self.len() / 2 + 1
+    }
+
+    /// The index of the store that keeps the queue.
+    pub(super) fn first(&self) -> Option<usize> {
+        self.iter().position(|voter| !voter.is_suspect())
+    }
+
+    /// Sends a request to all stores at once. Once a majority has answered, the others get as long again,
+    /// plus [`STRAGGLER_TIMEOUT`] unless they have just missed it.
+    pub(super) async fn ask<'a, T, F>(
+        &'a self,
+        request: impl Fn(usize, &'a dyn DistributedLock) -> F,
+    ) -> Answers<T>
+    where
+        F: Future<Output = Result<T, StoreError>>,
+    {
+        self.ask_unless(Voter::is_late, request).await
+    }
+
+    /// Like [`ask`](Self::ask), but every straggler gets the timeout.
+    pub(super) async fn ask_patiently<'a, T, F>(
+        &'a self,
+        request: impl Fn(usize, &'a dyn DistributedLock) -> F,
+    ) -> Answers<T>
+    where
+        F: Future<Output = Result<T, StoreError>>,
+    {
+        self.ask_unless(|_| false, request).await
+    }
+
+    async fn ask_unless<'a, T, F>(
+        &'a self,
+        is_late: fn(&Voter) -> bool,
+        request: impl Fn(usize, &'a dyn DistributedLock) -> F,
+    ) -> Answers<T>
+    where
+        F: Future<Output = Result<T, StoreError>>,
+    {
+        let begin = Instant::now();
+        let mut answers: Vec<_> = self.iter().map(|_| None).collect();
+        let mut in_flight = FuturesUnordered::new();
+        for (index, voter) in self.iter().enumerate() {
+            let answer = request(index, &*voter.store);
+            in_flight.push(async move { (index, answer.await) });
+        }
+        let mut answered = 0;
+        loop {
+            let next = if answered < self.majority() {
+                in_flight.next().await
+            } else {
+                let mut limit = begin.elapsed();
+                let mut voters = self.iter().zip(&answers);
+                if voters.any(|(voter, answer)| answer.is_none() && !is_late(voter)) {
+                    limit += STRAGGLER_TIMEOUT;
+                }
+                timeout(limit, in_flight.next()).await.unwrap_or(None)
+            };
+            let Some((index, answer)) = next else { break };
+            answered += usize::from(answer.is_ok());
+            answers[index] = Some(answer);
+        }
+        for (voter, answer) in self.iter().zip(&answers) {
+            voter.record(matches!(answer, Some(Ok(_))));
+        }
+        let or_error = |answer: Option<_>| answer.unwrap_or_else(|| Err(no_answer()));
+        Answers::new(answers.into_iter().map(or_error).collect())
+    }
+}
