@@ -520,3 +520,41 @@ async fn a_password_is_in_no_error() {
         .unwrap_err();
     assert!(!format!("{why} {why:?}").contains("hunter2"));
 }
+
+/// A login takes several round trips, and so longer than one request may.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_watchdog_uses_the_clients_connection_if_it_cannot_open_its_own() {
+    let place = Place::shared();
+    let proxy = Proxy::start(place.server.address()).await.unwrap();
+    let client = LockClient::new(proxied(&place, &proxy, secs(10)).await);
+    let direct = place.store().await;
+    proxy.faults().refuse(true);
+    let guard = client.lock("k").ttl(secs(6)).await.unwrap();
+    until(secs(60), async || {
+        assert!(guard.is_held());
+        let holder = direct.inspect(&key("k")).await.unwrap().unwrap().holder;
+        holder.unwrap().held_for > secs(6)
+    })
+    .await;
+    drop(client.lock("dropped").ttl(secs(600)).await.unwrap());
+    until(secs(20), async || {
+        direct.inspect(&key("dropped")).await.unwrap().is_none()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_lock_is_kept_on_a_slow_link() {
+    let place = Place::shared();
+    let proxy = Proxy::start(place.server.address()).await.unwrap();
+    let client = LockClient::new(proxied(&place, &proxy, secs(3)).await);
+    let direct = place.store().await;
+    proxy.faults().delay_replies(millis(200));
+    let guard = client.lock("k").ttl(secs(4)).wait(secs(20)).await.unwrap();
+    until(secs(60), async || {
+        assert!(guard.is_held());
+        let holder = direct.inspect(&key("k")).await.unwrap().unwrap().holder;
+        holder.unwrap().held_for > secs(10)
+    })
+    .await;
+}

@@ -4,7 +4,11 @@ use std::{
     io,
     panic::AssertUnwindSafe,
     pin::pin,
-    sync::{Arc, mpsc},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+        mpsc,
+    },
     thread,
     time::Duration,
 };
@@ -105,10 +109,13 @@ fn server_changed(shared: &Shared) -> BoxFuture<'_, ()> {
 }
 
 /// The watchdog's own handle on the store: opened when it is first needed, and again after a
-/// request on it has timed out, since the connection may be dead.
+/// request on it has timed out, since the connection may be dead. If new connections fail as well, the
+/// client's established one may still work, so every other request uses that.
 struct Handle {
     store: Mutex<Option<Arc<dyn DistributedLock>>>,
     attempts: Mutex<Vec<Opening>>,
+    /// How many requests have failed or fallen back since one succeeded on this handle.
+    failures: AtomicU32,
     /// A permit for each lock that may be renewed now.
     in_flight: Semaphore,
     /// A permit for each waiter that may be withdrawn now.
@@ -120,6 +127,7 @@ impl Default for Handle {
         Self {
             store: Mutex::default(),
             attempts: Mutex::default(),
+            failures: AtomicU32::new(0),
             in_flight: Semaphore::new(MOST_IN_FLIGHT),
             withdrawing: Semaphore::new(MAX_WITHDRAWING),
         }
@@ -130,8 +138,43 @@ impl Default for Handle {
 /// none would ever succeed otherwise.
 type Opening = future::Shared<BoxFuture<'static, Result<Arc<dyn DistributedLock>, StoreError>>>;
 
+/// Which handle a request uses.
+#[derive(Clone, Copy)]
+enum Route {
+    /// The watchdog's, after so many failures.
+    Own(u32),
+    /// The client's, after so many failures.
+    Fallback(u32),
+}
+
 impl Handle {
-    async fn get(&self, shared: &Shared) -> Result<Arc<dyn DistributedLock>, StoreError> {
+    fn route(&self) -> Route {
+        match self.failures.load(Ordering::Relaxed) {
+            failures if failures >= 2 && failures.is_multiple_of(2) => Route::Fallback(failures),
+            failures => Route::Own(failures),
+        }
+    }
+
+    /// Records the outcome of a request. Concurrent failures count once.
+    fn record(&self, route: Route, has_succeeded: bool) {
+        match route {
+            Route::Own(_) if has_succeeded => self.failures.store(0, Ordering::Relaxed),
+            Route::Own(before) | Route::Fallback(before) => {
+                let (failures, order) = (&self.failures, Ordering::Relaxed);
+                let next = before.wrapping_add(1);
+                failures.compare_exchange(before, next, order, order).ok();
+            }
+        }
+    }
+
+    async fn get(
+        &self,
+        shared: &Shared,
+        route: Route,
+    ) -> Result<Arc<dyn DistributedLock>, StoreError> {
+        if let Route::Fallback(_) = route {
+            return Ok(shared.store.clone());
+        }
         if let Some(store) = self.store.lock().clone() {
             return Ok(store);
         }
@@ -166,16 +209,20 @@ impl Handle {
             .take_if(|store| Arc::ptr_eq(store, silent));
     }
 
-    /// Keeps a handle that was discarded, and has answered after all.
-    fn put_back(&self, store: Arc<dyn DistributedLock>) {
-        self.store.lock().get_or_insert(store);
+    /// Keeps a handle that was discarded and has answered after all. Its replacement may still be connecting.
+    fn put_back(&self, route: Route, store: Arc<dyn DistributedLock>) {
+        if let Route::Own(_) = route {
+            *self.store.lock() = Some(store);
+            self.record(route, true);
+        }
     }
 }
 
 async fn renew(shared: &Shared, handle: &Handle, mut batch: Vec<Arc<Held>>) {
     // The semaphore is never closed.
     let _permits = handle.in_flight.acquire_many(batch.len() as u32).await;
-    let store = match timeout(limit(shared, &batch), handle.get(shared)).await {
+    let route = handle.route();
+    let store = match timeout(limit(shared, &batch), handle.get(shared, route)).await {
         Ok(store) => store,
         Err(_) => {
             handle.open(shared);
@@ -193,24 +240,29 @@ async fn renew(shared: &Shared, handle: &Handle, mut batch: Vec<Arc<Held>>) {
     let sent = shared.clock.now();
     let store = match store {
         Ok(store) => store,
-        Err(why) => return answered(shared, &batch, sent, vec![Err(why); batch.len()]),
+        Err(why) => {
+            handle.record(route, false);
+            return answered(shared, &batch, sent, vec![Err(why); batch.len()]);
+        }
     };
     let limit = limit(shared, &batch);
     let locks = batch.clone();
     let mut sending = pin!(send(&*store, &locks, limit));
     if let Ok(answers) = timeout(limit, &mut sending).await {
+        handle.record(route, answers.iter().any(is_reply));
         return answered(shared, &batch, sent, answers);
     }
     // The connection may be dead: the next try uses another one. Or the link is slow: then this answer
     // still counts, and the connection is kept.
     handle.discard(&store);
+    handle.record(route, false);
     answered(shared, &batch, sent, Vec::new());
     // The next try needs a round, and otherwise only the end of this job starts one.
     shared.wake.notify_one();
     if let Ok(answers) = timeout(shared.operation_timeout, sending).await
         && answers.iter().any(Result::is_ok)
     {
-        handle.put_back(store.clone());
+        handle.put_back(route, store.clone());
         let (batch, answers): (Vec<_>, Vec<_>) = batch
             .into_iter()
             .zip(answers)
@@ -218,6 +270,11 @@ async fn renew(shared: &Shared, handle: &Handle, mut batch: Vec<Arc<Held>>) {
             .unzip();
         answered(shared, &batch, sent, answers);
     }
+}
+
+/// Whether another connection could not do better.
+fn is_reply<T>(answer: &Result<T, StoreError>) -> bool {
+    !answer.as_ref().is_err_and(StoreError::is_transient)
 }
 
 /// Passes on the answers to renewals that were sent at `sent`.
@@ -276,13 +333,13 @@ async fn request<T, F>(
 where
     F: Future<Output = Result<T, StoreError>>,
 {
-    let mut used = None;
+    let (route, mut used) = (handle.route(), None);
     let work = async {
-        let store = used.insert(handle.get(shared).await?);
+        let store = used.insert(handle.get(shared, route).await?);
         send(store.clone()).await
     };
     let limit = shared.operation_timeout;
-    match timeout(limit, AssertUnwindSafe(work).catch_unwind()).await {
+    let answer = match timeout(limit, AssertUnwindSafe(work).catch_unwind()).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(_)) => Err(StoreError::transient("the store panicked")),
         Err(_) => {
@@ -291,7 +348,9 @@ where
             }
             Err(StoreError::transient("no answer in time"))
         }
-    }
+    };
+    handle.record(route, is_reply(&answer));
+    answer
 }
 
 /// Tells admission control who holds a lock.
