@@ -194,23 +194,30 @@ impl Connector {
         let hosts = self.primary.candidates();
         let mut left = self.request_timeout;
         let mut refusals = Vec::new();
-        for (number, host) in &hosts {
-            let share = self.primary.share(left, hosts.len() - refusals.len());
-            let opened = match timeout(share, self.open_at(*number, host)).await {
-                Ok(opened) => opened,
-                Err(_) => Err(no_answer(share)),
-            };
-            match opened {
-                Ok(session) => return Ok(session),
-                Err(why) => refusals.push((primary::name(host), why)),
+        let mut read_only = None;
+        for (tried, (number, host)) in hosts.iter().enumerate() {
+            let share = self.primary.share(left, hosts.len() - tried);
+            let opened = timeout(share, self.open_at(host)).await;
+            match opened.unwrap_or_else(|_| Err(no_answer(share))) {
+                Ok((session, log)) if session.facts.read_only && self.primary.skips_read_only() => {
+                    read_only.get_or_insert((*number, session, log));
+                }
+                opened => match opened.and_then(|(it, log)| self.adopt(*number, it, log)) {
+                    Ok(session) => return Ok(session),
+                    Err(why) => refusals.push((primary::name(host), why)),
+                },
             }
             let rest = self.request_timeout.saturating_sub(begin.elapsed());
             left = Duration::from_millis(rest.as_millis() as u64);
         }
-        Err(primary::none_of(refusals))
+        match read_only {
+            // Locks can still be inspected there, and a write reports why it fails.
+            Some((number, session, log)) => self.adopt(number, session, log),
+            None => Err(primary::none_of(refusals)),
+        }
     }
 
-    async fn open_at(&self, number: usize, host: &PgConnectOptions) -> Result<Session, StoreError> {
+    async fn open_at(&self, host: &PgConnectOptions) -> Result<(Session, Option<Log>), StoreError> {
         let host = with_defaults(host.clone());
         let session = self.log_in(&host).await;
         let mut session = session.map_err(|why| refused(&host, why))??;
@@ -219,7 +226,17 @@ impl Connector {
         } else {
             None
         };
-        session.changes = self.primary.found(number, &session.facts.started, log)?;
+        Ok((session, log))
+    }
+
+    /// Makes the session's host the primary, unless it is outdated.
+    fn adopt(
+        &self,
+        host: usize,
+        mut session: Session,
+        log: Option<Log>,
+    ) -> Result<Session, StoreError> {
+        session.changes = self.primary.found(host, &session.facts.started, log)?;
         Ok(session)
     }
 

@@ -134,6 +134,11 @@ impl Primary {
         matches!(&self.server, Server::At(hosts) if hosts.each.len() > 1)
     }
 
+    /// Whether a primary that is set to read-only is used only if no host is writable.
+    pub(crate) fn skips_read_only(&self) -> bool {
+        matches!(&self.server, Server::At(hosts) if hosts.read_write)
+    }
+
     pub(crate) fn server(&self) -> &Server {
         &self.server
     }
@@ -169,11 +174,11 @@ impl Primary {
         }
     }
 
-    /// The database that was last found, and the hosts that were not tried before it.
-    pub(crate) fn untried(&self) -> Option<(Log, Vec<PgConnectOptions>)> {
+    /// The database that was last found, and the hosts that were not tried before it, with their indices.
+    pub(crate) fn untried(&self) -> Option<(Log, Vec<(usize, PgConnectOptions)>)> {
         let found = self.found.borrow();
-        let hosts = self.server.hosts();
-        Some((found.log?, hosts.get(found.host + 1..)?.to_vec()))
+        let hosts = self.server.hosts().into_owned().into_iter().enumerate();
+        Some((found.log?, hosts.skip(found.host + 1).collect()))
     }
 
     /// Records that a connection leads to a primary. Returns how often the primary has changed.

@@ -16,6 +16,8 @@ use crate::{
 enum Seen {
     /// With the time of its start, and its history.
     Primary(String, Option<Log>),
+    /// A primary that is set to read-only, with a URL that skips those.
+    ReadOnly,
     Standby,
     Nothing(StoreError),
 }
@@ -23,16 +25,24 @@ enum Seen {
 /// How long a host may take to answer [`check`]. One that is late is checked when it is needed.
 const SOON: Duration = Duration::from_millis(300);
 
-/// Fails if the URL also names the primary of another database: each would grant the same locks.
+/// Looks at the hosts after the primary that was found. If one of them was promoted since, it is used instead.
+///
+/// Fails if one is the primary of another database: each would grant the same locks.
 pub(crate) async fn check(connector: &Connector) -> Result<(), StoreError> {
     let Some((own, others)) = connector.primary.untried() else {
         return Ok(());
     };
-    let seen = others.iter().map(|host| timeout(SOON, examine(host)));
-    for (host, seen) in others.iter().zip(join_all(seen).await) {
-        if let Ok(Ok(Seen::Primary(_, Some(log)))) = seen
-            && log.system != own.system
-        {
+    let seen = others
+        .iter()
+        .map(|(_, host)| timeout(SOON, examine(connector, host)));
+    for ((number, host), seen) in others.iter().zip(join_all(seen).await) {
+        let Ok(Ok(Seen::Primary(started, Some(log)))) = seen else {
+            continue;
+        };
+        if log.system == own.system && log.timeline > own.timeline {
+            // This fails if an earlier host has an even later timeline.
+            connector.primary.found(*number, &started, Some(log)).ok();
+        } else if log.system != own.system {
             return Err(StoreError::permanent(format!(
                 "{} and {} are not copies of each other, so each would grant the same locks; name only one of \
                  them",
@@ -52,13 +62,13 @@ pub(crate) async fn hosts(connector: &Connector) -> Vec<Finding> {
     let used = name(&connector.primary.host());
     let hosts = connector.primary.server().hosts();
     let seen = join_all(hosts.iter().map(async |host| {
-        let seen = timeout(connector.request_timeout, examine(host)).await;
+        let seen = timeout(connector.request_timeout, examine(connector, host)).await;
         let seen = seen.unwrap_or_else(|_| Err(no_answer(connector.request_timeout)));
         (name(host), seen.unwrap_or_else(Seen::Nothing))
     }));
     let mut findings = Vec::new();
     let (mut same, mut standbys, mut others) = (Vec::new(), Vec::new(), Vec::new());
-    let mut systems = Vec::new();
+    let (mut read_only, mut systems) = (Vec::new(), Vec::new());
     for (host, seen) in seen.await {
         match seen {
             Seen::Primary(started, log) => {
@@ -69,6 +79,7 @@ pub(crate) async fn hosts(connector: &Connector) -> Vec<Finding> {
                     same.push(host);
                 }
             }
+            Seen::ReadOnly => read_only.push(host),
             Seen::Standby => standbys.push(host),
             Seen::Nothing(why) => findings.push(Finding::warning(
                 "hosts",
@@ -81,6 +92,7 @@ pub(crate) async fn hosts(connector: &Connector) -> Vec<Finding> {
     for (role, hosts) in [
         ("the same server", &same),
         ("standby", &standbys),
+        ("read-only", &read_only),
         ("also a primary", &others),
     ] {
         if !hosts.is_empty() {
@@ -93,8 +105,8 @@ pub(crate) async fn hosts(connector: &Connector) -> Vec<Finding> {
         Finding::warning(
             "hosts",
             what,
-            "each grants locks independently; stop the one that was replaced, since programs that start now \
-             may find it first",
+            "each grants locks independently; stop the one that was replaced, since a process that cannot \
+             reach its successor uses it",
         )
     } else {
         Finding::warning(
@@ -107,16 +119,18 @@ pub(crate) async fn hosts(connector: &Connector) -> Vec<Finding> {
     findings
 }
 
-async fn examine(host: &PgConnectOptions) -> Result<Seen, StoreError> {
+async fn examine(connector: &Connector, host: &PgConnectOptions) -> Result<Seen, StoreError> {
     let options = with_defaults(host.clone()).extra_float_digits(None);
     let mut connection = options.connect().await.map_err(store_error)?;
     let sql = "SELECT CASE WHEN NOT pg_is_in_recovery()
-        THEN extract(epoch FROM pg_postmaster_start_time())::text END";
+        THEN extract(epoch FROM pg_postmaster_start_time())::text END,
+        current_setting('default_transaction_read_only')::bool";
     let row = sqlx::raw_sql(sql).fetch_one(&mut connection).await;
-    let started = row.and_then(|row| row.try_get(0)).map_err(store_error)?;
-    let seen = match started {
-        Some(started) => Seen::Primary(started, Log::read(&mut connection).await),
-        None => Seen::Standby,
+    let role = row.and_then(|row| Ok((row.try_get(0)?, row.try_get(1)?)));
+    let seen = match role.map_err(store_error)? {
+        (None, _) => Seen::Standby,
+        (Some(_), true) if connector.primary.skips_read_only() => Seen::ReadOnly,
+        (Some(started), _) => Seen::Primary(started, Log::read(&mut connection).await),
     };
     drop(connection.close().await);
     Ok(seen)

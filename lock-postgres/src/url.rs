@@ -23,6 +23,8 @@ pub(crate) struct Hosts {
     pub(crate) each: Vec<PgConnectOptions>,
     /// The time limit for connecting to one of them.
     pub(crate) connect_timeout: Option<Duration>,
+    /// Whether a primary that is set to read-only is skipped, as with libpq's `read-write`.
+    pub(crate) read_write: bool,
 }
 
 impl From<PgConnectOptions> for Hosts {
@@ -30,6 +32,7 @@ impl From<PgConnectOptions> for Hosts {
         Self {
             each: vec![options],
             connect_timeout: None,
+            read_write: false,
         }
     }
 }
@@ -97,13 +100,16 @@ pub(crate) fn parse(url: &str) -> Result<Target> {
         hosts: Hosts {
             each: Vec::with_capacity(count),
             connect_timeout: None,
+            read_write: false,
         },
         ignored: Vec::new(),
     };
     let mut known = Vec::new();
     for (name, value) in parameters {
         match &*name {
-            "target_session_attrs" if matches!(&*value, "primary" | "read-write") => {}
+            "target_session_attrs" if matches!(&*value, "primary" | "read-write") => {
+                target.hosts.read_write = count > 1 && value == "read-write";
+            }
             "target_session_attrs" if count > 1 => {
                 return Err(invalid(
                     "locks need the primary; target_session_attrs must be primary or read-write",
@@ -123,11 +129,9 @@ pub(crate) fn parse(url: &str) -> Result<Target> {
     if urls.len() != count {
         return Err(uneven());
     }
-    // Whoever names an authority expects that the server's certificate is checked, as libpq does. The driver
-    // does that only in the modes `verify-ca` and `verify-full`.
-    let has_authority = known
-        .iter()
-        .any(|(name, _)| ["sslrootcert", "ssl-root-cert", "ssl-ca"].contains(&&**name));
+    let is_ca = |name: &str| ["sslrootcert", "ssl-root-cert", "ssl-ca"].contains(&name);
+    let ca = known.iter().rfind(|(name, _)| is_ca(name));
+    let ca = ca.map(|(_, value)| value.as_str());
     for (number, mut url) in urls.into_iter().enumerate() {
         if url.query().is_some() {
             let mut query = url.query_pairs_mut();
@@ -148,15 +152,8 @@ pub(crate) fn parse(url: &str) -> Result<Target> {
                 query.append_pair(name, value);
             }
         }
-        let mut options = PgConnectOptions::from_url(&url).map_err(|_| malformed())?;
-        if has_authority
-            && matches!(
-                options.get_ssl_mode(),
-                PgSslMode::Prefer | PgSslMode::Require
-            )
-        {
-            options = options.ssl_mode(PgSslMode::VerifyCa);
-        }
+        let options = PgConnectOptions::from_url(&url).map_err(|_| malformed())?;
+        let options = with_ca(options, ca);
         if options.get_host().contains(',') {
             return Err(invalid(
                 "PGHOST names several hosts; write them into the URL",
@@ -165,6 +162,20 @@ pub(crate) fn parse(url: &str) -> Result<Target> {
         target.hosts.each.push(options);
     }
     Ok(target)
+}
+
+/// Applies `sslrootcert` as libpq does ("Parameter Key Words" in its manual): a CA is there to check the server,
+/// which sqlx does only in the modes `verify-ca` and `verify-full`. The value `system` names no file, but the
+/// system's roots, which sqlx always trusts; anyone can get a certificate from those, so the name is checked too.
+fn with_ca(options: PgConnectOptions, ca: Option<&str>) -> PgConnectOptions {
+    match (ca, options.get_ssl_mode()) {
+        (None, _) | (_, PgSslMode::Disable) => options,
+        (Some("system"), _) => options
+            .ssl_root_cert_from_pem(Vec::new())
+            .ssl_mode(PgSslMode::VerifyFull),
+        (Some(_), PgSslMode::Prefer | PgSslMode::Require) => options.ssl_mode(PgSslMode::VerifyCa),
+        _ => options,
+    }
 }
 
 fn invalid(why: &str) -> Error {
@@ -247,6 +258,7 @@ mod tests {
                 "sslmode=verify-full&sslrootcert=ca.pem",
                 PgSslMode::VerifyFull,
             ),
+            ("sslrootcert=system", PgSslMode::VerifyFull),
             ("sslmode=disable&sslrootcert=ca.pem", PgSslMode::Disable),
         ] {
             let hosts = parse(&format!("postgres://a,b/d?{parameters}"))

@@ -5,7 +5,7 @@ use std::{net::TcpListener, sync::Arc};
 use integration_tests::servers::{
     pair::PostgresPair, pgbouncer::PgBouncer, postgres::PostgresServer,
 };
-use lock_core::{DistributedLock, LockClient, LostReason, Severity};
+use lock_core::{DistributedLock, LockClient, LostReason, Renewal, Severity};
 use lock_postgres::{PostgresLock, PostgresLockBuilder};
 
 use crate::support::{Place, claim, granted, secs, until};
@@ -251,6 +251,41 @@ async fn hosts_that_are_not_copies_of_each_other_are_refused() {
     one.resume();
     until(secs(20), async || {
         store.try_acquire(&claim("m", 1000)).await.is_ok()
+    })
+    .await;
+}
+
+/// The first host is frozen and keeps running, as in a blue/green switch.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_only_or_former_primary_is_skipped() {
+    let pair = PostgresPair::start();
+    let (blue, green) = (&pair.primary, &pair.standby);
+    let connect = async |attrs: &str| {
+        let hosts = format!("{},{}", blue.address(), green.address());
+        let url = format!("postgres://postgres@{hosts}/postgres?target_session_attrs={attrs}");
+        PostgresLock::connect(&url).await.unwrap()
+    };
+    let running = connect("read-write").await;
+    pair.synchronise().await;
+    let held = claim("l", 600_000);
+    granted(running.try_acquire(&held).await.unwrap());
+    blue.sql("ALTER SYSTEM SET default_transaction_read_only = on")
+        .await;
+    blue.sql("SELECT pg_reload_conf()").await;
+    until(secs(20), async || running.renew(&held).await.is_err()).await;
+    assert!(running.inspect(&held.key).await.unwrap().is_some());
+    green.sql("SELECT pg_promote()").await;
+
+    let renewal = running.renew(&held).await.unwrap();
+    assert!(matches!(renewal, Renewal::Renewed { .. }), "{renewal:?}");
+    let new = connect("read-write").await;
+    granted(new.try_acquire(&claim("m", 1000)).await.unwrap());
+    let (severity, hosts) = about(&new, "hosts").await;
+    assert_eq!(severity, Severity::Ok, "{hosts}");
+    // Without that parameter, the timelines decide, provided that the second host answers promptly.
+    until(secs(20), async || {
+        let (_, hosts) = about(&connect("primary").await, "hosts").await;
+        hosts.starts_with(&format!("{} is used", green.address()))
     })
     .await;
 }
