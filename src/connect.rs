@@ -86,7 +86,7 @@ pub(crate) fn read(url: &str) -> Result<Opening> {
 }
 
 /// Every scheme with its store, which is also the name of the feature and of the section in settings.
-const SCHEMES: [(&str, &str); 21] = [
+const SCHEMES: [(&str, &str); 23] = [
     ("memory", "memory"),
     ("sqlite", "sqlite"),
     ("redis", "redis"),
@@ -100,6 +100,8 @@ const SCHEMES: [(&str, &str); 21] = [
     ("rediss-sentinel", "redis"),
     ("redis-cluster", "redis"),
     ("rediss-cluster", "redis"),
+    ("redis+cluster", "redis"),
+    ("rediss+cluster", "redis"),
     ("redlock", "redis"),
     ("redlocks", "redis"),
     ("postgres", "postgres"),

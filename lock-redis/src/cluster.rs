@@ -10,11 +10,13 @@ use std::{
 };
 
 use futures_util::{
-    FutureExt,
-    future::{join_all, select_all},
+    FutureExt, StreamExt,
+    future::{join_all, select_all, try_join_all},
+    stream::FuturesUnordered,
 };
 use lock_core::{
-    Busy, Capabilities, Claim, Durability, Finding, LockKey, LockPage, Page, Renewal, StoreError,
+    Busy, Capabilities, Claim, Durability, Finding, LockKey, LockPage, Mode, Page, Release,
+    Renewal, SharedRenewal, StoreError, Ttl, backend::timeout,
 };
 use parking_lot::Mutex;
 use redis::Value;
@@ -31,6 +33,9 @@ use crate::{
 
 /// The pause before a node is asked again that was not ready.
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// How long a request waits for a migration to end before it makes do with fewer keys.
+const BRIEF_MIGRATION: Duration = Duration::from_millis(100);
 
 /// The nodes of a cluster, with the connections of one handle.
 pub(crate) struct Cluster {
@@ -158,11 +163,10 @@ impl Cluster {
         Ok(node)
     }
 
-    /// Calls a verb of the node that has a lock.
+    /// Runs an operation on the node that has a lock.
     ///
-    /// A node that does not have the lock refuses the request, and the right one is asked. While the slot
-    /// is being moved, two nodes may have some of the keys each; then the request is repeated until that
-    /// is done.
+    /// A node that does not have the lock refuses the request, and the right one is asked. While the slot is
+    /// being migrated, a script whose keys do not all exist on one node is refused; it is then repeated.
     pub(crate) async fn with_node<T, F>(
         &self,
         key: &LockKey,
@@ -171,6 +175,23 @@ impl Cluster {
     ) -> Result<T, StoreError>
     where
         F: Future<Output = Result<T, Failure>>,
+    {
+        self.with_node_or(key, repeat, verb, |_| async { None })
+            .await
+    }
+
+    /// Like [`with_node`](Self::with_node). If a migration goes on, it also tries `migrating`, which returns
+    /// `None` if it cannot do the job.
+    pub(crate) async fn with_node_or<T, F, M>(
+        &self,
+        key: &LockKey,
+        repeat: Repeat,
+        verb: impl Fn(Arc<Node>) -> F,
+        migrating: impl Fn(Arc<Node>) -> M,
+    ) -> Result<T, StoreError>
+    where
+        F: Future<Output = Result<T, Failure>>,
+        M: Future<Output = Option<T>>,
     {
         let slot = slot(key);
         let begin = Instant::now();
@@ -189,6 +210,11 @@ impl Cluster {
                 // This node knows which one has the slot.
                 (Some(Refusal::Moved), Ok(node)) => {
                     self.refresh(refreshes, Some(node.server())).await;
+                }
+                (Some(Refusal::Split), Ok(node)) if begin.elapsed() >= BRIEF_MIGRATION => {
+                    if let Some(answer) = migrating(node.clone()).await {
+                        return Ok(answer);
+                    }
                 }
                 (Some(Refusal::Split), _) => {}
                 _ if why.broken => self.refresh(refreshes, None).await,
@@ -219,9 +245,50 @@ impl Cluster {
     pub(crate) async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
         let renewed = claims.iter().map(|claim| {
             let renew = move |node: Arc<Node>| async move { node.renew(claim).await };
-            self.with_node(&claim.key, Repeat::Always, renew)
+            (claim.ttl, self.with_node(&claim.key, Repeat::Always, renew))
         });
-        join_all(renewed).await
+        without_stragglers(renewed.collect()).await
+    }
+
+    pub(crate) async fn renew_shared(
+        &self,
+        claims: &[(Claim, Mode)],
+    ) -> Vec<Result<SharedRenewal, StoreError>> {
+        let renewed = claims.iter().map(|(claim, mode)| {
+            let renew = move |node: Arc<Node>| async move { node.renew_member(claim, *mode).await };
+            let migrating =
+                move |node: Arc<Node>| async move { node.renew_migrating(claim, *mode).await };
+            (
+                claim.ttl,
+                self.with_node_or(&claim.key, Repeat::Always, renew, migrating),
+            )
+        });
+        without_stragglers(renewed.collect()).await
+    }
+
+    /// Releases a hold with `release`.
+    pub(crate) async fn release<F>(
+        &self,
+        claim: &Claim,
+        release: impl Fn(Arc<Node>) -> F,
+    ) -> Result<Release, StoreError>
+    where
+        F: Future<Output = Result<Release, Failure>>,
+    {
+        let migrating = |node: Arc<Node>| async move { node.release_migrating(claim).await };
+        self.with_node_or(&claim.key, Repeat::IfNotApplied, release, migrating)
+            .await
+    }
+
+    /// The reply of inspect.lua for one lock.
+    pub(crate) async fn read_lock(&self, key: &LockKey) -> Result<Value, StoreError> {
+        let read = |node: Arc<Node>| async move {
+            let replies = node.read_locks(slice::from_ref(key)).await?;
+            Ok(replies.into_iter().next().unwrap_or(Value::Nil))
+        };
+        let migrating = |node: Arc<Node>| async move { node.read_migrating(key).await };
+        self.with_node_or(key, Repeat::Always, read, migrating)
+            .await
     }
 
     /// Returns when the claim should try again.
@@ -278,14 +345,7 @@ impl Cluster {
     }
 
     async fn read_locks(&self, keys: Vec<LockKey>) -> Result<Vec<Value>, StoreError> {
-        let looks = keys.iter().map(|key| {
-            let read_locks =
-                move |node: Arc<Node>| async move { node.read_locks(slice::from_ref(key)).await };
-            self.with_node(key, Repeat::Always, read_locks)
-        });
-        let replies = join_all(looks).await.into_iter();
-        let replies: Result<Vec<_>, _> = replies.collect();
-        Ok(replies?.into_iter().flatten().collect())
+        try_join_all(keys.iter().map(|key| self.read_lock(key))).await
     }
 
     /// The findings of every master, and whether all slots have one.
@@ -345,6 +405,38 @@ impl Cluster {
         for node in self.nodes.lock().take().into_iter().flatten() {
             node.1.close();
         }
+    }
+}
+
+/// Awaits renewals with their TTLs. If some have succeeded and then nothing happens for a tenth of the shortest
+/// TTL, the rest fail: one frozen shard must not cost the locks of the others.
+async fn without_stragglers<T>(
+    renewals: Vec<(Ttl, impl Future<Output = Result<T, StoreError>>)>,
+) -> Vec<Result<T, StoreError>> {
+    let shortest = renewals.iter().map(|(ttl, _)| ttl.as_duration()).min();
+    let limit = shortest.unwrap_or_default() / 10 + BRIEF_MIGRATION * 2;
+    let late = || {
+        Err(StoreError::transient(
+            "the lock's node is slower than the others",
+        ))
+    };
+    let mut results: Vec<_> = renewals.iter().map(|_| late()).collect();
+    let mut in_flight = FuturesUnordered::new();
+    for (index, (_, renewal)) in renewals.into_iter().enumerate() {
+        in_flight.push(async move { (index, renewal.await) });
+    }
+    let mut has_succeeded = false;
+    loop {
+        let next = if has_succeeded {
+            timeout(limit, in_flight.next()).await.unwrap_or(None)
+        } else {
+            in_flight.next().await
+        };
+        let Some((index, result)) = next else {
+            return results;
+        };
+        has_succeeded |= result.is_ok();
+        results[index] = result;
     }
 }
 

@@ -11,7 +11,7 @@ use lock_core::{
     DistributedLock, Error, Result, StoreError,
     backend::{Boxed, Credentials},
 };
-use redis::{Client, io::tcp::TcpSettings};
+use redis::{Client, ConnectionInfo, io::tcp::TcpSettings};
 
 use crate::{
     RedisLock,
@@ -19,6 +19,7 @@ use crate::{
     sentinel::Sentinels,
     server::Server,
     settings,
+    uptime::Voter,
     url::{self, Watched},
 };
 
@@ -46,6 +47,10 @@ pub struct RedisLockBuilder {
     watched: Option<Watched>,
     /// The nodes of a cluster or the independent servers in the URL, if any.
     nodes: Vec<(String, u16)>,
+    /// The login for each of `nodes`; empty if all have the client's.
+    logins: Vec<ConnectionInfo>,
+    /// The parameters of the URL that have no effect.
+    ignored: Vec<String>,
     /// Whether `nodes` are independent servers.
     is_redlock: bool,
     credentials: Option<Credentials>,
@@ -94,8 +99,11 @@ impl RedisLockBuilder {
             info,
             watched,
             nodes,
+            logins,
             is_redlock,
             acks,
+            max_ttl,
+            ignored,
         } = url::parse(url).map_err(|why| Error::InvalidConfig {
             // Not the URL: it may contain a password.
             what: format!("the Redis URL cannot be used: {why}"),
@@ -106,7 +114,9 @@ impl RedisLockBuilder {
         builder.watched = watched;
         builder.nodes = nodes;
         builder.is_redlock = is_redlock;
+        (builder.logins, builder.ignored) = (logins, ignored);
         builder.options.acks = acks;
+        builder.options.max_ttl = max_ttl.unwrap_or(builder.options.max_ttl);
         Ok(builder)
     }
 
@@ -115,6 +125,8 @@ impl RedisLockBuilder {
             client,
             watched: None,
             nodes: Vec::new(),
+            logins: Vec::new(),
+            ignored: Vec::new(),
             is_redlock: false,
             credentials: None,
             options: Options::default(),
@@ -172,14 +184,20 @@ impl RedisLockBuilder {
         self
     }
 
-    /// Sets the maximum TTL on independent servers (`redlock://`). The default is 60 s, and the
-    /// minimum is 1 s.
+    /// Sets the maximum TTL on independent servers (`redlock://`), like `?max_ttl=SECONDS` in the
+    /// URL. The default is 60 s, and the minimum is 1 s.
     ///
     /// A restarted server may have forgotten locks, so its grants do not count for this long. All
     /// clients must use the same value.
     pub fn max_ttl(mut self, longest: Duration) -> Self {
         self.options.max_ttl = longest;
         self
+    }
+
+    /// Returns the number of acknowledgments and the maximum TTL, as the URL or the setters give them.
+    #[doc(hidden)]
+    pub fn url_options(&self) -> (u32, Duration) {
+        (self.options.acks, self.options.max_ttl)
     }
 
     /// Sets a function that provides the user and password for each new connection, overriding
@@ -270,7 +288,8 @@ impl RedisLockBuilder {
     /// must grant a lock (Redlock).
     ///
     /// Their URL is `redlock://[user:password@]host[:port],host[:port],host[:port][/database]`, or
-    /// `redlocks://…` for TLS. All clients must list the same servers in the same order.
+    /// `redlocks://…` for TLS. Alternatively, every host has its own `[user]:password@`. All
+    /// clients must list the same servers in the same order.
     ///
     /// # Errors
     ///
@@ -299,6 +318,12 @@ impl RedisLockBuilder {
     /// The first server of the URL, and all of them if it has several.
     fn servers(self) -> Result<(Server, Vec<Server>, Options)> {
         self.options.check()?;
+        for parameter in &self.ignored {
+            tracing::warn!(
+                parameter,
+                "the Redis URL has an unknown parameter, which is ignored"
+            );
+        }
         #[cfg(feature = "tls")]
         if matches!(
             self.client.get_connection_info().addr(),
@@ -324,9 +349,14 @@ impl RedisLockBuilder {
             limit,
             self.options.acks,
         );
-        let named = self.nodes.iter().map(|(host, port)| match self.is_redlock {
-            true => server.voter(host, *port, self.options.max_ttl),
-            false => server.node(host, *port),
+        let voter = Voter::new(&self.options.prefix, self.options.max_ttl);
+        let named = self.nodes.iter().enumerate().map(|(index, (host, port))| {
+            let node = server.node(host, *port);
+            match self.logins.get(index) {
+                _ if !self.is_redlock => node,
+                Some(login) => node.with_login_of(login).into_voter(voter.clone()),
+                None => node.into_voter(voter.clone()),
+            }
         });
         let named = named.collect();
         Ok((server, named, self.options))

@@ -29,6 +29,8 @@ pub(crate) struct Connection {
     opened: watch::Sender<u64>,
     /// Whether EVALSHA_RO cannot be used: by an older server, or by a user without the right to it.
     is_older: AtomicBool,
+    /// When the connection was opened or last carried a reply.
+    active: Mutex<Instant>,
     closed: AtomicBool,
 }
 
@@ -63,6 +65,7 @@ impl Connection {
             connecting: tokio::sync::Mutex::default(),
             opened: watch::Sender::default(),
             is_older: AtomicBool::new(false),
+            active: Mutex::new(Instant::now()),
             closed: AtomicBool::new(false),
         }
     }
@@ -163,23 +166,37 @@ impl Connection {
     }
 
     async fn send(&self, command: &Cmd, acks: u32) -> Result<Reply, Failure> {
-        let used = AtomicU64::new(0);
         let limit = self.server.operation_timeout();
-        match timeout(limit, self.exchange(command, acks, &used)).await {
-            Ok(answer) => answer,
-            Err(_) => {
-                // The connection may be half-open, so the next command opens a new one.
-                self.discard(used.into_inner());
-                Err(Failure::broken(self.server.no_answer()))
+        // A firewall may have dropped an idle connection silently.
+        let may_be_dead = self.active.lock().elapsed() >= limit;
+        let idle = may_be_dead.then(|| *self.opened.borrow());
+        let mut resent = false;
+        loop {
+            let used = AtomicU64::new(0);
+            if let Ok(answer) = timeout(limit, self.exchange(command, acks, &used, resent)).await {
+                *self.active.lock() = Instant::now();
+                return answer;
             }
+            // The connection may be half-open, so the next command opens a new one.
+            let used = used.into_inner();
+            self.discard(used);
+            if used == 0 || idle != Some(used) {
+                return Err(Failure::broken(self.server.no_answer()));
+            }
+            resent = true;
         }
     }
 
     /// Sends a command, and sends it again over a new connection if the first one breaks or leads to a
     /// server that was demoted: every command of this crate may be repeated.
-    async fn exchange(&self, command: &Cmd, acks: u32, used: &AtomicU64) -> Result<Reply, Failure> {
+    async fn exchange(
+        &self,
+        command: &Cmd,
+        acks: u32,
+        used: &AtomicU64,
+        mut resent: bool,
+    ) -> Result<Reply, Failure> {
         const TRIES: u32 = 4;
-        let mut resent = false;
         for tries in 1.. {
             let mut open = self.open().await.map_err(Failure::broken)?;
             used.store(open.number, Ordering::Relaxed);
@@ -224,10 +241,16 @@ impl Connection {
     }
 
     async fn open(&self) -> Result<Open, StoreError> {
-        match self.usable()? {
-            Some(open) => Ok(open),
-            // Boxed, so that the future of every request stays small.
-            None => self.reopen().boxed().await,
+        loop {
+            let open = match self.usable()? {
+                Some(open) => open,
+                // Boxed, so that the future of every request stays small.
+                None => self.reopen().boxed().await?,
+            };
+            match self.server.sentinels().filter(|it| it.is_promoting()) {
+                Some(sentinels) => sentinels.promoted().boxed().await,
+                None => return Ok(open),
+            }
         }
     }
 
@@ -252,6 +275,7 @@ impl Connection {
                     link,
                 };
                 *self.current.lock() = Some(open.clone());
+                *self.active.lock() = Instant::now();
                 self.opened.send_replace(open.number);
                 // The handle may have been closed in the meantime.
                 self.usable().map(|_| open)

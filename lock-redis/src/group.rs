@@ -64,10 +64,7 @@ impl Node {
     ) -> Result<Entered, Failure> {
         self.shares.store(true, Ordering::Relaxed);
         let ttl = self.granted(claim.ttl);
-        let (permits, limit) = match mode {
-            Mode::Shared { permits, limit, .. } => (permits.get().into(), limit.get().into()),
-            _ => (ALL, ALL),
-        };
+        let (permits, limit) = demand(mode);
         let batcher = &self.batcher;
         let alone = || {
             let script = &batcher.scripts.enter;
@@ -133,6 +130,7 @@ impl Node {
         claim: &Claim,
         mode: Mode,
     ) -> Result<SharedAttempt, Failure> {
+        self.check_vote().await?;
         let action = if claim.queue {
             Action::Queue
         } else {
@@ -181,6 +179,7 @@ impl Node {
     }
 
     pub(crate) async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, Failure> {
+        self.check_vote().await?;
         let attempt = self.try_acquire_alone(claim).await?;
         if let Attempt::Busy(busy) = &attempt
             && is_of_member(claim, busy)
@@ -199,6 +198,8 @@ impl Node {
         mode: Mode,
         token: FencingToken,
     ) -> Result<SharedAttempt, Failure> {
+        // A server that does not count yet still records the hold, so that a holder gets its vote back.
+        self.recheck_uptime().await.ok();
         let enter = || self.enter_above(claim, mode, Action::Enter, Some(token));
         if !mode.is_exclusive()
             && let Ok(member) = enter().await?
@@ -372,6 +373,14 @@ impl Node {
         let batcher = &self.batcher;
         let reply = batcher.run(&batcher.scripts.members, key, &PARTS, |_| ());
         Ok(reply.await?.value)
+    }
+}
+
+/// The permits and the limit of a mode in the scripts.
+pub(crate) fn demand(mode: Mode) -> (u64, u64) {
+    match mode {
+        Mode::Shared { permits, limit, .. } => (permits.get().into(), limit.get().into()),
+        _ => (ALL, ALL),
     }
 }
 

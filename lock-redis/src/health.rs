@@ -50,10 +50,47 @@ pub(crate) async fn findings(
     let mut findings = vec![setup.release()];
     findings.extend(setup.findings());
     findings.extend(setup.disk());
+    findings.extend(setup.spare_replica());
+    if setup.is_node {
+        findings.extend(cluster(connection).await?);
+    }
     findings.extend(clock(connection).await?);
     findings.push(notifications(connection, prefix).await);
     if let Some(sentinels) = connection.server().sentinels() {
-        findings.push(sentinels.examine().await);
+        findings.extend(sentinels.examine().await);
+    }
+    Ok(findings)
+}
+
+/// How long a failover of this node takes, and whether it is moving slots.
+async fn cluster(connection: &Connection) -> Result<Vec<Finding>, StoreError> {
+    const TIMEOUT: &str = "cluster-node-timeout";
+    let timeout = answer(connection, &["CONFIG", "GET", TIMEOUT]).await?;
+    let timeout = entry(timeout.as_ref(), TIMEOUT).and_then(|it| it.parse().ok());
+    let mut findings = vec![match timeout.map(Duration::from_millis) {
+        // Reports of the failure spread with pings, which are sent after half the timeout (Redis cluster
+        // specification, "Heartbeat and gossip messages").
+        Some(timeout) => Finding::failover(timeout * 3 / 2, TIMEOUT),
+        None => Finding::note(
+            "failover",
+            "it is unknown how long a failover takes",
+            "CONFIG is refused",
+        ),
+    }];
+    let nodes = answer(connection, &["CLUSTER", "NODES"]).await?;
+    // A node lists its own open slots as `[SLOT->-ID]`.
+    match nodes.as_ref().and_then(text).map(|it| it.matches("->-").count()) {
+        Some(0) => {}
+        Some(open) => findings.push(Finding::warning(
+            "migration",
+            format!("slots that are being migrated: {open}"),
+            "their locks cannot be acquired until that ends; `redis-cli --cluster fix` completes an interrupted reshard",
+        )),
+        None => findings.push(Finding::note(
+            "migration",
+            "it is unknown whether slots are being migrated",
+            "CLUSTER NODES is refused",
+        )),
     }
     Ok(findings)
 }
@@ -340,10 +377,10 @@ impl<'a> Setup<'a> {
                 "INFO is refused",
             ));
         }
-        let replicas = self
-            .field("connected_slaves")
-            .and_then(|it| it.parse().ok());
-        findings.extend(self.replication(replicas.unwrap_or(0)));
+        findings.extend(
+            self.replicas()
+                .and_then(|replicas| self.replication(replicas)),
+        );
         match self.is_cluster() {
             _ if self.is_node => {}
             Some(false) => {}
@@ -359,6 +396,21 @@ impl<'a> Setup<'a> {
             )),
         }
         findings
+    }
+
+    fn replicas(&self) -> Option<u32> {
+        self.field("connected_slaves")?.parse().ok()
+    }
+
+    /// Reports if `acks` needs every replica.
+    fn spare_replica(&self) -> Option<Finding> {
+        (self.acks > 0 && self.replicas() == Some(self.acks)).then(|| {
+            Finding::warning(
+                "availability",
+                format!("`acks` needs all replicas ({})", self.acks),
+                "after a failover, or while a replica is down, no lock is granted or renewed until it is replaced",
+            )
+        })
     }
 
     fn replication(&self, replicas: u32) -> Option<Finding> {

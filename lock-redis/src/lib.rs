@@ -29,6 +29,7 @@
 // docs.rs shows which feature an item needs; that takes a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod acks;
 mod batch;
 mod batcher;
 mod cluster;
@@ -42,6 +43,7 @@ mod link;
 mod lock;
 mod majority;
 mod metrics;
+mod migrating;
 mod reach;
 mod record;
 mod redlock;

@@ -15,7 +15,7 @@ use crate::{
     cluster::{Cluster, Repeat},
     config::{Options, RedisLockBuilder},
     error::Failure,
-    redlock,
+    record, redlock,
     server::Server,
     store::Node,
     waiters::Waiters,
@@ -139,6 +139,21 @@ impl RedisLock {
             Deployment::Cluster(cluster) => Box::pin(cluster.with_node(key, repeat, verb)).await,
         }
     }
+
+    /// Releases a hold with `release`.
+    async fn release_with<F>(
+        &self,
+        claim: &Claim,
+        release: impl Fn(Arc<Node>) -> F,
+    ) -> Result<Release, StoreError>
+    where
+        F: Future<Output = Result<Release, Failure>>,
+    {
+        match &self.0 {
+            Deployment::Server(node) => Ok(release(node.clone()).await?),
+            Deployment::Cluster(cluster) => Box::pin(cluster.release(claim, release)).await,
+        }
+    }
 }
 
 /// Logs the warnings.
@@ -180,8 +195,7 @@ impl DistributedLock for RedisLock {
 
     async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         let release = |node: Arc<Node>| async move { node.release(claim).await };
-        self.with_node(&claim.key, Repeat::IfNotApplied, release)
-            .await
+        self.release_with(claim, release).await
     }
 
     async fn try_acquire_shared(
@@ -197,17 +211,21 @@ impl DistributedLock for RedisLock {
         &self,
         claims: &[(Claim, Mode)],
     ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let renewed = claims.iter().map(|(claim, mode)| {
-            let renew = move |node: Arc<Node>| async move { node.renew_member(claim, *mode).await };
-            self.with_node(&claim.key, Repeat::Always, renew)
-        });
-        join_all(renewed).await
+        match &self.0 {
+            Deployment::Server(node) => {
+                let renewed = claims
+                    .iter()
+                    .map(|(claim, mode)| node.renew_member(claim, *mode));
+                let answers = join_all(renewed).await;
+                answers.into_iter().map(|answer| Ok(answer?)).collect()
+            }
+            Deployment::Cluster(cluster) => cluster.renew_shared(claims).await,
+        }
     }
 
     async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
         let release = |node: Arc<Node>| async move { node.release_shared(claim).await };
-        self.with_node(&claim.key, Repeat::IfNotApplied, release)
-            .await
+        self.release_with(claim, release).await
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
@@ -243,8 +261,10 @@ impl DistributedLock for RedisLock {
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
-        let inspect = |node: Arc<Node>| async move { node.inspect(key).await };
-        self.with_node(key, Repeat::Always, inspect).await
+        match &self.0 {
+            Deployment::Server(node) => Ok(node.inspect(key).await?),
+            Deployment::Cluster(cluster) => record::info(key, &cluster.read_lock(key).await?),
+        }
     }
 
     async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {

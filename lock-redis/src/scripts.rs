@@ -22,6 +22,7 @@ pub(crate) struct Scripts {
     pub(crate) limit: Lua,
     pub(crate) tell: Lua,
     pub(crate) members: Lua,
+    pub(crate) migrating: Lua,
 }
 
 /// A script, and the hash by which the server knows it.
@@ -98,6 +99,7 @@ impl Scripts {
                 "tell.lua"
             ))),
             tell: script(&guarded(lua!("queue.lua", "group.lua", "tell.lua"))),
+            migrating: granting(lua!("migrating.lua")),
             members: Lua {
                 only_reads: true,
                 ..script(lua!("members.lua"))

@@ -1,11 +1,6 @@
 //! A server: how to reach it, and how to check where a new connection leads.
 
-use std::{
-    convert::Infallible,
-    fmt,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{convert::Infallible, fmt, sync::Arc, time::Duration};
 
 use lock_core::{
     StoreError, StoreErrorKind,
@@ -18,11 +13,12 @@ use redis::{
 use tokio::sync::watch;
 
 use crate::{
+    acks::Acks,
     metrics,
     reach::{address, no_answer, reach, read_refusal, with_host, without_timeouts},
     record,
     sentinel::{Master, Sentinels},
-    uptime,
+    uptime::{Standing, Voter},
 };
 
 /// A connection; with Sentinels, also the master to which it leads.
@@ -30,6 +26,7 @@ use crate::{
 pub(crate) struct Link {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) master: Option<Master>,
+    pub(crate) acks: Arc<Acks>,
 }
 
 /// How to reach a server.
@@ -40,8 +37,8 @@ pub(crate) struct Server {
     sentinels: Option<Sentinels>,
     /// Whether it is a node of a cluster that the store uses as a whole.
     is_node: bool,
-    /// The longest lease, if it is one of the servers of a Redlock.
-    max_ttl: Option<Duration>,
+    /// Set if it is one of the servers of a Redlock.
+    voter: Option<Voter>,
     credentials: Option<Credentials>,
     operation_timeout: Duration,
     /// How many replicas must acknowledge a grant or a renewal.
@@ -57,8 +54,8 @@ pub(crate) struct Reached {
     is_connected: bool,
     /// How often the server has changed, or may have.
     changes: u64,
-    /// From when on its grants count, if it is one of the servers of a Redlock.
-    counts_from: Option<Instant>,
+    /// What decides whether its votes count, if it is one of the servers of a Redlock.
+    standing: Option<Standing>,
 }
 
 impl fmt::Debug for Server {
@@ -84,7 +81,7 @@ impl Server {
             info,
             sentinels,
             is_node: false,
-            max_ttl: None,
+            voter: None,
             credentials,
             operation_timeout,
             acks,
@@ -92,13 +89,52 @@ impl Server {
         }
     }
 
-    /// Another server of the same Redlock, whose leases last `max_ttl` at most.
-    pub(crate) fn voter(&self, host: &str, port: u16, max_ttl: Duration) -> Self {
+    /// The server as one of a Redlock.
+    pub(crate) fn into_voter(self, voter: Voter) -> Self {
         Self {
             is_node: false,
-            max_ttl: Some(max_ttl),
-            ..self.node(host, port)
+            voter: Some(voter),
+            ..self
         }
+    }
+
+    /// The same server with the user and password of `info`.
+    pub(crate) fn with_login_of(mut self, info: &ConnectionInfo) -> Self {
+        self.info = self.info.set_redis_settings(info.redis_settings().clone());
+        self
+    }
+
+    pub(crate) fn voter(&self) -> Option<&Voter> {
+        self.voter.as_ref()
+    }
+
+    /// What the last connection found out, if it is one of the servers of a Redlock.
+    pub(crate) fn standing(&self) -> Option<Standing> {
+        self.last.borrow().standing
+    }
+
+    /// Changes that, unless the server has changed since [`changes`](Self::changes) returned `changes`.
+    pub(crate) fn update_standing(&self, changes: u64, update: impl FnOnce(&mut Standing)) {
+        self.last.send_if_modified(|reached| {
+            if let Some(standing) = reached
+                .standing
+                .as_mut()
+                .filter(|_| reached.changes == changes)
+            {
+                update(standing);
+            }
+            false
+        });
+    }
+
+    /// How often the server has changed, or may have.
+    pub(crate) fn changes(&self) -> u64 {
+        self.last.borrow().changes
+    }
+
+    /// The `run_id` of the server to which the last connection led.
+    pub(crate) fn run_id(&self) -> Option<String> {
+        self.last.borrow().server.clone()
     }
 
     /// Checks that its grants count; only those of a Redlock's server may not.
@@ -107,15 +143,10 @@ impl Server {
     ///
     /// When they do not count yet.
     pub(crate) fn check_uptime(&self) -> Result<(), StoreError> {
-        match self.max_ttl {
-            Some(max_ttl) => uptime::check(self, self.last.borrow().counts_from, max_ttl),
+        match &self.voter {
+            Some(voter) => voter.check(self, self.standing()),
             None => Ok(()),
         }
-    }
-
-    /// The longest lease, if it is one of the servers of a Redlock.
-    pub(crate) fn max_ttl(&self) -> Option<Duration> {
-        self.max_ttl
     }
 
     /// Another node of the cluster of this server; an empty host means the same one.
@@ -187,7 +218,8 @@ impl Server {
 
     /// A connection for commands, to a server that accepts changes.
     pub(crate) async fn connect(&self) -> Result<Link, StoreError> {
-        let Link { connection, master } = self.open(None, &without_timeouts()).await?;
+        let link = self.open(None, &without_timeouts()).await?;
+        let connection = &link.connection;
         let mut selecting = connection.clone();
         let selected = self.reached(async {
             if self.database() == 0 {
@@ -197,14 +229,15 @@ impl Server {
             let answer = selecting.send_packed_command(&select).await?;
             answer.extract_error().map(drop)
         });
-        let (selected, accepted, ()) = tokio::join!(
+        let (selected, accepted, remembered) = tokio::join!(
+            biased;
             selected,
-            self.set_up(&connection),
+            self.set_up(connection),
             self.remember_server(connection.clone())
         );
-        selected.and(accepted)?;
+        selected.and(accepted).and(remembered)?;
         metrics::connected("requests");
-        Ok(Link { connection, master })
+        Ok(link)
     }
 
     /// Sends questions over a new connection and returns the replies. Replicas answer as well.
@@ -228,18 +261,21 @@ impl Server {
     }
 
     /// Remembers the server to which a connection leads, and whether it has changed.
-    async fn remember_server(&self, mut connection: MultiplexedConnection) {
+    async fn remember_server(
+        &self,
+        mut connection: MultiplexedConnection,
+    ) -> Result<(), StoreError> {
         let question = redis::cmd("INFO").arg("server").take();
         let info = self.reached(async { connection.send_packed_command(&question).await });
         let info = info.await.unwrap_or(Value::Nil);
         let info = record::text(&info).unwrap_or_default();
         let server = info.lines().find_map(|line| line.strip_prefix("run_id:"));
-        let counts_from = match self.max_ttl {
-            Some(max_ttl) => Some(uptime::counts_from(info, connection, max_ttl).await),
+        let standing = match &self.voter {
+            Some(voter) => Some(self.reached(voter.examine(info, &mut connection)).await?),
             None => None,
         };
         self.last.send_if_modified(|reached| {
-            reached.counts_from = counts_from;
+            reached.standing = standing;
             let is_same = server.is_some() && server == reached.server.as_deref();
             let is_change = reached.is_connected && !is_same;
             reached.is_connected = true;
@@ -247,6 +283,7 @@ impl Server {
             reached.changes += u64::from(is_change);
             is_change
         });
+        Ok(())
     }
 
     /// Opens a connection, with database 0. redis-rs could select another one, but would hide the error
@@ -292,7 +329,11 @@ impl Server {
             }
         });
         let connection = connection.await?;
-        Ok(Link { connection, master })
+        Ok(Link {
+            connection,
+            master,
+            acks: Arc::default(),
+        })
     }
 
     /// Checks that a connection does not lead to a replica: that would answer, but with old data.

@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
+    fmt, slice,
     sync::atomic::{AtomicU64, Ordering},
 };
 
@@ -22,7 +22,7 @@ use crate::{
 };
 
 const SLOTS: u16 = 16_384;
-/// How many nodes to ask at most.
+/// How many known nodes, and how many of the URL, to ask at most.
 const MAX_ASKED: usize = 5;
 
 /// The slot of a lock's keys.
@@ -45,7 +45,8 @@ pub(crate) struct Slots {
     pub(crate) masters: BTreeMap<String, Server>,
     /// First slot, last slot, and the address of their master.
     ranges: Vec<(u16, u16, String)>,
-    /// The addresses of all nodes, replicas included.
+    replicas: Vec<Server>,
+    /// The addresses and IDs of all nodes. An address can change with a restart, and an ID with a reset.
     nodes: BTreeSet<String>,
 }
 
@@ -94,8 +95,16 @@ impl Slots {
             };
             let node = read(nodes.first()?)?;
             let address = node.to_string();
-            let all = nodes.iter().filter_map(read).map(|node| node.to_string());
-            slots.nodes.extend(all);
+            let ids = nodes
+                .iter()
+                .filter_map(|node| text(node.as_sequence()?.get(2)?));
+            slots.nodes.extend(ids.map(str::to_owned));
+            slots.nodes.insert(address.clone());
+            for replica in nodes.iter().skip(1).filter_map(read) {
+                if slots.nodes.insert(replica.to_string()) {
+                    slots.replicas.push(replica);
+                }
+            }
             let node = known.masters.get(&address).cloned().unwrap_or(node);
             slots.masters.entry(address.clone()).or_insert(node);
             slots.ranges.push((number(first)?, number(last)?, address));
@@ -162,21 +171,21 @@ impl Topology {
             return false;
         }
         let known = self.slots().clone();
-        let nodes = match who {
-            Some(node) => vec![node.clone()],
-            None => {
-                let mut nodes: Vec<_> =
-                    known.masters.values().chain(&self.named).cloned().collect();
-                fastrand::shuffle(&mut nodes);
-                nodes.truncate(MAX_ASKED);
-                nodes
-            }
+        let named = match who {
+            Some(node) => ask(slice::from_ref(node), &known).await.ok(),
+            None => None,
         };
-        let found = ask(&nodes, &known).await;
+        let found = match named {
+            Some(slots) => Ok(slots),
+            None => ask(&self.sample(&known), &known).await,
+        };
         self.refreshes.fetch_add(1, Ordering::Release);
         match found {
             // Another cluster that the URL names by mistake has none of the locks.
-            Ok(slots) if !slots.may_be_of(&known) => false,
+            Ok(slots) if !slots.may_be_of(&known) => {
+                tracing::warn!(masters = ?slots.masters.keys(), "ignoring the slots of another cluster");
+                false
+            }
             Ok(slots) => {
                 let before = self.slots.send_replace(slots);
                 before.ranges != self.slots().ranges
@@ -186,6 +195,21 @@ impl Topology {
                 false
             }
         }
+    }
+
+    /// Some of the known nodes, and some of the URL, whose addresses may be the only ones that are still valid.
+    fn sample(&self, known: &Slots) -> Vec<Server> {
+        let learned = known.masters.values().chain(&known.replicas);
+        let learned = fastrand::choose_multiple(learned, MAX_ASKED);
+        let named = fastrand::choose_multiple(&self.named, MAX_ASKED);
+        let by_address = learned
+            .into_iter()
+            .chain(named)
+            .map(|it| (it.to_string(), it.clone()));
+        by_address
+            .collect::<BTreeMap<_, _>>()
+            .into_values()
+            .collect()
     }
 }
 
@@ -208,6 +232,12 @@ async fn ask(nodes: &[Server], known: &Slots) -> Result<Slots, StoreError> {
         let epoch = info.find_map(|line| line.strip_prefix("cluster_current_epoch:"));
         let epoch: u64 = epoch.and_then(|epoch| epoch.parse().ok()).unwrap_or(0);
         let slots = Slots::read(&slots, node, known).ok_or_else(|| unexpected_reply(&slots))?;
+        if slots.ranges.is_empty() {
+            // `redis-cli --cluster del-node` resets a node and leaves it running, with its epoch.
+            return Err(StoreError::transient(format!(
+                "no node of the cluster has slots, according to {node}"
+            )));
+        }
         Ok((epoch, slots, node))
     }));
     let mut answers = answers.await?;

@@ -46,8 +46,8 @@ impl Node {
     ) -> Result<Self, StoreError> {
         let connection = Connection::new(server);
         let (mut capabilities, is_single) = health::examine(&connection).await?;
-        if let Some(max_ttl) = connection.server().max_ttl() {
-            capabilities.max_ttl = Ttl::new(max_ttl).unwrap_or(Ttl::MAX);
+        if let Some(voter) = connection.server().voter() {
+            capabilities.max_ttl = Ttl::new(voter.max_ttl).unwrap_or(Ttl::MAX);
         }
         let can_notify = health::can_notify(&connection, &options.prefix).await?;
         let scripts = Arc::new(Scripts::new(options.claim_window, options.token_retention));

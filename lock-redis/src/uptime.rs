@@ -1,4 +1,7 @@
-//! How long a server of a Redlock has been up: after a restart, it may have forgotten locks.
+//! Whether the votes of a Redlock's server count: after a restart, it may have forgotten locks.
+//!
+//! They count once it has run for the longest TTL. A server that flushes every change counts at once, but only if
+//! a marker key shows that it still has its data.
 
 use std::{
     fmt::Display,
@@ -6,50 +9,183 @@ use std::{
 };
 
 use lock_core::StoreError;
-use redis::{Value, aio::MultiplexedConnection};
+use redis::{Cmd, RedisError, Script, Value, aio::MultiplexedConnection};
 
-use crate::record::entry;
+use crate::record::{entry, text};
 
-/// Checks that the grants of a server count.
-///
-/// # Errors
-///
-/// When they do not count yet, with the time until they do.
-pub(crate) fn check(
-    server: &dyn Display,
-    since: Option<Instant>,
-    max_ttl: Duration,
-) -> Result<(), StoreError> {
-    let left = since.map_or(max_ttl, |since| {
-        since.saturating_duration_since(Instant::now())
-    });
-    if left.is_zero() {
-        return Ok(());
-    }
-    Err(StoreError::transient(format!(
-        "the server at {server} has just started and may have forgotten locks: its grants count after \
-         {left:.0?}, or at once with `appendonly yes` and `appendfsync always`"
-    )))
+/// The marker of the servers that a set began with: none of them has ever lacked a lock.
+const FOUNDER: &str = "0";
+
+/// The settings of a Redlock's server.
+#[derive(Clone, Debug)]
+pub(crate) struct Voter {
+    pub(crate) max_ttl: Duration,
+    /// The key with the time, in Unix seconds, since which the server's data is complete.
+    data_key: String,
+    /// The key with the time at which a client without INFO first saw the server's process.
+    seen_key: String,
 }
 
-/// From when on the grants of a server count: from the longest ttl after its start, or at once if it writes
-/// every change to disk before it answers. If the user may not read `info`, now counts as its start.
-pub(crate) async fn counts_from(
-    info: &str,
-    mut connection: MultiplexedConnection,
-    max_ttl: Duration,
-) -> Instant {
-    let up = info
-        .lines()
-        .find_map(|line| line.strip_prefix("uptime_in_seconds:"));
-    let up = up.and_then(|seconds| seconds.trim().parse().ok());
-    let left = max_ttl.saturating_sub(Duration::from_secs(up.unwrap_or(0)));
-    let question = redis::cmd("CONFIG").arg("GET").arg("append*").take();
-    let answer = connection.send_packed_command(&question).await;
-    let answer = answer.unwrap_or(Value::Nil);
-    let is = |name, value| entry(Some(&answer), name) == Some(value);
-    match is("appendonly", "yes") && is("appendfsync", "always") {
-        true => Instant::now(),
-        false => Instant::now() + left,
+/// From when on a server's votes count, for each of the two reasons.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Standing {
+    by_uptime: Instant,
+    /// `None` if the server does not flush every change.
+    by_data: Option<Instant>,
+}
+
+impl Standing {
+    /// Whether the server flushes every change, but had no data a short time ago.
+    pub(crate) fn has_new_data(&self) -> bool {
+        self.by_data.is_some_and(|from| from > Instant::now())
     }
+
+    /// Whether the server is known to have kept its data for the longest TTL.
+    pub(crate) fn has_old_data(&self) -> bool {
+        self.by_data.is_some() && !self.has_new_data()
+    }
+
+    /// Applies the reply to [`Voter::read_marker`].
+    pub(crate) fn update(&mut self, marker: &Value) {
+        if text(marker) == Some(FOUNDER) {
+            self.by_data = self.by_data.map(|_| Instant::now());
+        }
+    }
+}
+
+impl Voter {
+    pub(crate) fn new(prefix: &str, max_ttl: Duration) -> Self {
+        Self {
+            max_ttl,
+            data_key: format!("{prefix}:redlock:data"),
+            seen_key: format!("{prefix}:redlock:seen"),
+        }
+    }
+
+    /// Checks that the grants of a server count.
+    ///
+    /// # Errors
+    ///
+    /// When they do not count yet, with the time until they do.
+    pub(crate) fn check(
+        &self,
+        server: &dyn Display,
+        standing: Option<Standing>,
+    ) -> Result<(), StoreError> {
+        let from = standing.map(|it| {
+            it.by_data
+                .map_or(it.by_uptime, |data| data.min(it.by_uptime))
+        });
+        let left = from.map_or(self.max_ttl, |from| {
+            from.saturating_duration_since(Instant::now())
+        });
+        if left.is_zero() {
+            return Ok(());
+        }
+        let reason = if standing.is_some_and(|it| it.by_data.is_some()) {
+            "has started without its data"
+        } else {
+            "has just started, or was just seen for the first time, and may have forgotten locks"
+        };
+        Err(StoreError::transient(format!(
+            "the server at {server} {reason}: its grants count after {left:.0?}"
+        )))
+    }
+
+    /// Reads the marker, which another client may have changed by [`found`](Self::found).
+    pub(crate) fn read_marker(&self) -> Cmd {
+        redis::cmd("GET").arg(&self.data_key).take()
+    }
+
+    /// Marks a server as part of a new set.
+    pub(crate) fn found(&self) -> Cmd {
+        redis::cmd("SET").arg(&self.data_key).arg(FOUNDER).take()
+    }
+
+    /// Examines the server behind a new connection. `info` is empty if the user may not read it.
+    pub(crate) async fn examine(
+        &self,
+        info: &str,
+        connection: &mut MultiplexedConnection,
+    ) -> Result<Standing, RedisError> {
+        let mut questions = redis::pipe();
+        questions
+            .cmd("CONFIG")
+            .arg("GET")
+            .arg("*append*")
+            .cmd("TIME");
+        let replies = connection.send_packed_commands(&questions, 0, 2).await?;
+        let is = |name, value| entry(replies.first(), name) == Some(value);
+        let is_durable = is("appendonly", "yes")
+            && is("appendfsync", "always")
+            && is("no-appendfsync-on-rewrite", "no");
+        let now = replies
+            .get(1)
+            .and_then(|time| number(time.as_sequence()?.first()?));
+
+        let uptime = info
+            .lines()
+            .find_map(|line| line.strip_prefix("uptime_in_seconds:"));
+        let mut uptime = uptime.and_then(|seconds| seconds.trim().parse().ok());
+        let mut age = None;
+        if let Some(now) = now {
+            if uptime.is_none() {
+                uptime = Some(self.seen_for(now, connection).await?);
+            }
+            if is_durable {
+                age = self.data_age(now, connection).await?;
+            }
+        }
+        // Whole seconds can overstate an age by up to one.
+        let from = |seconds: u64| {
+            let age = Duration::from_secs(seconds.saturating_sub(1));
+            Instant::now() + self.max_ttl.saturating_sub(age)
+        };
+        Ok(Standing {
+            by_uptime: from(uptime.unwrap_or(0)),
+            by_data: age.map(from),
+        })
+    }
+
+    /// For how many seconds the server has had its marker; `None` if the user may not write one.
+    async fn data_age(
+        &self,
+        now: u64,
+        connection: &mut MultiplexedConnection,
+    ) -> Result<Option<u64>, RedisError> {
+        let mut commands = redis::pipe();
+        commands.cmd("SET").arg(&self.data_key).arg(now).arg("NX");
+        commands.add_command(self.read_marker());
+        let replies = connection.send_packed_commands(&commands, 0, 2).await?;
+        let since = replies.get(1).and_then(number);
+        Ok(since.map(|since| now.saturating_sub(since)))
+    }
+
+    /// For how many seconds clients have known the server's process. A key alone could come from a snapshot, so
+    /// a script with the same time must be in the script cache, which a restart empties (the manual's
+    /// "Scripting with Lua", "Cache volatility").
+    async fn seen_for(
+        &self,
+        now: u64,
+        connection: &mut MultiplexedConnection,
+    ) -> Result<u64, RedisError> {
+        let witness = |time: u64| format!("return '{time}' -- distlock");
+        let read = redis::cmd("GET").arg(&self.seen_key).take();
+        if let Some(since) = number(&connection.send_packed_command(&read).await?) {
+            let hash = Script::new(&witness(since)).get_hash().to_owned();
+            let run = redis::cmd("EVALSHA").arg(hash).arg(0).take();
+            if number(&connection.send_packed_command(&run).await?) == Some(since) {
+                return Ok(now.saturating_sub(since));
+            }
+        }
+        let mut commands = redis::pipe();
+        commands.cmd("EVAL").arg(witness(now)).arg(0);
+        commands.cmd("SET").arg(&self.seen_key).arg(now);
+        connection.send_packed_commands(&commands, 0, 2).await?;
+        Ok(0)
+    }
+}
+
+fn number(value: &Value) -> Option<u64> {
+    text(value)?.parse().ok()
 }

@@ -1,6 +1,6 @@
 //! Reads URLs: of a server, of Sentinels, of a cluster, and of independent servers.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
 
@@ -14,10 +14,31 @@ pub(crate) struct Target {
     pub(crate) watched: Option<Watched>,
     /// Hosts and ports of cluster nodes or independent servers; empty for a single server.
     pub(crate) nodes: Vec<(String, u16)>,
+    /// The login for each of `nodes`; empty if all have that of `info`.
+    pub(crate) logins: Vec<ConnectionInfo>,
     /// Whether `nodes` are independent servers, each of which has every lock.
     pub(crate) is_redlock: bool,
     /// How many replicas must acknowledge a lock.
     pub(crate) acks: u32,
+    /// The longest lease on independent servers.
+    pub(crate) max_ttl: Option<Duration>,
+    /// Parameters that have no effect.
+    pub(crate) ignored: Vec<String>,
+}
+
+impl Target {
+    fn new(info: ConnectionInfo) -> Self {
+        Self {
+            info,
+            watched: None,
+            nodes: Vec::new(),
+            logins: Vec::new(),
+            is_redlock: false,
+            acks: 0,
+            max_ttl: None,
+            ignored: Vec::new(),
+        }
+    }
 }
 
 /// A master with Sentinels.
@@ -61,7 +82,7 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
     match scheme.split_once('-') {
         Some((server @ ("redis" | "rediss"), "sentinel")) => sentinels(server, rest),
         Some((server @ ("redis" | "rediss"), "cluster")) => {
-            let target = several(server, rest)?;
+            let target = several(server, rest, false)?;
             match target.info.redis_settings().db() {
                 0 => Ok(target),
                 _ => Err("a cluster has database 0 only".to_owned()),
@@ -74,20 +95,26 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
 }
 
 fn single(url: &str) -> Result<Target, String> {
-    let info = info(url)?;
+    let mut target = Target::new(info(url)?);
     let (_, query) = url.split_once('?').unwrap_or_default();
-    let acks = pairs(query).into_iter().find(|(name, _)| name == "acks");
-    Ok(Target {
-        info,
-        watched: None,
-        nodes: Vec::new(),
-        is_redlock: false,
-        acks: acks.map_or(Ok(0), |(_, acks)| number(&acks))?,
-    })
+    for (name, value) in pairs(query) {
+        match &*name {
+            "acks" => target.acks = number(&value)?,
+            "max_ttl" => target.max_ttl = Some(seconds(&value)?),
+            // redis-rs reads these (`connection.rs`).
+            "protocol" | "db" | "user" | "pass" => {}
+            // Ignoring this typo would leave locks unprotected.
+            _ if matches!(&*name.to_ascii_lowercase(), "ack" | "acks") => {
+                return Err(format!("its parameter {name:?} is unknown; write `acks`"));
+            }
+            _ => target.ignored.push(name),
+        }
+    }
+    Ok(target)
 }
 
 fn redlock(server: &str, rest: &str) -> Result<Target, String> {
-    let target = several(server, rest)?;
+    let target = several(server, rest, true)?;
     let mut hosts: Vec<_> = target.nodes.iter().collect();
     hosts.sort();
     hosts.dedup();
@@ -101,11 +128,15 @@ fn redlock(server: &str, rest: &str) -> Result<Target, String> {
 }
 
 /// Reads a URL with several hosts, each as if it were the only one.
-fn several(server: &str, rest: &str) -> Result<Target, String> {
+fn several(server: &str, rest: &str, may_have_own_logins: bool) -> Result<Target, String> {
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
     let (authority, path) = rest.split_at(end);
-    let (login, hosts) = login_and_hosts(authority);
-    let mut nodes = Vec::new();
+    let has_own_logins = authority.contains(',') && authority.split(',').all(|it| it.contains('@'));
+    let (login, hosts) = match login_and_hosts(authority) {
+        _ if may_have_own_logins && has_own_logins => ("", authority),
+        parts => parts,
+    };
+    let (mut nodes, mut logins) = (Vec::new(), Vec::new());
     let mut first = None;
     for host in hosts.split(',') {
         let node = single(&format!("{server}://{login}{host}{path}"))?;
@@ -114,10 +145,17 @@ fn several(server: &str, rest: &str) -> Result<Target, String> {
         {
             nodes.push((host.clone(), *port));
         }
+        if may_have_own_logins && has_own_logins {
+            logins.push(node.info.clone());
+        }
         first.get_or_insert(node);
     }
     let first = first.ok_or("it names no node")?;
-    Ok(Target { nodes, ..first })
+    Ok(Target {
+        nodes,
+        logins,
+        ..first
+    })
 }
 
 /// Splits user and password, up to the `@`, from the hosts.
@@ -185,11 +223,9 @@ fn sentinels(server: &str, rest: &str) -> Result<Target, String> {
         master.get_or_insert(info);
     }
     Ok(Target {
-        info: master.ok_or("it names no Sentinel")?,
         watched: Some(asked),
-        nodes: Vec::new(),
-        is_redlock: false,
         acks,
+        ..Target::new(master.ok_or("it names no Sentinel")?)
     })
 }
 
@@ -205,6 +241,12 @@ fn pairs(query: &str) -> Vec<(String, String)> {
 fn number(acks: &str) -> Result<u32, String> {
     acks.parse()
         .map_err(|_| format!("acks is {acks:?}; it must be a number of replicas"))
+}
+
+fn seconds(max_ttl: &str) -> Result<Duration, String> {
+    let seconds = max_ttl.strip_suffix('s').unwrap_or(max_ttl).parse();
+    let error = |_| format!("max_ttl is {max_ttl:?}; it must be a number of seconds");
+    seconds.map(Duration::from_secs).map_err(error)
 }
 
 fn info(url: &str) -> Result<ConnectionInfo, String> {
@@ -280,6 +322,27 @@ mod tests {
         assert_eq!(target.nodes, hosts.map(|(host, port)| (host.into(), port)));
         assert_eq!(target.info.redis_settings().db(), 2);
         assert_eq!(target.info.redis_settings().password(), Some("pw"));
+    }
+
+    #[test]
+    fn independent_servers_may_have_passwords_and_a_longest_ttl() {
+        let target = parse("redlock://:one@a,u:two@b,:three@c:7?max_ttl=600").unwrap();
+        let passwords = target
+            .logins
+            .iter()
+            .map(|it| it.redis_settings().password());
+        assert!(passwords.eq([Some("one"), Some("two"), Some("three")]));
+        assert_eq!(target.nodes[2], ("c".into(), 7));
+        assert_eq!(target.max_ttl, Some(Duration::from_secs(600)));
+        assert!(parse("redlock://:p@w,d@a,b,c").unwrap().logins.is_empty());
+    }
+
+    #[test]
+    fn a_misspelled_acks_is_refused_and_other_parameters_are_reported() {
+        for url in ["redis://h?ack=1", "redis-cluster://h?ACKS=1"] {
+            assert!(parse(url).unwrap_err().contains("write `acks`"), "{url}");
+        }
+        assert_eq!(parse("redis://h?timeout=1").unwrap().ignored, ["timeout"]);
     }
 
     #[test]

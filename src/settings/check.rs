@@ -149,6 +149,7 @@ fn values(config: &LockConfig) -> Vec<(&'static str, Value)> {
             ("redis.claim_window", Time(redis.claim_window)),
             ("redis.token_retention", Time(redis.token_retention)),
             ("redis.acks", Count(redis.acks.into())),
+            ("redis.max_ttl", Time(redis.max_ttl)),
         ]);
     }
     #[cfg(feature = "postgres")]

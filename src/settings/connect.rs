@@ -64,6 +64,9 @@ async fn redis(config: &LockConfig) -> Result<Arc<dyn DistributedLock>> {
     if options.acks > 0 {
         store = store.acks(options.acks);
     }
+    if options.max_ttl != lock_redis::settings::MAX_TTL.default {
+        store = store.max_ttl(options.max_ttl);
+    }
     if let Some(prefix) = &config.prefix {
         store = store.prefix(prefix);
     }

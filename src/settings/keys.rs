@@ -270,6 +270,12 @@ pub(super) const KEYS: &[Key] = &[
         &lock_redis::settings::ACKS,
         "Replica acknowledgments required per grant or renewal; same as `?acks=`.",
     ),
+    #[cfg(feature = "redis")]
+    duration(
+        "redis.max_ttl",
+        &lock_redis::settings::MAX_TTL,
+        "Maximum TTL with Redlock, and how long a restarted server has no vote; same as `?max_ttl=SECONDS`.",
+    ),
     #[cfg(feature = "postgres")]
     key(
         "postgres.schema",

@@ -21,6 +21,9 @@ pub struct RedisConfig {
     pub token_retention: Duration,
     /// How many replicas must acknowledge a lock; with 0, the number in the URL counts, if any.
     pub acks: u32,
+    /// The maximum TTL with Redlock; with the default, the one in the URL counts, if any.
+    #[serde(with = "super::text::time")]
+    pub max_ttl: Duration,
 }
 
 #[cfg(feature = "redis")]
@@ -31,6 +34,7 @@ impl Default for RedisConfig {
             claim_window: lock_redis::settings::CLAIM_WINDOW.default,
             token_retention: lock_redis::settings::TOKEN_RETENTION.default,
             acks: lock_redis::settings::ACKS.default as u32,
+            max_ttl: lock_redis::settings::MAX_TTL.default,
         }
     }
 }

@@ -62,7 +62,15 @@ impl LockConfigLoader {
         passed_over.extend(ambiguous_prefix(&config));
         let values = flat(&values);
         let used = KEYS.iter().filter(|key| use_of(key.name, &url) == Use::Yes);
+        let from_url = from_url(&config);
         let in_force = used.filter_map(|key| {
+            if let Some(value) = from_url.get(key.name) {
+                return Some(SettingInForce {
+                    key: key.name,
+                    value: value.clone(),
+                    origin: origins.get("url").cloned(),
+                });
+            }
             let value = match values.get(key.name) {
                 Some(value) if key.name.ends_with("url") => StoreUrl::new(value).to_string(),
                 Some(value) => value.clone(),
@@ -80,6 +88,34 @@ impl LockConfigLoader {
             passed_over,
         })
     }
+}
+
+/// The settings that are at their defaults, but have a value in the URL.
+#[cfg(feature = "redis")]
+fn from_url(config: &LockConfig) -> BTreeMap<&'static str, String> {
+    use humantime_serde::re::humantime::format_duration;
+
+    let mut values = BTreeMap::new();
+    let Ok(builder) = lock_redis::RedisLock::builder(config.url.expose()) else {
+        return values;
+    };
+    let (acks, max_ttl) = builder.url_options();
+    let (set, default) = (
+        config.redis.clone().unwrap_or_default(),
+        super::RedisConfig::default(),
+    );
+    if set.acks == default.acks && acks != default.acks {
+        values.insert("redis.acks", acks.to_string());
+    }
+    if set.max_ttl == default.max_ttl && max_ttl != default.max_ttl {
+        values.insert("redis.max_ttl", format_duration(max_ttl).to_string());
+    }
+    values
+}
+
+#[cfg(not(feature = "redis"))]
+fn from_url(_: &LockConfig) -> BTreeMap<&'static str, String> {
+    BTreeMap::new()
 }
 
 /// What a tool does with a setting.

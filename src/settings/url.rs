@@ -34,6 +34,7 @@ impl StoreUrl {
             "rediss+sentinel",
             "rediss-sentinel",
             "rediss-cluster",
+            "rediss+cluster",
             "redlocks",
             "valkeys",
             "postgres",

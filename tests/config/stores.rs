@@ -229,3 +229,13 @@ async fn certificates_are_for_tls() {
         assert!(error.to_string().contains("`tls.ca`"), "{error}");
     }
 }
+
+#[cfg(feature = "redis")]
+#[test]
+fn settings_in_a_redis_url_are_shown_as_in_force() {
+    let url = "redis+cluster://h?acks=1&max_ttl=600";
+    let loader = distlock::LockConfig::loader().variables("APP", [("APP_URL", url)]);
+    let in_force = loader.load_store().unwrap().in_force;
+    let value = |key| &in_force.iter().find(|it| it.key == key).unwrap().value;
+    assert_eq!([value("redis.acks"), value("redis.max_ttl")], ["1", "10m"]);
+}

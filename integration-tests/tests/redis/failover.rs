@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use integration_tests::{proxy::Proxy, servers::redis::RedisServer};
-use lock_core::{DistributedLock, Release};
+use lock_core::{DistributedLock, Mode, Release, SharedRenewal};
 use lock_redis::RedisLock;
 use tokio::time::sleep;
 
@@ -150,4 +150,85 @@ async fn the_first_request_after_a_fail_over_succeeds() {
         store.release(&held).await.unwrap(),
         Release::Released { holds: 0 }
     );
+}
+
+/// Since Redis 7.2, WAIT covers only what its own connection wrote.
+#[tokio::test]
+async fn a_renewal_that_does_not_extend_the_lease_still_writes() {
+    let server = RedisServer::start();
+    let store = open(&server.url()).await;
+    let held = with_ttl(claim("l"), 600_000);
+    granted(&store, &held).await;
+    let shorter = with_ttl(held, 1000);
+    let changes = || server.info("rdb_changes_since_last_save");
+    let before = changes();
+    store.renew(&shorter).await.unwrap();
+    let renewed = changes();
+    granted(&store, &shorter).await;
+    assert!(before != renewed && renewed != changes());
+    let left: u64 = server
+        .command(&["PTTL", "distlock:{l}:claim"])
+        .parse()
+        .unwrap();
+    assert!(left > 500_000, "{left}");
+}
+
+#[tokio::test]
+async fn concurrent_renewals_share_their_acknowledgments() {
+    let servers = Pair::start().await;
+    let store = open(&format!("{}?acks=1", servers.old.url())).await;
+    let readers: Vec<_> = (0..300)
+        .map(|n| (with_ttl(claim(&format!("l {n}")), 600_000), Mode::READ))
+        .collect();
+    let plain = open(&servers.old.url()).await;
+    for (reader, mode) in &readers {
+        plain.try_acquire_shared(reader, *mode).await.unwrap();
+    }
+    eventually("the replica acknowledges", async || {
+        store.renew_shared(&readers[..1]).await[0].is_ok()
+    })
+    .await;
+    let before = servers.old.calls("wait");
+    for renewal in store.renew_shared(&readers).await {
+        assert!(
+            matches!(renewal, Ok(SharedRenewal::Renewed(_))),
+            "{renewal:?}"
+        );
+    }
+    let waits = servers.old.calls("wait") - before;
+    assert!(waits < 100, "{waits}");
+    let findings = store.examine().await.unwrap();
+    assert!(
+        findings.iter().any(|it| it.subject == "availability"),
+        "{findings:?}"
+    );
+
+    servers.new.pause();
+    let unconfirmed = store.renew_shared(&readers[..10]).await;
+    assert!(unconfirmed.iter().all(Result::is_err), "{unconfirmed:?}");
+}
+
+/// The script has run when WAIT is refused.
+#[tokio::test]
+async fn a_grant_whose_acknowledgment_is_forbidden_is_undone() {
+    let server = RedisServer::start();
+    let url = user(&server, &["~*", "&*", "+@all", "-wait"]);
+    let client = client_at(&format!("{url}?acks=1")).await.build().unwrap();
+    let error = client.lock("l").ttl(ms(600_000)).await.unwrap_err();
+    assert!(!error.is_retryable(), "{error}");
+    free(&**client.store(), "l").await;
+}
+
+#[tokio::test]
+async fn the_first_request_on_a_connection_that_a_firewall_forgot_succeeds() {
+    let server = RedisServer::start();
+    let proxy = Proxy::start(server.address()).await.unwrap();
+    let builder = RedisLock::builder(&format!("redis://{}", proxy.address())).unwrap();
+    let store = builder.operation_timeout(ms(2000)).connect().await.unwrap();
+    let held = claim("l");
+    granted(&store, &held).await;
+    sleep(ms(2000)).await;
+    proxy.forget_all();
+    let released = store.release(&held).await.unwrap();
+    assert_eq!(released, Release::Released { holds: 0 });
 }

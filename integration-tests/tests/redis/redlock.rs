@@ -16,7 +16,7 @@ use lock_redis::RedisLock;
 
 use crate::{
     sharing::readers_pass_a_dead_writer,
-    support::{PATIENCE, eventually, ms, queued},
+    support::{PATIENCE, eventually, ms, queued, user},
 };
 
 /// Servers whose memory is as good as their disks.
@@ -141,11 +141,10 @@ async fn a_server_that_has_forgotten_does_not_count() {
     let mut servers = independent();
     let holder = client_of(&servers).await;
     servers[2].kill();
-    let guard = holder.lock("l").ttl(ms(30_000)).acquire().await.unwrap();
+    // A renewal would restore the votes.
+    let guard = holder.lock("l").manual_renewal().await.unwrap();
     servers[2].launch();
-    // As if it had no log: whether it writes one is asked for at each start.
     servers[0].restart_empty();
-    servers[0].command(&["CONFIG", "SET", "appendfsync", "everysec"]);
     let other = client_of(&servers).await;
     for attempt in [other.read("l"), other.lock("l")] {
         let refused = attempt.try_acquire().await;
@@ -236,4 +235,100 @@ async fn readers_neither_refuse_nor_fence_each_other() {
 #[tokio::test]
 async fn a_dead_writer_delays_readers_briefly() {
     readers_pass_a_dead_writer(&shared()).await;
+}
+
+#[tokio::test]
+async fn a_holder_survives_a_rolling_restart_that_loses_all_data() {
+    let mut servers = independent();
+    let client = client_of(&servers).await;
+    let guard = client.lock("l").ttl(ms(60_000)).await.unwrap();
+    for server in &mut servers {
+        server.restart_empty();
+        eventually("the vote is back", async || {
+            guard.renew(ms(60_000)).await.is_ok() && !server.keys("distlock:{l}:claim").is_empty()
+        })
+        .await;
+    }
+    let holder = client.inspect("l").await.unwrap().unwrap().holder.unwrap();
+    assert_eq!(holder.token, guard.token());
+    guard.release().await.unwrap();
+}
+
+/// The waiter must leave nothing that makes the lock look busy.
+#[tokio::test]
+async fn servers_that_have_just_started_report_an_error_and_keep_nothing() {
+    let servers = [(); 3].map(|()| RedisServer::start());
+    let client = client_of(&servers).await;
+    for wait in [ms(100), ms(0)] {
+        let error = client.lock("l").wait(wait).await.unwrap_err();
+        assert!(error.to_string().contains("just started"), "{error}");
+    }
+    assert!(servers.iter().all(|it| it.calls("set") == 0));
+}
+
+#[tokio::test]
+async fn without_info_only_the_first_client_waits_for_the_servers() {
+    let mut servers = [(); 3].map(|()| RedisServer::start());
+    let restrict = |server: &RedisServer| user(server, &["~*", "&*", "+@all", "-info", "-config"]);
+    servers.iter().map(restrict).for_each(drop);
+    let url = url(&servers).replace("://", "://app:pw@") + "?max_ttl=2";
+    let acquire = async |wait| {
+        let store = RedisLock::builder(&url).unwrap().open().await.unwrap();
+        let guard = LockClient::new(store)
+            .lock("l")
+            .ttl(ms(2000))
+            .wait(wait)
+            .await?;
+        guard.release().await
+    };
+    acquire(PATIENCE).await.unwrap();
+    let seen = |server: &RedisServer| server.command(&["GET", "distlock:redlock:seen"]);
+    let first = seen(&servers[0]);
+    eventually("a new client does not wait", async || {
+        acquire(ms(0)).await.is_ok()
+    })
+    .await;
+    assert_eq!(seen(&servers[0]), first);
+
+    // A snapshot brings the key back, but not the locks since.
+    servers[0].command(&["SAVE"]);
+    servers[0].restart();
+    restrict(&servers[0]);
+    assert_eq!(seen(&servers[0]), first);
+    acquire(PATIENCE).await.unwrap();
+    eventually("the restart is noticed", async || {
+        acquire(PATIENCE).await.is_ok() && seen(&servers[0]) != first
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn one_server_under_two_names_is_refused() {
+    let servers = shared();
+    let url = format!("{},localhost:{}", url(&servers.0[..2]), servers.0[0].port());
+    eventually("it is refused", async || {
+        // A server that is late to answer is not compared.
+        let error = RedisLock::builder(&url).unwrap().open().await.err();
+        error.is_some_and(|error| error.to_string().contains("the same server"))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn one_server_that_wants_a_password_costs_only_its_vote() {
+    let servers = independent();
+    servers[2].command(&["CONFIG", "SET", "requirepass", "secret"]);
+    let client = client_of(&servers).await;
+    client.acquire("l").await.unwrap().release().await.unwrap();
+    let findings = client.examine().await.unwrap();
+    let is_about_it = |what: &str| what.contains("store 3") && what.contains("password");
+    assert!(
+        findings.iter().any(|it| is_about_it(&it.what)),
+        "{findings:?}"
+    );
+
+    let [a, b, c] = servers.each_ref().map(RedisServer::address);
+    let url = format!("redlock://@{a},@{b},:secret@{c}");
+    let store = RedisLock::builder(&url).unwrap().open().await.unwrap();
+    assert_eq!(store.examine().await.unwrap()[0].severity, Severity::Ok);
 }

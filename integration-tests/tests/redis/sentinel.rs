@@ -110,6 +110,104 @@ async fn a_former_master_is_left_at_once() {
     servers.servers[0].resume();
 }
 
+/// A master with two replicas. One is paused, so the leader of a failover keeps reconfiguring it.
+struct Unfinished {
+    servers: [RedisServer; 3],
+    sentinel: RedisServer,
+}
+
+impl Unfinished {
+    async fn start(config: &str) -> Self {
+        let master = RedisServer::start();
+        let port = master.port().to_string();
+        let replicas = ["100", "0"].map(|priority| {
+            RedisServer::with(&[
+                "--replicaof",
+                "127.0.0.1",
+                &port,
+                "--replica-priority",
+                priority,
+            ])
+        });
+        eventually("both follow", async || {
+            replicas
+                .iter()
+                .all(|it| it.info("master_link_status") == "up")
+        })
+        .await;
+        let sentinel = RedisServer::sentinel(&format!(
+            "sentinel monitor main 127.0.0.1 {port} 1\n{config}"
+        ));
+        eventually("the Sentinel knows both", async || {
+            let replicas = sentinel.command(&["SENTINEL", "REPLICAS", "main"]);
+            replicas.matches("master-link-status\nok").count() == 2
+        })
+        .await;
+        let [promoted, paused] = replicas;
+        paused.pause();
+        let servers = [master, promoted, paused];
+        Self { servers, sentinel }
+    }
+
+    async fn fail_over(&self) {
+        eventually("the failover begins", async || {
+            self.sentinel.command(&["SENTINEL", "FAILOVER", "main"]) == "OK"
+        })
+        .await;
+        eventually("the replica is promoted", async || {
+            let master = self
+                .sentinel
+                .command(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main"]);
+            master.ends_with(&self.servers[1].port().to_string())
+        })
+        .await;
+    }
+}
+
+/// The old master still accepts writes. The restricted user is the one in Sentinel's manual.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_move_as_soon_as_the_replica_is_promoted() {
+    let restricted = "user app on >pw -@all +auth +hello +ping +role +client|setname \
+        +sentinel|get-master-addr-by-name +sentinel|master\n";
+    let deployment = Unfinished::start(restricted).await;
+    let url = format!("redis+sentinel://{}/main", deployment.sentinel.address());
+    let urls = [
+        url.clone(),
+        format!("{url}?sentinel_username=app&sentinel_password=pw"),
+    ];
+    let running = [open(&urls[0]).await, open(&urls[1]).await];
+    for (store, cannot_subscribe) in running.iter().zip([false, true]) {
+        let findings = store.examine().await.unwrap();
+        let warns = findings
+            .iter()
+            .any(|it| it.what.contains("cannot subscribe"));
+        assert_eq!(warns, cannot_subscribe, "{findings:?}");
+    }
+    deployment.fail_over().await;
+    let held = claim("l");
+    granted(&open(&url).await, &held).await;
+    assert_eq!(deployment.servers[1].keys("distlock:{l}:claim").len(), 1);
+    for store in &running {
+        eventually("it has moved", async || {
+            holder(store, "l").await == Some(held.owner)
+        })
+        .await;
+    }
+    let leader = deployment.sentinel.command(&["SENTINEL", "MASTER", "main"]);
+    assert!(leader.contains("failover_in_progress"), "{leader}");
+}
+
+#[tokio::test]
+async fn a_ttl_that_does_not_survive_a_failover_is_reported() {
+    let servers = Watched::shared();
+    for (ttl, severity) in [(30, Severity::Warning), (90, Severity::Note)] {
+        let client = client_at(&servers.url()).await.ttl(ms(ttl * 1000));
+        let findings = client.build().unwrap().examine().await.unwrap();
+        let found = findings.iter().find(|it| it.subject == "failover").unwrap();
+        assert_eq!(found.severity, severity, "{found}");
+    }
+}
+
 /// A Sentinel that was cut off names the master of before.
 #[tokio::test]
 async fn the_latest_fail_over_decides_who_is_master() {

@@ -5,8 +5,13 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use integration_tests::servers::{cluster::RedisCluster, redis::RedisServer};
-use lock_core::{DistributedLock, LockClient, Page, Release, Severity};
+use integration_tests::{
+    proxy::Proxy,
+    servers::{cluster::RedisCluster, redis::RedisServer},
+};
+use lock_core::{
+    DistributedLock, LockClient, Mode, Page, Release, Renewal, Severity, SharedRenewal,
+};
 use lock_redis::RedisLock;
 use tokio::time::{sleep, timeout};
 
@@ -247,4 +252,132 @@ async fn nodes_of_different_clusters_are_refused() {
         true
     })
     .await;
+}
+
+/// The migration stops after each key, as an interrupted reshard may.
+#[tokio::test]
+async fn shared_locks_are_kept_listed_and_released_in_an_open_slot() {
+    let cluster = RedisCluster::start();
+    let store = open(&cluster.url()).await;
+    let (from, slot) = cluster.place("l");
+    let to = (from + 1) % 3;
+    let readers = [(); 2].map(|()| (with_ttl(claim("l"), 60_000), Mode::READ));
+    for (reader, mode) in &readers {
+        store.try_acquire_shared(reader, *mode).await.unwrap();
+    }
+    let key = &readers[0].0.key;
+    store.request_release(key, None, "please").await.unwrap();
+    let expected = store.renew_shared(&readers).await.remove(0).unwrap();
+    let longer = readers
+        .clone()
+        .map(|(reader, mode)| (with_ttl(reader, 600_000), mode));
+    cluster.begin_move(&slot, from, to);
+    for _ in 0..5 {
+        assert_eq!(
+            store.renew_shared(&readers).await.remove(0).unwrap(),
+            expected
+        );
+        assert_eq!(
+            store.list("", Page::default()).await.unwrap().locks.len(),
+            1
+        );
+        cluster.move_keys(&slot, from, to, 1);
+    }
+    let findings = store.examine().await.unwrap();
+    let migration = findings.iter().find(|it| it.subject == "migration");
+    assert_eq!(migration.unwrap().severity, Severity::Warning);
+
+    store.renew_shared(&longer[..1]).await.remove(0).unwrap();
+    let released = store.release_shared(&readers[1].0).await.unwrap();
+    assert_eq!(released, Release::Released { holds: 0 });
+    cluster.end_move(&slot, from, to);
+    let members = store.inspect_group(key).await.unwrap().members;
+    assert!(
+        members.len() == 1 && members[0].remaining > ms(60_000),
+        "{members:?}"
+    );
+    let renewals = store.renew_shared(&readers).await;
+    assert!(matches!(
+        renewals[..],
+        [
+            Ok(SharedRenewal::Renewed(_)),
+            Ok(SharedRenewal::Gone { .. })
+        ]
+    ));
+
+    let (writer, (from, slot)) = (claim("m"), cluster.place("m"));
+    granted(&store, &writer).await;
+    cluster.begin_move(&slot, from, (from + 1) % 3);
+    let released = store.release(&writer).await.unwrap();
+    assert_eq!(released, Release::Released { holds: 0 });
+    assert_eq!(holder(&store, "m").await, None);
+}
+
+/// `redis-cli --cluster del-node` leaves such a node behind.
+#[tokio::test]
+async fn a_node_without_a_cluster_is_ignored() {
+    let (cluster, removed) = (RedisCluster::shared(), RedisServer::cluster_node());
+    removed.command(&["CLUSTER", "SET-CONFIG-EPOCH", "99"]);
+    let url = format!(
+        "redis-cluster://{},{}",
+        removed.address(),
+        cluster.masters[0].address()
+    );
+    let store = open(&url).await;
+    // This asks for the slots again.
+    store.list("removed node", Page::default()).await.unwrap();
+    granted(&store, &claim("removed node")).await;
+}
+
+/// The node keeps its ID and data, and the address in the URL stays valid.
+#[tokio::test]
+async fn a_cluster_is_followed_to_new_addresses() {
+    let node = RedisServer::cluster_node();
+    node.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+    let mut proxies = Vec::new();
+    for _ in 0..2 {
+        proxies.push(Proxy::start(node.address()).await.unwrap());
+    }
+    let announce = |proxy: &Proxy| {
+        let port = proxy.port().to_string();
+        assert_eq!(
+            node.command(&["CONFIG", "SET", "cluster-announce-port", &port]),
+            "OK"
+        );
+    };
+    announce(&proxies[0]);
+    eventually("it is up", async || {
+        node.command(&["CLUSTER", "INFO"]).contains("state:ok")
+    })
+    .await;
+    let store = open(&format!("redis-cluster://{}", node.address())).await;
+    let held = with_ttl(claim("l"), 600_000);
+    granted(&store, &held).await;
+    announce(&proxies[1]);
+    proxies[0].faults().refuse(true);
+    proxies[0].reset_all();
+    eventually("it is renewed", async || {
+        matches!(store.renew(&held).await, Ok(Renewal::Renewed { .. }))
+    })
+    .await;
+    assert!(proxies[0].opened() > 0 && proxies[1].opened() > 0);
+}
+
+#[tokio::test]
+async fn a_frozen_shard_does_not_hold_up_the_renewals_of_others() {
+    let cluster = RedisCluster::start();
+    let builder = RedisLock::builder(&cluster.url()).unwrap();
+    let store = builder
+        .operation_timeout(ms(3_600_000))
+        .connect()
+        .await
+        .unwrap();
+    // These have different shards.
+    let claims = ["a", "b"].map(|name| with_ttl(claim(name), 10_000));
+    for claim in &claims {
+        granted(&store, claim).await;
+    }
+    cluster.masters[cluster.place("a").0].pause();
+    let renewals = timeout(PATIENCE, store.renew_all(&claims)).await.unwrap();
+    assert!(matches!(renewals[..], [Err(_), Ok(_)]), "{renewals:?}");
 }

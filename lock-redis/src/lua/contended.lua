@@ -68,8 +68,9 @@ if claim and claim.owner == owner then
 	if not has_hold(holds, hold) then
 		holds = holds .. ',' .. hold
 		redis.call('SET', CLAIM, claim.mark .. owner .. '\n' .. holds .. claim.rest, 'PX', math.max(left, tonumber(ttl)))
-	elseif left < tonumber(ttl) then
-		redis.call('PEXPIRE', CLAIM, ttl)
+	else
+		-- Always a write, so that WAIT has something to wait for.
+		redis.call('PEXPIRE', CLAIM, math.max(left, tonumber(ttl)))
 	end
 	-- Only without other holds of this owner, which rely on their token.
 	if given and holds == hold and is_less(claim.token, given) then

@@ -30,9 +30,7 @@ if claim and claim.owner == owner then
 		return refuse()
 	elseif permits == ALL then
 		-- The group has become a normal grant again since the caller looked.
-		if redis.call('PTTL', CLAIM) < ttl then
-			redis.call('PEXPIRE', CLAIM, digits(ttl))
-		end
+		redis.call('PEXPIRE', CLAIM, digits(math.max(redis.call('PTTL', CLAIM), ttl)))
 		return { 1, claim.token, owner, select(2, string.gsub(claim.holds, '%x+', '')), reason_of(claim) }
 	end
 	form_group(claim)
@@ -145,8 +143,9 @@ if not before or permits == ALL or permits <= before[1] then
 end
 if permits == ALL and has_shared_hold(member) then
 	local leases = read_write_leases(member, redis.call('HGET', MEMBERS, 'writes'))
-	-- An existing hold was promised the member's lease, which must not be shortened.
-	local promised = before and (leases[hold] or tonumber(redis.call('ZSCORE', LEASES, owner)))
+	-- An existing hold was promised the member's lease, which must not be shortened. ZADD reads it, as
+	-- existing ACL rules do not allow ZSCORE.
+	local promised = before and (leases[hold] or tonumber(redis.call('ZADD', LEASES, 'XX', 'INCR', 0, owner)))
 	leases[hold] = math.max(promised or 0, time + ttl)
 	store_write_leases(leases)
 end

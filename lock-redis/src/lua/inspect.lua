@@ -1,6 +1,6 @@
 -- Reads the holder and the waiters of several locks; changes nothing.
 --
--- KEYS  for each lock: claim, queue, waiters
+-- KEYS  for each lock: claim, queue, waiters; or only one lock's claim, to read no waiters
 --
 -- Replies with a list, in the order of the locks:
 --   nil                                             neither a holder nor waiters
@@ -10,13 +10,13 @@ local now = time[1] .. string.format('%06d', time[2])
 
 local function look(claim, queue, waiters)
 	local holder = redis.call('GET', claim)
-	local holds = redis.call('ZRANGE', queue, 0, -1)
+	local holds = queue and redis.call('ZRANGE', queue, 0, -1) or {}
 	if not holder and #holds == 0 then
 		return false
 	end
 	local answer = { holder or '', redis.call('PTTL', claim), now }
 	local entries = {}
-	local all = redis.call('HGETALL', waiters)
+	local all = waiters and redis.call('HGETALL', waiters) or {}
 	for i = 1, #all, 2 do
 		entries[all[i]] = all[i + 1]
 	end

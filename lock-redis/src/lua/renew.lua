@@ -22,9 +22,8 @@ for i, key in ipairs(KEYS) do
 		if holder and holder ~= owner then
 			answers[i] = 2
 		elseif holder and string.find(',' .. holds .. ',', ',' .. hold .. ',', 1, true) then
-			if redis.call('PTTL', key) < ttl then
-				redis.call('PEXPIRE', key, ttl)
-			end
+			-- Always a write, so that WAIT has something to wait for.
+			redis.call('PEXPIRE', key, math.max(redis.call('PTTL', key), ttl))
 			local reason = string.match(value, '^%d+\n[^\n]*\n[^\n]*\n(.+)', rest)
 			answers[i] = reason and { reason } or 1
 		elseif holder then
