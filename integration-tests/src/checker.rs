@@ -80,6 +80,15 @@ pub enum Violation {
         /// For how long nobody got it, in milliseconds.
         millis: u64,
     },
+    /// A key that was granted again after the last fault, but later than the store promises.
+    SlowRecovery {
+        /// The key.
+        key: u32,
+        /// How long it took, in milliseconds.
+        millis: u64,
+    },
+    /// After maintenance, held locks were not renewed or free ones were not granted.
+    NoRecovery,
     /// Acquires that never returned.
     Unanswered {
         /// How many.

@@ -68,6 +68,8 @@ pub enum Event {
         /// Accesses of the resource that were refused.
         refused: u32,
     },
+    /// A lock that is held throughout maintenance has been renewed, or acquired again, since the last order.
+    Confirmed,
     /// A task has looked whether it holds its lock, and is about to write, as it was told to say.
     Hesitating,
     /// The runtime's only thread has stood still, as it was told to.

@@ -3,6 +3,7 @@
 //! | module | what it is |
 //! | --- | --- |
 //! | [`servers`] | private servers: start, stop, kill, pause, restart, with and without their data |
+//! | [`deployment`] | the deployments that every suite runs on, their network and their maintenance |
 //! | [`claims`] | claims, and what a store says to them |
 //! | [`proxy`] | a network that delays, drops, resets, swallows and cuts, one way or both |
 //! | [`outages`] | what a client goes through when that network fails |
@@ -25,6 +26,7 @@ pub mod checker;
 pub mod claims;
 pub mod clock;
 pub mod counters;
+pub mod deployment;
 pub mod fenced;
 pub mod history;
 pub mod host;

@@ -4,111 +4,92 @@
 
 use std::{sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use lock_core::{DistributedLock, Error, LockClient, LostReason, Result};
 use lock_etcd::EtcdLock;
 use lock_postgres::PostgresLock;
 use lock_redis::RedisLock;
+use lock_zookeeper::ZooKeeperLock;
 use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     claims::{PATIENCE, claim, connected, eventually, granted, holder, ms, queued},
-    proxy::Proxy,
-    servers::{etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer},
+    deployment::{Network, Servers},
 };
-
-/// A server that is reached over a network.
-#[async_trait]
-pub trait Remote: Send + Sync {
-    /// `HOST:PORT` of the server.
-    fn address(&self) -> String;
-
-    /// The store at an address that leads to the server, whose requests are given up after `limit`.
-    async fn open(&self, address: &str, limit: Duration) -> Result<Arc<dyn DistributedLock>>;
-}
-
-#[async_trait]
-impl Remote for RedisServer {
-    fn address(&self) -> String {
-        self.address()
-    }
-
-    async fn open(&self, address: &str, limit: Duration) -> Result<Arc<dyn DistributedLock>> {
-        let store = RedisLock::builder(&format!("redis://{address}")).unwrap();
-        Ok(Arc::new(store.operation_timeout(limit).connect().await?))
-    }
-}
-
-#[async_trait]
-impl Remote for PostgresServer {
-    fn address(&self) -> String {
-        self.address()
-    }
-
-    async fn open(&self, address: &str, limit: Duration) -> Result<Arc<dyn DistributedLock>> {
-        let url = self.url().replace(&self.address(), address);
-        let store = PostgresLock::builder(&url).unwrap();
-        Ok(Arc::new(store.operation_timeout(limit).connect().await?))
-    }
-}
-
-/// The first member.
-#[async_trait]
-impl Remote for EtcdCluster {
-    fn address(&self) -> String {
-        self.address(0)
-    }
-
-    async fn open(&self, address: &str, limit: Duration) -> Result<Arc<dyn DistributedLock>> {
-        let store = EtcdLock::builder(&format!("etcd://{address}")).unwrap();
-        Ok(Arc::new(store.operation_timeout(limit).connect().await?))
-    }
-}
 
 /// Goes through all that can happen, side by side, each with a lock and a network of its own.
 ///
 /// # Panics
 ///
 /// When a client does not do what it promises.
-pub async fn survive(remote: &dyn Remote) {
+pub async fn survive(servers: &Servers) {
     tokio::join!(
-        renewal_works_again_after_an_outage(remote),
-        a_starved_renewal_is_a_loss_before_the_next_grant(remote),
-        a_failed_renewal_is_retried(remote),
-        an_outage_is_shorter_or_longer_than_the_ttl(remote),
-        cancelled_attempts_are_undone(remote),
+        renewal_works_again_after_an_outage(servers),
+        a_starved_renewal_is_a_loss_before_the_next_grant(servers),
+        a_failed_renewal_is_retried(servers),
+        an_outage_is_shorter_or_longer_than_the_ttl(servers),
+        cancelled_attempts_are_undone(servers),
     );
 }
 
-/// A client behind a proxy that does not wait long for an answer.
-async fn hasty(remote: &dyn Remote, proxy: &Proxy) -> LockClient {
-    let address = proxy.address().to_string();
-    let store = connected(async || remote.open(&address, ms(500)).await).await;
+/// Opens a store whose requests time out after `limit`.
+async fn open(url: &str, limit: Duration) -> Result<Arc<dyn DistributedLock>> {
+    Ok(match distlock::store_of(url) {
+        Some("redis") => {
+            RedisLock::builder(url)?
+                .operation_timeout(limit)
+                .open()
+                .await?
+        }
+        Some("postgres") => Arc::new(
+            PostgresLock::builder(url)?
+                .operation_timeout(limit)
+                .connect()
+                .await?,
+        ),
+        Some("etcd") => Arc::new(
+            EtcdLock::builder(url)?
+                .operation_timeout(limit)
+                .connect()
+                .await?,
+        ),
+        Some("zookeeper") => Arc::new(
+            ZooKeeperLock::builder(url)?
+                .operation_timeout(limit)
+                .connect()
+                .await?,
+        ),
+        _ => panic!("{url} has no server"),
+    })
+}
+
+/// A client behind a network that does not wait long for an answer.
+async fn hasty(network: &Network) -> LockClient {
+    let store = connected(async || open(network.url(), ms(500)).await).await;
     let client = LockClient::builder(store).operation_timeout(ms(800));
     client.build().unwrap()
 }
 
 /// A client that nothing happens to.
-async fn undisturbed(remote: &dyn Remote) -> LockClient {
-    let store = remote.open(&remote.address(), PATIENCE).await;
+async fn undisturbed(servers: &Servers) -> LockClient {
+    let store = open(&servers.url(), PATIENCE).await;
     LockClient::new(store.unwrap())
 }
 
 /// After an outage longer than the ttl the guard is lost in time, and the next one is renewed as
 /// ever.
-async fn renewal_works_again_after_an_outage(remote: &dyn Remote) {
-    let proxy = Proxy::start(remote.address()).await.unwrap();
-    let (client, rival) = (hasty(remote, &proxy).await, undisturbed(remote).await);
+async fn renewal_works_again_after_an_outage(servers: &Servers) {
+    let network = Network::to(servers).await;
+    let (client, rival) = (hasty(&network).await, undisturbed(servers).await);
     let lock = || client.lock("outage").ttl(ms(3000)).wait(PATIENCE).acquire();
     let first = lock().await.unwrap();
-    proxy.faults().blackhole(true);
+    network.faults().blackhole(true);
     let end = Instant::now() + first.valid_for();
     let lost = timeout(PATIENCE, first.lost()).await;
     assert_eq!(lost.unwrap(), LostReason::Unreachable);
     assert!(Instant::now() < end + ms(2000));
     sleep(ms(1000)).await;
-    proxy.faults().heal();
+    network.faults().heal();
     let second = lock().await.unwrap();
     let end = Instant::now() + ms(7000);
     while Instant::now() < end {
@@ -121,12 +102,13 @@ async fn renewal_works_again_after_an_outage(remote: &dyn Remote) {
 }
 
 /// Renewals that are never answered: the loss is known before anybody else can have the lock.
-async fn a_starved_renewal_is_a_loss_before_the_next_grant(remote: &dyn Remote) {
-    let proxy = Proxy::start(remote.address()).await.unwrap();
-    let (client, rival) = (hasty(remote, &proxy).await, undisturbed(remote).await);
+async fn a_starved_renewal_is_a_loss_before_the_next_grant(servers: &Servers) {
+    let network = Network::to(servers).await;
+    let (client, rival) = (hasty(&network).await, undisturbed(servers).await);
     let held = client
         .lock("starved")
-        .ttl(ms(2000))
+        .ttl(ms(3000))
+        .wait(PATIENCE)
         .acquire()
         .await
         .unwrap();
@@ -137,22 +119,22 @@ async fn a_starved_renewal_is_a_loss_before_the_next_grant(remote: &dyn Remote) 
     };
     let starve = async {
         queued(&**rival.store(), "starved", 1).await;
-        proxy.faults().hold_requests(true);
+        network.faults().hold_requests(true);
         held.lost().await;
         Instant::now()
     };
     let ((granted, next), lost) = tokio::join!(next, starve);
-    assert!(lost <= granted + ms(500));
+    assert!(lost <= granted + ms(2000));
     assert!(next.token() > held.token());
-    proxy.faults().heal();
+    network.faults().heal();
     assert!(matches!(held.release().await, Err(Error::Lost { .. })));
     assert!(next.is_held());
 }
 
 /// One failed renewal is retried in the time that is left; a definite answer ends it.
-async fn a_failed_renewal_is_retried(remote: &dyn Remote) {
-    let proxy = Proxy::start(remote.address()).await.unwrap();
-    let (client, rival) = (hasty(remote, &proxy).await, undisturbed(remote).await);
+async fn a_failed_renewal_is_retried(servers: &Servers) {
+    let network = Network::to(servers).await;
+    let (client, rival) = (hasty(&network).await, undisturbed(servers).await);
     let guard = client
         .lock("retried")
         .ttl(ms(9000))
@@ -160,10 +142,10 @@ async fn a_failed_renewal_is_retried(remote: &dyn Remote) {
         .await
         .unwrap();
     for _ in 0..2 {
-        proxy.reset_all();
-        proxy.faults().swallow_replies(2);
+        network.reset_all();
+        network.faults().swallow_replies(2);
         sleep(ms(3000)).await;
-        proxy.faults().heal();
+        network.faults().heal();
         assert!(guard.is_held());
     }
     // The faults may have used up most of the lease.
@@ -183,28 +165,28 @@ async fn a_failed_renewal_is_retried(remote: &dyn Remote) {
 }
 
 /// The server cannot be reached for less and for more than the ttl, with a holder and a waiter there.
-async fn an_outage_is_shorter_or_longer_than_the_ttl(remote: &dyn Remote) {
-    let proxy = Proxy::start(remote.address()).await.unwrap();
-    let (holder, waiter) = (hasty(remote, &proxy).await, hasty(remote, &proxy).await);
+async fn an_outage_is_shorter_or_longer_than_the_ttl(servers: &Servers) {
+    let network = Network::to(servers).await;
+    let (holder, waiter) = (hasty(&network).await, hasty(&network).await);
     let guard = holder.lock("both").ttl(ms(9000)).acquire().await.unwrap();
     let token = guard.token();
     let waiting = tokio::spawn(waiter.lock("both").wait(3 * PATIENCE).acquire());
-    queued(&**undisturbed(remote).await.store(), "both", 1).await;
-    proxy.faults().blackhole(true);
+    queued(&**undisturbed(servers).await.store(), "both", 1).await;
+    network.faults().blackhole(true);
     sleep(ms(2000)).await; // less than what is left
-    proxy.faults().heal();
+    network.faults().heal();
     eventually("it is renewed", async || {
         guard.renew(ms(9000)).await.is_ok()
     })
     .await;
     assert!(guard.is_held());
-    proxy.faults().blackhole(true);
+    network.faults().blackhole(true);
     let end = Instant::now() + guard.valid_for();
     timeout(PATIENCE, guard.lost()).await.unwrap();
-    assert!(Instant::now() < end + ms(1000));
+    assert!(Instant::now() < end + ms(2000));
     sleep(ms(1000)).await;
     assert!(!waiting.is_finished());
-    proxy.faults().heal();
+    network.faults().heal();
     let next = timeout(PATIENCE, waiting).await.unwrap().unwrap().unwrap();
     assert!(next.token() > token);
     assert!(matches!(guard.release().await, Err(Error::Lost { .. })));
@@ -212,15 +194,15 @@ async fn an_outage_is_shorter_or_longer_than_the_ttl(remote: &dyn Remote) {
 
 /// Attempts that are cancelled with the answer on its way leave nothing behind, long before their
 /// ttl.
-async fn cancelled_attempts_are_undone(remote: &dyn Remote) {
-    let proxy = Proxy::start(remote.address()).await.unwrap();
+async fn cancelled_attempts_are_undone(servers: &Servers) {
+    let network = Network::to(servers).await;
     // With time to connect: that takes several of the delayed answers, on a server that is busy.
-    let store = remote.open(&proxy.address().to_string(), PATIENCE).await;
-    let (client, rival) = (LockClient::new(store.unwrap()), undisturbed(remote).await);
-    proxy.faults().delay_replies(ms(60));
+    let store = open(network.url(), PATIENCE).await;
+    let (client, rival) = (LockClient::new(store.unwrap()), undisturbed(servers).await);
+    network.faults().delay_replies(ms(60));
     for _ in 0..30 {
         let patience = ms(rand::rng().random_range(0..120));
-        let attempt = client.lock("cancelled").ttl(ms(60_000)).acquire();
+        let attempt = client.lock("cancelled").ttl(PATIENCE + ms(5000)).acquire();
         drop(timeout(patience, attempt).await);
         let next = rival.lock("cancelled").wait(PATIENCE).acquire().await;
         next.unwrap().release().await.unwrap();

@@ -72,6 +72,12 @@ impl Process {
         let _ = self.0.wait();
     }
 
+    /// Asks it to exit (SIGTERM) and waits until it has.
+    pub fn terminate(&mut self) {
+        self.signal(Signal::TERM);
+        let _ = self.0.wait();
+    }
+
     /// Waits for its end.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    sync::LazyLock,
 };
 
 /// A released commit. Both call themselves version 0.1.0.
@@ -40,7 +41,9 @@ impl Release {
 ///
 /// When it does not compile.
 pub fn distlock() -> PathBuf {
-    build(&sources(), &["--bin", "distlock"]).join("distlock")
+    static PROGRAM: LazyLock<PathBuf> =
+        LazyLock::new(|| build(&sources(), &["--bin", "distlock"]).join("distlock"));
+    PROGRAM.clone()
 }
 
 /// One of the examples, with every store.

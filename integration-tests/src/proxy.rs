@@ -22,10 +22,10 @@
 //! ```
 
 use std::{
-    io,
+    fmt, io,
     net::{Ipv4Addr, SocketAddr},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
     },
     time::Duration,
@@ -54,11 +54,22 @@ pub struct Proxy {
 #[derive(Debug)]
 struct Shared {
     target: Mutex<String>,
-    faults: Faults,
+    faults: Arc<Faults>,
+    rewrite: OnceLock<Rewrite>,
     /// Raised to end the connections that are open now.
     cut: watch::Sender<Cut>,
     opened: AtomicU64,
     open: AtomicI64,
+}
+
+type RewriteFn = dyn Fn(&mut [u8]) + Send + Sync;
+
+struct Rewrite(Box<RewriteFn>);
+
+impl fmt::Debug for Rewrite {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Rewrite")
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -127,11 +138,36 @@ impl Proxy {
     ///
     /// When no port can be bound there.
     pub async fn start_at(address: Ipv4Addr, target: impl Into<String>) -> io::Result<Self> {
+        Self::with_faults(address, target.into(), Arc::new(Faults::none())).await
+    }
+
+    /// Starts a proxy on loopback for each target. They share their faults.
+    pub(crate) async fn start_all(targets: &[String]) -> io::Result<Vec<Self>> {
+        let faults = Arc::new(Faults::none());
+        let mut proxies = Vec::new();
+        for target in targets {
+            let proxy = Self::with_faults(Ipv4Addr::LOCALHOST, target.clone(), faults.clone());
+            proxies.push(proxy.await?);
+        }
+        Ok(proxies)
+    }
+
+    /// Passes every piece of a reply through `rewrite`. Only the first call has an effect.
+    pub(crate) fn rewrite_replies(&self, rewrite: impl Fn(&mut [u8]) + Send + Sync + 'static) {
+        let _ = self.shared.rewrite.set(Rewrite(Box::new(rewrite)));
+    }
+
+    async fn with_faults(
+        address: Ipv4Addr,
+        target: String,
+        faults: Arc<Faults>,
+    ) -> io::Result<Self> {
         let listener = TcpListener::bind((address, 0)).await?;
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared {
-            target: Mutex::new(target.into()),
-            faults: Faults::none(),
+            target: Mutex::new(target),
+            faults,
+            rewrite: OnceLock::new(),
             cut: watch::Sender::default(),
             opened: AtomicU64::new(0),
             open: AtomicI64::new(0),
@@ -402,6 +438,9 @@ async fn carry(mut from: OwnedReadHalf, to: &OwnedWriteHalf, way: Way, shared: &
                     let mut piece = buffer[..n].to_vec();
                     if faults.loses(way) {
                         return Ending::Reset;
+                    }
+                    if let (Way::Reply, Some(Rewrite(rewrite))) = (way, shared.rewrite.get()) {
+                        rewrite(&mut piece);
                     }
                     if way == Way::Reply && !faults.pass_reply(&mut piece) {
                         continue;

@@ -5,9 +5,22 @@
 use std::process::Command;
 
 use integration_tests::{
-    campaign::{Kind, Report, StoreKind, Verdict},
+    campaign::{Kind, Report, Verdict},
     checker::Violation,
+    deployment::Deployment,
+    test_deployments,
 };
+
+test_deployments! {
+    #[ignore = "a long proof"]
+    locks_hold_under_faults;
+    #[ignore = "a long proof"]
+    locks_hold_during_maintenance;
+}
+
+fn name(deployment: Deployment) -> String {
+    format!("{deployment:?}").to_lowercase()
+}
 
 /// Runs the program and reads its report; checks that the exit code says the same.
 fn campaign(store: &str, more: &[&str]) -> Report {
@@ -34,75 +47,29 @@ fn campaign(store: &str, more: &[&str]) -> Report {
 /// What faults there is time for happen, and everything holds. Whether each of them met a request,
 /// how soon a lock is granted again, and whether a pause met a write, is up to the machine: that is
 /// for the long campaign.
-fn holds(store: &str, kind: StoreKind) {
-    let report = campaign(store, &["--minutes", "0.5", "--least", "1"]);
-    let bad = |violation: &&Violation| !matches!(violation, Violation::Stuck { .. });
+fn locks_hold_under_faults(deployment: Deployment) {
+    let report = campaign(&name(deployment), &["--minutes", "0.5", "--least", "1"]);
+    let bad = |violation: &&Violation| !matches!(violation, Violation::SlowRecovery { .. });
     assert_eq!(report.violations.iter().find(bad), None, "{report}");
     let happened = report.faults.iter().filter(|fault| fault.evidence > 0);
     let happened = happened.count();
-    assert!(happened >= Kind::of(kind).len() / 4, "{report}");
+    assert!(happened >= Kind::of(deployment).len() / 4, "{report}");
     assert!(happened * 10 >= report.faults.len() * 9, "{report}");
     assert!(report.windows > 0 && report.tally.written > 0, "{report}");
 }
 
-#[test]
-#[ignore = "a long proof"]
-fn redis_holds() {
-    holds("redis", StoreKind::Redis);
-}
-
-#[test]
-#[ignore = "a long proof"]
-fn redis_with_sentinels_holds() {
-    holds("sentinel", StoreKind::Sentinel);
-}
-
-#[test]
-#[ignore = "a long proof"]
-fn a_redis_cluster_holds() {
-    holds("cluster", StoreKind::Cluster);
-}
-
-#[test]
-#[ignore = "a long proof"]
-fn postgres_holds() {
-    holds("postgres", StoreKind::Postgres);
-}
-
-#[test]
-#[ignore = "a long proof"]
-fn a_postgres_pair_holds() {
-    holds("pair", StoreKind::Pair);
-}
-
-#[test]
-#[ignore = "a long proof"]
-fn etcd_holds() {
-    holds("etcd", StoreKind::Etcd);
-}
-
-#[test]
-#[ignore = "a long proof"]
-fn etcd_of_three_holds() {
-    holds("etcd3", StoreKind::Etcd3);
-}
-
-#[test]
-#[ignore = "a long proof"]
-fn zookeeper_holds() {
-    holds("zookeeper", StoreKind::Zookeeper);
-}
-
-#[test]
-#[ignore = "a long proof"]
-fn three_independent_redis_hold() {
-    holds("redlock", StoreKind::Redlock);
-}
-
-#[test]
-#[ignore = "a long proof"]
-fn sqlite_holds() {
-    holds("sqlite", StoreKind::Sqlite);
+/// One round of each kind.
+fn locks_hold_during_maintenance(deployment: Deployment) {
+    // Sentinel promotes the replica while the master still accepts writes, which only acknowledgments make safe.
+    let acks = u8::from(deployment == Deployment::Sentinel).to_string();
+    let output = Command::new(env!("CARGO_BIN_EXE_campaign"))
+        .args(["maintenance", "--store", &name(deployment), "--acks", &acks])
+        .output()
+        .unwrap();
+    let told = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    let passed = told.lines().filter(|line| line.starts_with("ok: ")).count();
+    assert_eq!(passed, deployment.maintenance().len(), "{told}");
+    assert!(output.status.success(), "{told}");
 }
 
 /// Without enough to do, without a stale write, a run has shown nothing, and says so.

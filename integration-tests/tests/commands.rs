@@ -10,41 +10,36 @@ use std::{
 };
 
 use integration_tests::{
+    deployment::{Deployment, Network},
     process::Process,
     program::distlock,
-    servers::{etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer},
+    servers::redis::RedisServer,
+    test_deployments,
 };
 
-#[test]
-fn a_command_that_has_waited_does_its_work_on_sqlite() {
-    let folder = tempfile::tempdir().unwrap();
-    take_turns(&format!("sqlite://{}/locks.db", folder.path().display()));
+test_deployments! {
+    a_command_that_has_waited_does_its_work;
+    readers_share_a_lock_and_exclude_a_writer;
+    doctor_finds_no_failure;
+    an_unreachable_store_is_waited_for, except Sqlite: "it has no network";
 }
 
-#[test]
-fn a_command_that_has_waited_does_its_work_on_redis() {
-    take_turns(&RedisServer::start().url());
-}
-
-#[test]
-fn a_command_that_has_waited_does_its_work_on_postgres() {
-    take_turns(&PostgresServer::start().url());
-}
-
-#[test]
-fn a_command_that_has_waited_does_its_work_on_etcd() {
-    take_turns(&EtcdCluster::one().url());
+fn command(url: &str, args: &str) -> Command {
+    let mut command = Command::new(distlock());
+    command
+        .args(args.split_whitespace())
+        .env("DISTLOCK_URL", url);
+    command.stdin(Stdio::null());
+    command
 }
 
 /// Three commands, of which two wait; each works for longer than the first moments of a hand-over.
-fn take_turns(url: &str) {
-    let program = distlock();
+fn a_command_that_has_waited_does_its_work(deployment: Deployment) {
+    let servers = deployment.shared();
     let run = |code: u8| {
-        let mut command = Command::new(&program);
         let script = format!("echo begins; sleep 2.5; echo ends; exit {code}");
-        command.args(["run", "k", "--", "sh", "-c", &script]);
-        let command = command.env("DISTLOCK_URL", url);
-        Process::start(command.stdin(Stdio::null()).stdout(Stdio::piped()))
+        let mut command = command(&servers.url(), "run turns -- sh -c");
+        Process::start(command.arg(script).stdout(Stdio::piped()))
     };
     for (code, mut process) in [3, 4, 5].map(|code| (code, run(code))) {
         let mut text = String::new();
@@ -58,23 +53,56 @@ fn take_turns(url: &str) {
     }
 }
 
+fn readers_share_a_lock_and_exclude_a_writer(deployment: Deployment) {
+    let servers = deployment.shared();
+    let url = servers.url();
+    let mut reader = command(&url, "run --shared prices -- sh -c");
+    reader.arg("echo begins; exec cat");
+    let mut reader = Process::start(reader.stdin(Stdio::piped()).stdout(Stdio::piped()));
+    let output = reader.child().stdout.take().unwrap();
+    assert_eq!(
+        BufReader::new(output).lines().next().unwrap().unwrap(),
+        "begins"
+    );
+    let code = |args| command(&url, args).status().unwrap().code();
+    assert_eq!(code("run --no-wait --shared prices -- true"), Some(0));
+    assert_eq!(code("run --no-wait prices -- true"), Some(200));
+    // This closes its input.
+    assert!(reader.wait().unwrap().success());
+    assert_eq!(code("run --no-wait prices -- true"), Some(0));
+}
+
+fn doctor_finds_no_failure(deployment: Deployment) {
+    let servers = deployment.shared();
+    let output = command(&servers.url(), "doctor").output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[tokio::main(worker_threads = 2)]
+async fn an_unreachable_store_is_waited_for(deployment: Deployment) {
+    let servers = deployment.shared();
+    let network = Network::to(&servers).await;
+    network.faults().refuse(true);
+    let mut waiting = Process::start(&mut command(network.url(), "run late -- true"));
+    let refused = command(network.url(), "run --no-wait late -- true").status();
+    assert_eq!(refused.unwrap().code(), Some(203));
+    network.faults().heal();
+    assert!(waiting.wait().unwrap().success());
+}
+
 /// At boot a job may start before its store.
 #[test]
 fn a_store_that_starts_late_is_waited_for() {
     let mut server = RedisServer::start();
     server.kill();
-    let (program, url) = (distlock(), server.url());
-    let run = |wait: &[&str]| {
-        let mut command = Command::new(&program);
-        command.arg("run").args(wait).args(["k", "--", "true"]);
-        Process::start(command.env("DISTLOCK_URL", &url))
-    };
+    let url = server.url();
+    let run = |wait: &str| Process::start(&mut command(&url, &format!("run {wait} k -- true")));
     let began = Instant::now();
     let refused = |mut process: Process| process.wait().unwrap().code();
-    assert_eq!(refused(run(&["--no-wait"])), Some(203));
-    assert_eq!(refused(run(&["--wait", "1s"])), Some(203));
+    assert_eq!(refused(run("--no-wait")), Some(203));
+    assert_eq!(refused(run("--wait 1s")), Some(203));
     assert!(began.elapsed() >= Duration::from_secs(1));
-    let mut waiting = [run(&["--wait", "1m"]), run(&[])];
+    let mut waiting = [run("--wait 1m"), run("")];
     sleep(Duration::from_secs(1));
     server.launch();
     for process in &mut waiting {
@@ -83,11 +111,9 @@ fn a_store_that_starts_late_is_waited_for() {
 }
 
 /// A program with its stderr, line by line.
-fn with_log(args: &[&str], url: &str) -> (Process, impl Iterator<Item = String> + use<>) {
-    let mut command = Command::new(distlock());
-    command.args(args).env("DISTLOCK_URL", url);
-    command.stdin(Stdio::null()).stdout(Stdio::piped());
-    let mut process = Process::start(command.stderr(Stdio::piped()));
+fn with_log(args: &str, url: &str) -> (Process, impl Iterator<Item = String> + use<>) {
+    let mut command = command(url, args);
+    let mut process = Process::start(command.stdout(Stdio::piped()).stderr(Stdio::piped()));
     let log = process.child().stderr.take().unwrap();
     (process, BufReader::new(log).lines().map(Result::unwrap))
 }
@@ -96,7 +122,7 @@ fn with_log(args: &[&str], url: &str) -> (Process, impl Iterator<Item = String> 
 fn a_run_that_waits_for_a_store_without_memory_says_so() {
     let server = RedisServer::start();
     server.command(&["CONFIG", "SET", "maxmemory", "1"]);
-    let (mut run, mut log) = with_log(&["run", "k", "--", "true"], &server.url());
+    let (mut run, mut log) = with_log("run k -- true", &server.url());
     let told = log.next().unwrap();
     assert!(
         told.contains("waiting for lock k") && told.contains("maxmemory"),
@@ -109,7 +135,7 @@ fn a_run_that_waits_for_a_store_without_memory_says_so() {
 #[test]
 fn an_outage_is_in_the_log_of_the_page() {
     let mut server = RedisServer::start();
-    let (mut serve, mut log) = with_log(&["serve", "--listen", "127.0.0.1:0"], &server.url());
+    let (mut serve, mut log) = with_log("serve --listen 127.0.0.1:0", &server.url());
     // It says where it is when it has seen the store.
     let output = serve.child().stdout.as_mut().unwrap();
     BufReader::new(output)
@@ -136,9 +162,10 @@ fn a_server_that_hides_its_settings_can_pass() {
         "always",
     ]);
     let doctor = |allow: &[&str]| {
-        let mut command = Command::new(distlock());
-        command.args(["doctor", "--strict"]).args(allow);
-        let ended = command.env("DISTLOCK_URL", server.url()).output().unwrap();
+        let ended = command(&server.url(), "doctor --strict")
+            .args(allow)
+            .output()
+            .unwrap();
         ended.status.code()
     };
     assert_eq!(doctor(&[]), Some(209));

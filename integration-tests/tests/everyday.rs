@@ -1,25 +1,22 @@
 //! Everyday use: the program `distlock` and a small application as people have them, with the defaults, the
 //! real ttl of 30 s, and a URL.
-//!
-//! Each case runs on every store at the same time.
 
 #![allow(clippy::unwrap_used)]
 
 use std::{
     fs,
-    path::PathBuf,
     process::{Command, Stdio},
-    sync::LazyLock,
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
 use distlock::{LockClient, Outcome};
 use integration_tests::{
+    deployment::{Deployment, Network, Servers},
     process::Process,
     program::distlock,
-    proxy::Proxy,
-    servers::{etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer},
+    test_deployments,
 };
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -27,69 +24,42 @@ use tempfile::TempDir;
 /// The exit code of `distlock run --no-wait` when somebody else has the lock.
 const BUSY: i32 = 200;
 
-static DISTLOCK: LazyLock<PathBuf> = LazyLock::new(distlock);
-
-type Start = fn() -> Server;
-
-enum Server {
-    /// SQLite, which has none.
-    File,
-    Redis(RedisServer),
-    Postgres(PostgresServer),
-    Etcd(EtcdCluster),
+test_deployments! {
+    applications_and_commands_wait_for_each_other;
+    a_lock_is_free_when_its_program_has_ended;
+    a_run_within_a_run_enters_the_lock_again;
+    the_command_line_uses_the_locks_of_an_application;
+    the_store_reports_its_capabilities;
+    jobs_go_on_after_a_quiet_spell_and_a_restart, except Sqlite: "it has no network";
+    #[ignore = "a long proof"]
+    a_job_may_take_longer_than_its_ttl;
+    #[ignore = "a long proof"]
+    the_lock_of_a_program_that_was_cut_short_is_free_after_its_ttl;
+    #[ignore = "a long proof"]
+    a_server_may_restart_during_a_job, except Sqlite: "it has no server";
 }
 
-impl Server {
-    /// A file, and a server of each kind.
-    const KINDS: [(&str, Start); 4] = [
-        ("sqlite", || Self::File),
-        // As Debian's package starts it.
-        ("redis", || {
-            Self::Redis(RedisServer::with(&["--save", "3600 1 300 100 60 10000"]))
-        }),
-        ("postgres", || Self::Postgres(PostgresServer::start())),
-        ("etcd", || Self::Etcd(EtcdCluster::one())),
-    ];
-
-    /// Ends it, and starts it again with what it has stored.
-    fn restart(&mut self) {
-        match self {
-            Self::File => {}
-            Self::Redis(server) => {
-                // It answers by closing the connection.
-                let _ = server.try_command(&["SHUTDOWN"]);
-                server.restart();
-            }
-            Self::Postgres(server) => {
-                server.stop();
-                server.launch();
-            }
-            Self::Etcd(cluster) => cluster.restart(0),
-        }
-    }
-}
-
-/// A store, and a folder for what programs write beside it.
+/// A store, and a directory for what programs write beside it.
 struct Place {
-    name: &'static str,
-    server: Server,
+    servers: Arc<Servers>,
     folder: TempDir,
     variables: Vec<(&'static str, &'static str)>,
 }
 
 impl Place {
-    fn url(&self) -> String {
-        match &self.server {
-            Server::File => format!("sqlite://{}/locks.db", self.folder.path().display()),
-            Server::Redis(server) => server.url(),
-            Server::Postgres(server) => server.url(),
-            Server::Etcd(cluster) => cluster.url(),
+    fn new(servers: impl Into<Arc<Servers>>) -> Self {
+        // Before anything is timed: cargo may be busy with another test's program.
+        distlock();
+        Self {
+            servers: servers.into(),
+            folder: tempfile::tempdir().unwrap(),
+            variables: Vec::new(),
         }
     }
 
     /// `distlock ARGS`, split at white space.
     fn distlock(&self, args: &str) -> Command {
-        let mut command = self.command(&*DISTLOCK);
+        let mut command = self.command(distlock());
         command.args(args.split_whitespace());
         command
     }
@@ -116,7 +86,7 @@ impl Place {
                 command.env_remove(name);
             }
         }
-        command.env("DISTLOCK_URL", self.url());
+        command.env("DISTLOCK_URL", self.servers.url());
         command.envs(self.variables.iter().copied());
         command.current_dir(self.folder.path()).stdin(Stdio::null());
         command
@@ -141,7 +111,7 @@ impl Place {
         let output = command.output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let errors = String::from_utf8_lossy(&output.stderr);
-        eprintln!("{}: {errors}", self.name);
+        eprintln!("{errors}");
         (output.status.code().unwrap(), text)
     }
 
@@ -150,175 +120,145 @@ impl Place {
     }
 }
 
-/// Runs `case` on every store at once; a failure names the store as its thread.
-fn on_every_store(case: impl Fn(&mut Place) + Sync) {
-    // Before anything is timed: cargo may be busy with another test's program.
-    LazyLock::force(&DISTLOCK);
-    thread::scope(|scope| {
-        for (name, start) in Server::KINDS {
-            let case = &case;
-            let on_store = move || {
-                case(&mut Place {
-                    name,
-                    server: start(),
-                    folder: tempfile::tempdir().unwrap(),
-                    variables: Vec::new(),
-                });
-            };
-            let thread = thread::Builder::new().name(name.to_owned());
-            thread.spawn_scoped(scope, on_store).unwrap();
-        }
-    });
-}
-
-#[test]
-fn applications_and_commands_wait_for_each_other() {
-    on_every_store(|place| {
-        let mut all = [
-            Process::start(&mut place.application("k", 1.0, "return")),
-            Process::start(&mut place.run("k", 1.0)),
-            Process::start(&mut place.application("k", 1.0, "return")),
-            Process::start(&mut place.run("k", 1.0)),
-        ];
-        for process in &mut all {
-            assert!(process.wait().unwrap().success());
-        }
-        assert_eq!(place.log(), "begins\nends\n".repeat(4));
-    });
+fn applications_and_commands_wait_for_each_other(deployment: Deployment) {
+    let place = Place::new(deployment.shared());
+    let mut all = [
+        Process::start(&mut place.application("turns", 1.0, "return")),
+        Process::start(&mut place.run("turns", 1.0)),
+        Process::start(&mut place.application("turns", 1.0, "return")),
+        Process::start(&mut place.run("turns", 1.0)),
+    ];
+    for process in &mut all {
+        assert!(process.wait().unwrap().success());
+    }
+    assert_eq!(place.log(), "begins\nends\n".repeat(4));
 }
 
 /// Whether `main` returns, fails or panics, and when a command is ended by a signal.
-#[test]
-fn a_lock_is_free_when_its_program_has_ended() {
-    on_every_store(|place| {
-        for (end, code) in [("return", 0), ("fail", 1), ("panic", 101)] {
-            assert_eq!(place.code(&mut place.application("k", 0.0, end)), code);
-            assert_eq!(place.code(&mut place.run("--no-wait k", 0.0)), 0, "{end}");
-        }
-        for (signal, code) in [(Signal::TERM, 143), (Signal::INT, 130)] {
-            // One process: a shell that is just starting another one may miss a signal.
-            let mut run = place.distlock("run k -- sh -c");
-            let mut run = Process::start(run.arg("echo begins >>log; exec sleep 100"));
-            place.until_begun();
-            run.signal(signal);
-            assert_eq!(run.wait().unwrap().code(), Some(code));
-            assert_eq!(place.code(&mut place.run("--no-wait k", 0.0)), 0, "{code}");
-        }
-    });
-}
-
-#[test]
-fn a_run_within_a_run_enters_the_lock_again() {
-    on_every_store(|place| {
-        let inner = DISTLOCK.display();
-        let mut outer = place.distlock("run k -- sh -c");
-        outer.arg(format!(
-            "{inner} run --no-wait k -- echo within && {inner} inspect k"
-        ));
-        let (code, text) = place.output(&mut outer);
-        assert_eq!(code, 0, "{text}");
-        assert!(text.starts_with("within\n"), "{text}");
-        assert!(!text.contains("nobody"), "{text}");
-    });
-}
-
-#[test]
-fn the_command_line_uses_the_locks_of_an_application() {
-    on_every_store(|place| {
-        place.variables = match place.server {
-            Server::File => vec![],
-            Server::Redis(_) | Server::Etcd(_) => vec![("DISTLOCK_PREFIX", "shop")],
-            Server::Postgres(_) => vec![
-                ("DISTLOCK_PREFIX", "shop"),
-                ("DISTLOCK_POSTGRES__SCHEMA", "locks"),
-            ],
-        };
-        let mut application = Process::start(&mut place.application("stock/42", 100.0, "return"));
-        place.until_begun();
-        let (code, list) = place.output(&mut place.distlock("list"));
-        assert_eq!((code, list.contains("stock/42")), (0, true), "{list}");
-        let (code, shown) = place.output(&mut place.distlock("inspect stock/42"));
-        let holder = format!("pid {}", application.pid());
-        assert_eq!((code, shown.contains(&holder)), (0, true), "{shown}");
-        assert_eq!(place.code(&mut place.run("--no-wait stock/42", 0.0)), BUSY);
+fn a_lock_is_free_when_its_program_has_ended(deployment: Deployment) {
+    let place = Place::new(deployment.shared());
+    for (end, code) in [("return", 0), ("fail", 1), ("panic", 101)] {
+        assert_eq!(place.code(&mut place.application("ended", 0.0, end)), code);
         assert_eq!(
-            place.code(&mut place.distlock("release --force stock/42")),
-            0
+            place.code(&mut place.run("--no-wait ended", 0.0)),
+            0,
+            "{end}"
         );
-        application.kill();
-        assert_eq!(place.code(&mut place.run("--no-wait stock/42", 0.0)), 0);
-    });
+    }
+    for (signal, code) in [(Signal::TERM, 143), (Signal::INT, 130)] {
+        // One process: a shell that is just starting another one may miss a signal.
+        let mut run = place.distlock("run ended -- sh -c");
+        let mut run = Process::start(run.arg("echo begins >>log; exec sleep 100"));
+        place.until_begun();
+        run.signal(signal);
+        assert_eq!(run.wait().unwrap().code(), Some(code));
+        assert_eq!(
+            place.code(&mut place.run("--no-wait ended", 0.0)),
+            0,
+            "{code}"
+        );
+    }
 }
 
-#[test]
-#[ignore = "a long proof"]
-fn a_job_may_take_longer_than_its_ttl() {
-    on_every_store(|place| {
-        let mut holders = [
-            Process::start(&mut place.application("application", 40.0, "return")),
-            Process::start(&mut place.run("command", 40.0)),
-        ];
-        thread::sleep(Duration::from_secs(34));
-        for key in ["application", "command"] {
-            assert_eq!(
-                place.code(&mut place.run(&format!("--no-wait {key}"), 0.0)),
-                BUSY
-            );
-        }
-        let mut waiting = Process::start(&mut place.application("command", 0.0, "return"));
-        for process in holders.iter_mut().chain([&mut waiting]) {
-            assert!(process.wait().unwrap().success());
-        }
-    });
+fn a_run_within_a_run_enters_the_lock_again(deployment: Deployment) {
+    let place = Place::new(deployment.shared());
+    let inner = distlock().display().to_string();
+    let mut outer = place.distlock("run nested -- sh -c");
+    outer.arg(format!(
+        "{inner} run --no-wait nested -- echo within && {inner} inspect nested"
+    ));
+    let (code, text) = place.output(&mut outer);
+    assert_eq!(code, 0, "{text}");
+    assert!(text.starts_with("within\n"), "{text}");
+    assert!(!text.contains("nobody"), "{text}");
+}
+
+fn the_command_line_uses_the_locks_of_an_application(deployment: Deployment) {
+    let mut place = Place::new(deployment.shared());
+    place.variables = match deployment {
+        Deployment::Sqlite => vec![],
+        Deployment::Postgres | Deployment::Pair => vec![
+            ("DISTLOCK_PREFIX", "shop"),
+            ("DISTLOCK_POSTGRES__SCHEMA", "locks"),
+        ],
+        _ => vec![("DISTLOCK_PREFIX", "shop")],
+    };
+    let mut application = Process::start(&mut place.application("stock/42", 100.0, "return"));
+    place.until_begun();
+    let (code, list) = place.output(&mut place.distlock("list"));
+    assert_eq!((code, list.contains("stock/42")), (0, true), "{list}");
+    let (code, shown) = place.output(&mut place.distlock("inspect stock/42"));
+    let holder = format!("pid {}", application.pid());
+    assert_eq!((code, shown.contains(&holder)), (0, true), "{shown}");
+    assert_eq!(place.code(&mut place.run("--no-wait stock/42", 0.0)), BUSY);
+    assert_eq!(
+        place.code(&mut place.distlock("release --force stock/42")),
+        0
+    );
+    application.kill();
+    assert_eq!(place.code(&mut place.run("--no-wait stock/42", 0.0)), 0);
+}
+
+fn a_job_may_take_longer_than_its_ttl(deployment: Deployment) {
+    let place = Place::new(deployment.shared());
+    let mut holders = [
+        Process::start(&mut place.application("application", 40.0, "return")),
+        Process::start(&mut place.run("command", 40.0)),
+    ];
+    thread::sleep(Duration::from_secs(34));
+    for key in ["application", "command"] {
+        assert_eq!(
+            place.code(&mut place.run(&format!("--no-wait {key}"), 0.0)),
+            BUSY
+        );
+    }
+    let mut waiting = Process::start(&mut place.application("command", 0.0, "return"));
+    for process in holders.iter_mut().chain([&mut waiting]) {
+        assert!(process.wait().unwrap().success());
+    }
 }
 
 /// Nothing runs any more after `exit` and a signal, so the lease ends the lock: a wait with the defaults is
 /// longer than that.
-#[test]
-#[ignore = "a long proof"]
-fn the_lock_of_a_program_that_was_cut_short_is_free_after_its_ttl() {
-    on_every_store(|place| {
-        assert_eq!(place.code(&mut place.application("left", 0.0, "exit")), 0);
-        let mut holder = Process::start(&mut place.application("killed", 100.0, "return"));
-        place.until_begun();
-        holder.signal(Signal::TERM);
-        assert_eq!(holder.wait().unwrap().code(), None);
-        let mut next = [
-            Process::start(&mut place.application("left", 0.0, "return")),
-            Process::start(&mut place.application("killed", 0.0, "return")),
-        ];
-        assert_eq!(place.code(&mut place.run("--no-wait left", 0.0)), BUSY);
-        assert_eq!(place.code(&mut place.run("--no-wait killed", 0.0)), BUSY);
-        for process in &mut next {
-            assert!(process.wait().unwrap().success());
-        }
-    });
+fn the_lock_of_a_program_that_was_cut_short_is_free_after_its_ttl(deployment: Deployment) {
+    let place = Place::new(deployment.shared());
+    assert_eq!(place.code(&mut place.application("left", 0.0, "exit")), 0);
+    let mut holder = Process::start(&mut place.application("killed", 100.0, "return"));
+    place.until_begun();
+    holder.signal(Signal::TERM);
+    assert_eq!(holder.wait().unwrap().code(), None);
+    let mut next = [
+        Process::start(&mut place.application("left", 0.0, "return")),
+        Process::start(&mut place.application("killed", 0.0, "return")),
+    ];
+    assert_eq!(place.code(&mut place.run("--no-wait left", 0.0)), BUSY);
+    assert_eq!(place.code(&mut place.run("--no-wait killed", 0.0)), BUSY);
+    for process in &mut next {
+        assert!(process.wait().unwrap().success());
+    }
 }
 
-#[test]
-#[ignore = "a long proof"]
-fn a_server_may_restart_during_a_job() {
-    on_every_store(|place| {
-        let mut holders = [
-            Process::start(&mut place.application("application", 35.0, "return")),
-            Process::start(&mut place.run("command", 35.0)),
-        ];
-        thread::sleep(Duration::from_secs(4));
-        let mut waiting = [
-            Process::start(&mut place.application("application", 0.0, "return")),
-            Process::start(&mut place.run("command", 0.0)),
-        ];
-        thread::sleep(Duration::from_secs(4));
-        place.server.restart();
-        assert_eq!(
-            place.code(&mut place.run("--no-wait application", 0.0)),
-            BUSY
-        );
-        assert_eq!(place.code(&mut place.run("--no-wait command", 0.0)), BUSY);
-        for process in holders.iter_mut().chain(&mut waiting) {
-            assert!(process.wait().unwrap().success());
-        }
-    });
+fn a_server_may_restart_during_a_job(deployment: Deployment) {
+    let mut place = Place::new(deployment.start());
+    let mut holders = [
+        Process::start(&mut place.application("application", 35.0, "return")),
+        Process::start(&mut place.run("command", 35.0)),
+    ];
+    thread::sleep(Duration::from_secs(4));
+    let mut waiting = [
+        Process::start(&mut place.application("application", 0.0, "return")),
+        Process::start(&mut place.run("command", 0.0)),
+    ];
+    thread::sleep(Duration::from_secs(4));
+    Arc::get_mut(&mut place.servers).unwrap().restart();
+    assert_eq!(
+        place.code(&mut place.run("--no-wait application", 0.0)),
+        BUSY
+    );
+    assert_eq!(place.code(&mut place.run("--no-wait command", 0.0)), BUSY);
+    for process in holders.iter_mut().chain(&mut waiting) {
+        assert!(process.wait().unwrap().success());
+    }
 }
 
 /// A job that is done now and then, by an application that keeps its client.
@@ -329,31 +269,27 @@ async fn job(locks: &LockClient) {
     assert!(matches!(done, Outcome::Done(())), "{done:?}");
 }
 
-#[test]
-fn jobs_go_on_after_a_quiet_spell_and_a_restart() {
-    on_every_store(|place| {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        runtime.block_on(async {
-            let address = match &place.server {
-                Server::File => return,
-                Server::Redis(server) => server.address(),
-                Server::Postgres(server) => server.address(),
-                Server::Etcd(cluster) => cluster.address(0),
-            };
-            let proxy = Proxy::start(&address).await.unwrap();
-            let url = place.url().replace(&address, &proxy.address().to_string());
-            let locks = distlock::connect(&url).await.unwrap();
-            job(&locks).await;
-            // Shorter than what a firewall takes for quiet, and longer than a connection is trusted.
-            tokio::time::sleep(Duration::from_secs(6)).await;
-            proxy.forget_all();
-            job(&locks).await;
-            proxy.reset_all();
-            job(&locks).await;
-            proxy.close_all();
-            job(&locks).await;
-            place.server.restart();
-            job(&locks).await;
-        });
-    });
+fn jobs_go_on_after_a_quiet_spell_and_a_restart(deployment: Deployment) {
+    let mut servers = deployment.start();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let network = runtime.block_on(Network::to(&servers));
+    let locks = runtime.block_on(distlock::connect(network.url())).unwrap();
+    runtime.block_on(job(&locks));
+    // Shorter than what a firewall takes for quiet, and longer than a connection is trusted.
+    thread::sleep(Duration::from_secs(6));
+    for cut in [Network::forget_all, Network::reset_all, Network::close_all] {
+        cut(&network);
+        runtime.block_on(job(&locks));
+    }
+    servers.restart();
+    runtime.block_on(job(&locks));
+}
+
+#[tokio::main(worker_threads = 2)]
+async fn the_store_reports_its_capabilities(deployment: Deployment) {
+    let servers = deployment.shared();
+    let locks = distlock::connect(&servers.url()).await.unwrap();
+    let reported = locks.capabilities();
+    let reported = (reported.sharing, reported.tokens, reported.durability);
+    assert_eq!(reported, deployment.capabilities());
 }

@@ -17,13 +17,9 @@ use futures_util::{
     stream::{self, StreamExt},
 };
 use integration_tests::{
-    proxy::Proxy,
-    servers::{
-        etcd::EtcdCluster,
-        postgres::PostgresServer,
-        redis::RedisServer,
-        zookeeper::{NO_LIMITS, ZooKeeper},
-    },
+    claims::connected,
+    deployment::{Deployment, Network, Servers},
+    test_deployments,
 };
 use lock_core::{
     Asker, Attempt, Claim, DistributedLock, FencingToken, Grant, HoldId, LockInfo, LockKey, Mode,
@@ -31,98 +27,34 @@ use lock_core::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_answer_of_etcd_ends_nothing_else() {
-    check_etcd(&[ALONE]).await;
+test_deployments! {
+    a_lost_answer_ends_nothing_else,
+        except Sqlite: "it has no network",
+        except Pair | Etcd3: "these send the requests that `postgres` and `etcd` cover";
+    a_lost_answer_ends_nothing_else_of_a_shared_lock,
+        except Sqlite: "it has no network",
+        except Pair | Etcd3: "these send the requests that `postgres` and `etcd` cover";
+    a_resent_override_spares_the_next_holder, except Sqlite: "it has no network";
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_answer_of_etcd_ends_nothing_else_of_a_shared_lock() {
-    check_etcd(&[TOGETHER, DOWNGRADE]).await;
+#[tokio::main(worker_threads = 2)]
+async fn a_lost_answer_ends_nothing_else(deployment: Deployment) {
+    check(&deployment.shared(), &ALONE).await;
 }
 
-async fn check_etcd(all: &[Cases]) {
-    let cluster = EtcdCluster::one();
-    let url = |address: &str| format!("etcd://{address}");
-    for cases in all {
-        check(&cluster.address(0), url, cases).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_answer_of_redis_ends_nothing_else() {
-    let server = RedisServer::start();
-    let url = |address: &str| format!("redis://{address}");
-    for cases in [ALONE, TOGETHER, DOWNGRADE] {
-        check(&server.address(), url, &cases).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_answer_of_postgres_ends_nothing_else() {
-    check_postgres(&[ALONE]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_answer_of_postgres_ends_nothing_else_of_a_shared_lock() {
-    check_postgres(&[TOGETHER, DOWNGRADE]).await;
-}
-
-async fn check_postgres(all: &[Cases]) {
-    let server = PostgresServer::with(&["max_connections=300"]);
-    let url = |address: &str| server.url().replace(&server.address(), address);
-    for cases in all {
-        check(&server.address(), url, cases).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_answer_of_zookeeper_ends_nothing_else() {
-    check_zookeeper(&[ALONE]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_answer_of_zookeeper_ends_nothing_else_of_a_shared_lock() {
-    check_zookeeper(&[TOGETHER, DOWNGRADE]).await;
-}
-
-async fn check_zookeeper(all: &[Cases]) {
-    let server = ZooKeeper::with(1, &[NO_LIMITS]);
-    let url = |address: &str| format!("zk://{address}");
-    for cases in all {
-        check(&server.addresses()[0], url, cases).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_resent_override_spares_the_next_holder_in_etcd() {
-    let cluster = EtcdCluster::one();
-    check_overrides(&cluster.address(0), |address| format!("etcd://{address}")).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_resent_override_spares_the_next_holder_in_redis() {
-    let server = RedisServer::start();
-    check_overrides(&server.address(), |address| format!("redis://{address}")).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_resent_override_spares_the_next_holder_in_postgres() {
-    let server = PostgresServer::with(&["max_connections=300"]);
-    let url = |address: &str| server.url().replace(&server.address(), address);
-    check_overrides(&server.address(), url).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_resent_override_spares_the_next_holder_in_zookeeper() {
-    let server = ZooKeeper::with(1, &[NO_LIMITS]);
-    check_overrides(&server.addresses()[0], |address| format!("zk://{address}")).await;
+#[tokio::main(worker_threads = 2)]
+async fn a_lost_answer_ends_nothing_else_of_a_shared_lock(deployment: Deployment) {
+    let servers = deployment.shared();
+    check(&servers, &TOGETHER).await;
+    check(&servers, &DOWNGRADE).await;
 }
 
 /// Loses each reply of an operator's call in turn. As soon as the call has taken effect, and before a slow
 /// connection can resend it, the holder's owner acquires the lock again. That grant must stay untouched.
-async fn check_overrides(server: &str, url: impl Fn(&str) -> String) {
-    let others = distlock::open(&url(server)).await.unwrap();
+#[tokio::main(worker_threads = 2)]
+async fn a_resent_override_spares_the_next_holder(deployment: Deployment) {
+    let servers = &deployment.shared();
+    let others = distlock::open(&servers.url()).await.unwrap();
     let cases: [(Verb, &[Who], &[Who]); 3] = [
         (Verb::ForceRelease(Token::Any), &[Twin], &[]),
         (Verb::RequestRelease(Token::Any), &[Twin], &[]),
@@ -131,12 +63,11 @@ async fn check_overrides(server: &str, url: impl Fn(&str) -> String) {
     let check = async |(verb, scene, readers)| {
         // The first round is undisturbed, and has the server cache what it needs for the call.
         for reply in 0.. {
-            let proxy = Proxy::start(server).await.unwrap();
-            let store = distlock::open(&url(&proxy.address().to_string())).await;
-            let stage = Stage::set(scene, readers, store.unwrap(), others.clone()).await;
-            proxy.faults().delay_requests(Duration::from_millis(40));
+            let (network, store) = open(servers).await;
+            let stage = Stage::set(scene, readers, store, others.clone()).await;
+            network.faults().delay_requests(Duration::from_millis(40));
             if reply > 0 {
-                proxy.faults().lose_reply(reply);
+                network.faults().lose_reply(reply);
             }
             let is_over = Cell::new(false);
             let call = async {
@@ -147,7 +78,7 @@ async fn check_overrides(server: &str, url: impl Fn(&str) -> String) {
             if let Some(next) = next {
                 assert!(stage.is_untouched(&next).await, "{verb:?}, reply {reply}");
             }
-            if reply > 0 && proxy.faults().cuts() == 0 {
+            if reply > 0 && network.faults().cuts() == 0 {
                 assert!(reply > 1, "{verb:?} was never disturbed");
                 break;
             }
@@ -255,8 +186,14 @@ enum Token {
     Other,
 }
 
-const TTL: Ttl = ttl(60);
-const LONGER: Ttl = ttl(600);
+// Both are within the limit of a stock ZooKeeper.
+const TTL: Ttl = ttl(20);
+const LONGER: Ttl = ttl(38);
+
+/// How long Redis and Postgres keep the position of a waiter that sends nothing, as those here do.
+const CLAIM_WINDOW: Duration = Duration::from_secs(2);
+
+const OLDER_GRANT: &str = "an older grant";
 
 const fn ttl(seconds: u64) -> Ttl {
     match Ttl::from_millis(seconds * 1000) {
@@ -277,8 +214,21 @@ enum Fault {
     ReplyLate,
 }
 
-async fn check(server: &str, url: impl Fn(&str) -> String, cases: &Cases) {
-    let others = distlock::open(&url(server)).await.unwrap();
+/// A store behind a network of its own.
+async fn open(servers: &Servers) -> (Network, Arc<dyn DistributedLock>) {
+    let network = Network::to(servers).await;
+    let store = connected(async || distlock::open(network.url()).await).await;
+    (network, store)
+}
+
+async fn check(servers: &Servers, cases: &Cases) {
+    // Opening a store is most of the cost, so the runs of a case share one unless it has leases or sessions, or
+    // remembers which servers have failed.
+    let is_stateless = !matches!(
+        servers,
+        Servers::Etcd(_) | Servers::Zookeeper(_) | Servers::Redlock(_)
+    );
+    let others = distlock::open(&servers.url()).await.unwrap();
     let count = cases.scenes.len() * cases.verbs.len();
     let readers = cases.readers;
     let cases = cases
@@ -286,18 +236,38 @@ async fn check(server: &str, url: impl Fn(&str) -> String, cases: &Cases) {
         .iter()
         .flat_map(|scene| cases.verbs.iter().map(|verb| (*scene, *verb)));
     let checked = stream::iter(cases).map(async |(scene, verb)| {
+        let idle = Cell::new(None);
         let run = async |fault| {
-            let proxy = Proxy::start(server).await.unwrap();
-            let store = distlock::open(&url(&proxy.address().to_string())).await;
-            let stage = Stage::set(scene, readers, store.unwrap(), others.clone()).await;
-            stage.play(verb, &proxy, fault).await
+            let (network, store) = match idle.take() {
+                Some(caller) => caller,
+                None => open(servers).await,
+            };
+            // An earlier fault may have broken the connection.
+            answered(async || store.inspect(&LockKey::new("warm").unwrap()).await).await;
+            let closes = !is_stateless || matches!(fault, Fault::ReplyLate);
+            let begin = Instant::now();
+            let stage = Stage::set(scene, readers, store.clone(), others.clone()).await;
+            let (seen, was_disturbed) = stage.play(verb, &network, fault, closes).await;
+            idle.set((!closes).then_some((network, store)));
+            (seen, was_disturbed, begin.elapsed() >= CLAIM_WINDOW)
         };
-        let (expected, _) = run(Fault::None).await;
+        // Repeats a run that took so long that a waiter may have expired, unless it counts anyway.
+        let run = async |fault, counts: &dyn Fn(&Seen) -> bool| {
+            let end = Instant::now() + Duration::from_secs(60);
+            loop {
+                let (seen, was_disturbed, stalled) = run(fault).await;
+                let fell = format!("{seen:?}").contains(OLDER_GRANT);
+                if !stalled || counts(&seen) || fell || Instant::now() > end {
+                    return (seen, was_disturbed);
+                }
+            }
+        };
+        let (expected, _) = run(Fault::None, &|_| false).await;
         let mut wrong = Vec::new();
         let mut disturbed = 0;
         let mut faults = vec![Fault::ReplyLate, Fault::RequestLost, Fault::ReplyLost(1)];
         while let Some(fault) = faults.pop() {
-            let (seen, was_disturbed) = run(fault).await;
+            let (seen, was_disturbed) = run(fault, &|seen| seen.agrees(&expected)).await;
             if !seen.agrees(&expected) {
                 wrong.push(format!(
                     "{verb:?} by {Caller:?} after {scene:?}, {fault:?}:\n  {seen:?}\nnot\n  {expected:?}"
@@ -337,8 +307,10 @@ struct Stage {
 struct Seen {
     /// Nothing if the store did not know.
     answer: Option<String>,
+    /// Whether the call was repeated until it succeeded.
+    is_applied: bool,
     before: String,
-    /// The lock after the answer, and once the caller's store is closed.
+    /// The lock after the answer, and again after the caller's store may have been closed.
     lock: [String; 2],
 }
 
@@ -353,6 +325,7 @@ impl Seen {
     fn agrees(&self, expected: &Self) -> bool {
         match &self.answer {
             Some(_) => self.answer == expected.answer && self.lock == expected.lock,
+            None if self.is_applied => self.lock == expected.lock,
             // Applied or not, and nothing in between.
             None => self.lock == expected.lock || self.lock[0] == self.before,
         }
@@ -426,28 +399,30 @@ impl Stage {
     }
 
     /// Calls a verb while something goes wrong; whether it did.
-    async fn play(self, verb: Verb, proxy: &Proxy, fault: Fault) -> (Seen, bool) {
+    async fn play(self, verb: Verb, network: &Network, fault: Fault, closes: bool) -> (Seen, bool) {
         let holder = self.look().await.and_then(|info| info.holder);
         let current = holder.map(|holder| holder.token);
         let before = self.settled(current).await;
+        let cuts = network.faults().cuts();
         let mut patience = Duration::MAX;
         match fault {
             Fault::None => {}
-            Fault::RequestLost => proxy.faults().lose_request(1),
-            Fault::ReplyLost(n) => proxy.faults().lose_reply(n),
+            Fault::RequestLost => network.faults().lose_request(1),
+            Fault::ReplyLost(n) => network.faults().lose_reply(n),
             Fault::ReplyLate => {
-                proxy.faults().hold_replies(true);
+                network.faults().hold_replies(true);
                 patience = Duration::from_millis(30);
             }
         }
         let answer = timeout(patience, self.call(verb, current)).await;
         let was_late = answer.is_err();
-        proxy.faults().hold_replies(false);
+        network.faults().hold_replies(false);
         let mut answer = answer.ok().flatten();
-        if !matches!(
+        let is_repeatable = !matches!(
             verb,
             Verb::ForceRelease(_) | Verb::RequestRelease(_) | Verb::Remove(_)
-        ) {
+        );
+        if is_repeatable {
             let is_known = answer.is_some();
             while answer.is_none() {
                 answer = self.call(verb, current).await;
@@ -455,13 +430,16 @@ impl Stage {
             // Of a release that was applied there is nothing left to tell.
             answer = answer.filter(|_| is_known || !matches!(verb, Verb::Release));
         }
-        let was_disturbed = was_late || proxy.faults().cuts() > 0;
-        proxy.faults().heal();
+        let was_disturbed = was_late || network.faults().cuts() > cuts;
+        network.faults().heal();
         let after = self.settled(current).await;
-        self.store.close().await.unwrap();
+        if closes {
+            self.store.close().await.unwrap();
+        }
         let lock = [after, self.settled(current).await];
         let seen = Seen {
             answer,
+            is_applied: is_repeatable,
             before,
             lock,
         };
@@ -653,7 +631,7 @@ async fn answered<T>(request: impl AsyncFn() -> Result<T, StoreError>) -> T {
 fn name(token: FencingToken, before: Option<FencingToken>) -> &'static str {
     match before {
         Some(before) if before == token => "the same grant",
-        Some(before) if before > token => "an older grant",
+        Some(before) if before > token => OLDER_GRANT,
         _ => "a new grant",
     }
 }

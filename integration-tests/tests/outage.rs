@@ -1,4 +1,4 @@
-//! What is left after a store was out of reach.
+//! Clients whose store is out of reach for a while.
 
 #![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
 
@@ -6,49 +6,42 @@ use std::time::Duration;
 
 use integration_tests::{
     claims::{eventually, ms, queued},
-    proxy::Proxy,
-    servers::{etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer},
+    deployment::{Deployment, Network},
+    outages, test_deployments,
 };
 use lock_core::{Error, LockClient};
 use tokio::time::sleep;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiters_that_gave_up_meanwhile_leave_the_queue_of_redis() {
-    let server = RedisServer::start();
-    check(&server.address(), &server.url()).await;
+test_deployments! {
+    clients_survive_a_failing_network, except Sqlite: "it has no network";
+    waiters_that_gave_up_meanwhile_leave_the_queue, except Sqlite: "it has no network";
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiters_that_gave_up_meanwhile_leave_the_queue_of_postgres() {
-    let server = PostgresServer::start();
-    check(&server.address(), &server.url()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiters_that_gave_up_meanwhile_leave_the_queue_of_etcd() {
-    let cluster = EtcdCluster::one();
-    check(&cluster.address(0), &cluster.url()).await;
+#[tokio::main(worker_threads = 2)]
+async fn clients_survive_a_failing_network(deployment: Deployment) {
+    outages::survive(&deployment.shared()).await;
 }
 
 /// Each of them would keep those behind it waiting, as long as their process has other waiters.
-async fn check(address: &str, url: &str) {
-    let here = distlock::connect(url).await.unwrap();
-    let held = here.lock("l").ttl(Duration::from_secs(60)).await.unwrap();
-    let proxy = Proxy::start(address).await.unwrap();
-    let url = url.replace(address, &proxy.address().to_string());
-    let store = distlock::connect(&url).await.unwrap().store().clone();
+#[tokio::main(worker_threads = 2)]
+async fn waiters_that_gave_up_meanwhile_leave_the_queue(deployment: Deployment) {
+    let servers = deployment.shared();
+    let here = distlock::connect(&servers.url()).await.unwrap();
+    let held = here.lock("l").await.unwrap();
+    let network = Network::to(&servers).await;
+    let store = distlock::open(network.url()).await.unwrap();
     let there = LockClient::builder(store).operation_timeout(ms(500));
-    let there = there.ttl(Duration::from_secs(1)).build().unwrap();
+    let there = there.ttl(Duration::from_secs(2)).build().unwrap();
     let wait = |limit| {
         let there = there.clone();
         tokio::spawn(async move { there.lock("l").wait(limit).acquire().await })
     };
     let patient = wait(Duration::from_secs(60));
-    let others = [(); 3].map(|()| wait(Duration::from_secs(2)));
+    let others = [(); 3].map(|()| wait(Duration::from_secs(4)));
     queued(&**here.store(), "l", 4).await;
 
-    proxy.faults().refuse(true);
-    proxy.reset_all();
+    network.faults().refuse(true);
+    network.reset_all();
     for other in others {
         let answer = other.await.unwrap();
         assert!(
@@ -57,8 +50,8 @@ async fn check(address: &str, url: &str) {
         );
     }
     // Longer than their leases would have lasted.
-    sleep(Duration::from_secs(2)).await;
-    proxy.faults().heal();
+    sleep(Duration::from_secs(3)).await;
+    network.faults().heal();
     eventually("only one waiter is left", async || {
         let info = here.inspect("l").await.unwrap();
         info.is_some_and(|info| info.waiters.len() == 1)

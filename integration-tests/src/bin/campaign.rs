@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! campaign --store redis --minutes 5 --seed 1
+//! campaign maintenance --store cluster --rounds 50
 //! ```
 //!
 //! Exit codes: 0 when everything held, 1 when something did not, 3 when the run is void because
@@ -11,7 +12,7 @@ use std::{env, error::Error, net::Ipv4Addr, path::PathBuf, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 use integration_tests::{
-    campaign::{self, ClientOptions, Options},
+    campaign::{self, ClientOptions, Options, maintenance},
     fenced::{self, Leniency},
 };
 
@@ -27,10 +28,12 @@ struct Arguments {
     options: Option<Options>,
 }
 
-/// The parts that the campaign starts as processes of their own.
+/// The hidden ones are the processes that a run starts.
 #[derive(Subcommand)]
 #[command(rename_all = "lowercase")]
 enum Part {
+    /// Rounds of routine maintenance under load, without faults
+    Maintenance(maintenance::Options),
     /// A client process
     #[command(hide = true)]
     Client(ClientOptions),
@@ -48,6 +51,10 @@ enum Part {
 
 fn main() -> Result<ExitCode, Box<dyn Error + Send + Sync>> {
     match Arguments::parse() {
+        Arguments {
+            part: Some(Part::Maintenance(options)),
+            ..
+        } => maintain(&options),
         Arguments {
             part: Some(Part::Client(options)),
             ..
@@ -82,4 +89,25 @@ fn main() -> Result<ExitCode, Box<dyn Error + Send + Sync>> {
         }
         _ => Err("--store is missing; see --help".into()),
     }
+}
+
+fn maintain(options: &maintenance::Options) -> Result<ExitCode, Box<dyn Error + Send + Sync>> {
+    let applicable = options.store.maintenance();
+    if let Some(kind) = options.only.iter().find(|kind| !applicable.contains(kind)) {
+        return Err(format!("{kind:?} does not apply to {:?}", options.store).into());
+    }
+    let kinds = if options.only.is_empty() {
+        applicable
+    } else {
+        &options.only
+    };
+    let mut code = ExitCode::SUCCESS;
+    for kind in kinds {
+        let report = maintenance::run(options, *kind, &env::current_exe()?);
+        println!("{report}");
+        if !report.passed() {
+            code = ExitCode::FAILURE;
+        }
+    }
+    Ok(code)
 }

@@ -12,10 +12,10 @@ use std::{
 
 use clap::Args;
 use lock_core::{DistributedLock, Error, LockClient, LockGuard, OwnerId, Sharing, StoreError};
-use rand::{RngExt, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 
-use super::{TTLS, lock_name};
+use super::{TTLS, lock_name, long_holds::LongHold};
 use crate::{
     checker::PERMITS,
     fenced::Connection,
@@ -44,24 +44,34 @@ pub struct ClientOptions {
     /// A planted bug
     #[arg(long)]
     pub bug: Option<Bug>,
+    /// For maintenance: use the default settings, and keep the long holds of this group throughout
+    #[arg(long, requires = "groups")]
+    pub group: Option<u32>,
+    /// How many groups of long holds there are
+    #[arg(long, default_value_t = 0)]
+    pub groups: u32,
 }
 
 /// A reader counts as one permit, of more than there are readers.
-const READER: u32 = 1;
+pub(super) const READER: u32 = 1;
 
 /// How many locks there are besides that are shared.
-const SHARED: u32 = 4;
+pub(super) const SHARED: u32 = 4;
 
 /// How long a call of the store may take.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the driver wants, over standard input.
 #[derive(Clone, Copy, Debug, Default)]
-struct Orders {
+pub(super) struct Orders {
     /// Raised by `drop`: acquires under way are dropped.
     dropped: u32,
     /// `stop`, or the end of the input: what is held is released, and the process ends.
-    stop: bool,
+    pub(super) stop: bool,
+    /// Raised by `confirm` and `confirm-renewal`: each long hold confirms its lock.
+    pub(super) confirmations: u32,
+    /// Set by `confirm-renewal`: a long hold confirms only after a renewal.
+    pub(super) needs_renewal: bool,
 }
 
 /// Runs until its input ends or says `stop`.
@@ -75,12 +85,22 @@ pub async fn run(options: ClientOptions) -> Result<(), Box<dyn std::error::Error
     // One as applications have it, and one that enters again from elsewhere.
     let clients = [client(&options).await?, client(&options).await?];
     let mut tasks = JoinSet::new();
+    for hold in options
+        .group
+        .into_iter()
+        .flat_map(|group| LongHold::group(options.keys, group))
+    {
+        tasks.spawn(hold.keep(clients[0].clone(), listen.clone()));
+    }
     for task in 0..options.tasks {
         let worker = Worker {
             clients: clients.clone(),
             resource: Connection::open(options.resource).await?,
             orders: listen.clone(),
             keys: options.keys,
+            long_holds: (0..options.groups)
+                .flat_map(|group| LongHold::group(options.keys, group))
+                .collect(),
             random: StdRng::seed_from_u64(options.seed.wrapping_mul(1000) + u64::from(task)),
             next: u64::from(task) << 32,
         };
@@ -99,6 +119,10 @@ fn obey(orders: &watch::Sender<Orders>) {
     for line in std::io::stdin().lock().lines() {
         match line.as_deref() {
             Ok("drop") => orders.send_modify(|orders| orders.dropped += 1),
+            Ok(order @ ("confirm" | "confirm-renewal")) => orders.send_modify(|orders| {
+                orders.confirmations += 1;
+                orders.needs_renewal = order == "confirm-renewal";
+            }),
             Ok("block") => BLOCK.store(true, Ordering::SeqCst),
             Ok("hesitate") => HESITATE.store(true, Ordering::SeqCst),
             // Through the C library, as everybody else asks for the time.
@@ -115,6 +139,9 @@ async fn client(options: &ClientOptions) -> Result<LockClient, Error> {
     let mut store = open(&options.url).await?;
     if let Some(bug) = options.bug {
         store = Arc::new(Sabotaged::new(store, bug, Arc::default()));
+    }
+    if options.group.is_some() {
+        return Ok(LockClient::new(store));
     }
     LockClient::builder(store)
         .operation_timeout(OPERATION_TIMEOUT)
@@ -140,6 +167,8 @@ struct Worker {
     resource: Connection,
     orders: watch::Receiver<Orders>,
     keys: u32,
+    /// Those of all clients. There are some only during maintenance.
+    long_holds: Vec<LongHold>,
     random: StdRng,
     next: u64,
 }
@@ -148,6 +177,12 @@ impl Worker {
     async fn run(mut self) {
         while !self.orders.borrow_and_update().stop {
             block_if_told();
+            if self.random.random_bool(0.2)
+                && let Some(&hold) = self.long_holds.choose(&mut self.random)
+            {
+                self.contest(hold).await;
+                continue;
+            }
             let sharing = self.clients[0].store().capabilities().sharing;
             if sharing != Sharing::None && self.random.random_bool(0.2) {
                 self.share(sharing).await;
@@ -171,6 +206,20 @@ impl Worker {
             held_until = held(&guard).unwrap_or(held_until);
             self.leave(id, guard, held_until, refused).await;
         }
+    }
+
+    /// Tries to take the lock of a long hold, which succeeds only if the store has lost it.
+    async fn contest(&mut self, hold: LongHold) {
+        let permits = if hold.is_reader { PERMITS } else { 0 };
+        if let Some((id, guard)) = self.enter(0, hold.key, permits, None).await {
+            sleep(Duration::from_millis(1)).await;
+            let held_until = held(&guard).unwrap_or(0);
+            self.leave(id, guard, held_until, 0).await;
+        }
+    }
+
+    fn is_in_maintenance(&self) -> bool {
+        !self.long_holds.is_empty()
     }
 
     /// Reads under a lock for a moment, or has some permits of another, or either of them alone.
@@ -201,8 +250,11 @@ impl Worker {
         self.next += 1;
         let id = self.next;
         let wait = match self.random.random_range(0..10) {
+            _ if key >= self.keys + SHARED => Duration::ZERO,
             0 => Duration::ZERO,
             1 => Duration::from_millis(50),
+            // A lock that stays taken for the default TTL must not stop the load.
+            _ if self.is_in_maintenance() => Duration::from_secs(1),
             _ => Duration::from_secs(5),
         };
         let ttl = TTLS[self.random.random_range(0..TTLS.len())];
@@ -212,7 +264,10 @@ impl Worker {
             READER => client.read(name),
             _ => client.semaphore(name, PERMITS).permits(permits),
         };
-        let mut acquire = acquire.ttl(ttl).wait(wait);
+        let mut acquire = acquire.wait(wait);
+        if !self.is_in_maintenance() {
+            acquire = acquire.ttl(ttl);
+        }
         if let Some(owner) = owner {
             acquire = acquire.owner(owner);
         }
@@ -229,16 +284,14 @@ impl Worker {
         };
         match answer {
             Ok(guard) => {
-                tell(&Event::Granted {
-                    id,
-                    at: now(),
-                    token: guard.token().as_u64(),
-                    owner: guard.owner().to_string(),
-                });
+                tell_granted(id, &guard);
                 Some((id, guard))
             }
             Err(why) => {
                 tell(&Event::Refused { id, at: now(), why });
+                if self.is_in_maintenance() {
+                    sleep(Duration::from_millis(10)).await;
+                }
                 None
             }
         }
@@ -260,8 +313,12 @@ impl Worker {
             Ok(Err(_)) => return (held_until, 1),
             Err(why) => panic!("the resource is gone: {why}"),
         };
-        let ttl = guard.ttl();
+        let ttl = guard.ttl().min(Duration::from_secs(2));
         sleep(match self.random.random_range(0..100) {
+            // Long enough for a second holder to overlap.
+            _ if self.is_in_maintenance() => {
+                Duration::from_millis(self.random.random_range(0..100))
+            }
             0 if self.random.random_bool(0.5) => ttl.mul_f64(self.random.random_range(1.0..2.5)),
             0..5 => Duration::from_millis(self.random.random_range(5..20)),
             _ => Duration::from_micros(self.random.random_range(0..2000)),
@@ -311,13 +368,13 @@ impl Worker {
 }
 
 /// A moment at which the lock was held for certain.
-fn held(guard: &LockGuard) -> Option<u64> {
+pub(super) fn held(guard: &LockGuard) -> Option<u64> {
     let before = now();
     guard.is_held().then_some(before)
 }
 
 /// The kind of an error, without its particulars.
-fn kind(why: Error) -> String {
+pub(super) fn kind(why: Error) -> String {
     match &why {
         Error::Lost { reason, .. } => format!("lost: {reason:?}"),
         Error::Store { source, .. } if source.is_transient() => "store: transient".into(),
@@ -333,7 +390,16 @@ fn kind(why: Error) -> String {
     }
 }
 
-fn tell(event: &Event) {
+pub(super) fn tell_granted(id: u64, guard: &LockGuard) {
+    tell(&Event::Granted {
+        id,
+        at: now(),
+        token: guard.token().as_u64(),
+        owner: guard.owner().to_string(),
+    });
+}
+
+pub(super) fn tell(event: &Event) {
     let line = serde_json::to_string(event).unwrap_or_default();
     // The driver is gone: then there is nobody to tell.
     let _ = writeln!(std::io::stdout().lock(), "{line}");

@@ -6,8 +6,14 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{Site, StoreKind, fleet::Log, lock_name, schedule::Planned, server::Server};
-use crate::{checker::Excuse, history::now, host::Way, proxy::Proxy};
+use super::{Site, fleet::Log, lock_name, schedule::Planned};
+use crate::{
+    checker::Excuse,
+    deployment::{Deployment, Servers},
+    history::now,
+    host::Way,
+    proxy::Proxy,
+};
 
 /// A kind of fault.
 #[derive(
@@ -120,7 +126,7 @@ pub enum Kind {
 
 impl Kind {
     /// The kinds that a store can have.
-    pub fn of(store: StoreKind) -> Vec<Self> {
+    pub fn of(store: Deployment) -> Vec<Self> {
         use Kind::{
             Blackhole, BlockClient, BusyScript, Checkpoint, ClientClock, ClockBack, ClockForward,
             Close, Compact, CutReplies, CutRequests, Defragment, DelayReplies, DelayRequests,
@@ -159,7 +165,7 @@ impl Kind {
         let server = [ClientClock, PauseServer, RestartServer];
         let clocks = [ClockForward, ClockBack];
         match store {
-            StoreKind::Redis => [
+            Deployment::Redis => [
                 &clients[..],
                 &network,
                 &server,
@@ -175,10 +181,10 @@ impl Kind {
                 ],
             ]
             .concat(),
-            StoreKind::Sentinel => [&clients[..], &server, &[FailOver]].concat(),
-            StoreKind::Cluster => [&clients[..], &server, &[FailOver, MoveSlots]].concat(),
-            StoreKind::Pair => [&clients[..], &server, &[FailOver]].concat(),
-            StoreKind::Postgres => [
+            Deployment::Sentinel => [&clients[..], &server, &[FailOver]].concat(),
+            Deployment::Cluster => [&clients[..], &server, &[FailOver, MoveSlots]].concat(),
+            Deployment::Pair => [&clients[..], &server, &[FailOver]].concat(),
+            Deployment::Postgres => [
                 &clients[..],
                 &network,
                 &server,
@@ -187,7 +193,7 @@ impl Kind {
             ]
             .concat(),
             // Its clock is the machine's time since its start, which nobody can set.
-            StoreKind::Etcd => [
+            Deployment::Etcd => [
                 &clients[..],
                 &network,
                 &server,
@@ -198,7 +204,7 @@ impl Kind {
             // Another cluster behind all addresses counts as a backup that was restored.
             .filter(|kind| *kind != OtherServer)
             .collect(),
-            StoreKind::Etcd3 => [
+            Deployment::Etcd3 => [
                 &clients[..],
                 &network,
                 &server,
@@ -212,13 +218,13 @@ impl Kind {
                 ],
             ]
             .concat(),
-            StoreKind::Zookeeper | StoreKind::Redlock => [&clients[..], &network, &server]
+            Deployment::Zookeeper | Deployment::Redlock => [&clients[..], &network, &server]
                 .concat()
                 .into_iter()
                 .filter(|kind| *kind != OtherServer)
                 .collect(),
             // What the file's clock is, is the machine's: it moves for all clients at once.
-            StoreKind::Sqlite => [
+            Deployment::Sqlite => [
                 &clients[..],
                 &clocks,
                 &[LockFile, ReadFile, Checkpoint, VacuumFile],
@@ -261,7 +267,7 @@ impl Site {
         self.heal();
         let end = now();
         // Whoever has lost the lock that way learns it before its lease is over.
-        let longest = self.store.longest_lease().as_nanos() as u64;
+        let longest = self.longest_lease().as_nanos() as u64;
         let acks = self.commands.options.acks;
         let cause = excuse(fault.kind, self.store, acks);
         let mut causes = Vec::from_iter(cause.map(|why| (begin, why)));
@@ -292,7 +298,7 @@ impl Site {
     /// Whether the cluster has elected a leader since the last time. The former one ends leases when
     /// it goes on after a while, though they are kept alive; `former-leader` shows it.
     async fn has_new_leader(&mut self) -> bool {
-        let Server::Etcd(cluster) = &self.server else {
+        let Servers::Etcd(cluster) = &self.server else {
             return false;
         };
         if cluster.size() == 1 {
@@ -329,10 +335,10 @@ impl Site {
             Kind::RestartServer => {
                 // Of several servers another one takes over when it is away for long.
                 let down = match self.store {
-                    StoreKind::Sentinel | StoreKind::Cluster => fault.duration() * 2,
+                    Deployment::Sentinel | Deployment::Cluster => fault.duration() * 2,
                     _ => fault.duration() / 2,
                 };
-                u64::from(self.server.restart(down, fault.dice).await)
+                u64::from(self.server.crash(down, fault.dice).await)
             }
             Kind::ClockForward => self.move_clock(2000 + (fault.dice % 3000) as i64).await,
             Kind::ClockBack => self.move_clock(-(100 + (fault.dice % 900) as i64)).await,
@@ -553,9 +559,9 @@ impl Site {
         // Tokens follow the clock on both servers, so that it must not be behind: see docs/stores/.
         sleep_until(self.caught_up).await;
         if self.other.is_none() {
-            let other = Server::start(self.store, &self.clock).await;
+            let other = Servers::start_for_faults(self.store, &self.clock);
             // It is as ready for locks as the first one.
-            let opened = distlock::connect(&other.url(&other.addresses(), 0)).await;
+            let opened = distlock::connect(&other.url()).await;
             opened.expect("the other server opens");
             self.other = Some(other);
         }
@@ -564,7 +570,7 @@ impl Site {
             false => &self.proxies[fault.client..=fault.client],
         };
         // Of several members only the first: with all of them the cluster would have been replaced.
-        let lead_to = |server: &Server| {
+        let lead_to = |server: &Servers| {
             for own in hit {
                 for (proxy, address) in own.iter().zip(server.addresses()).take(1) {
                     proxy.retarget(address);
@@ -585,11 +591,19 @@ impl Site {
         let Some(host) = self.hosts.get(fault.client) else {
             return 0;
         };
-        for (way, percent) in ways {
-            host.lose(*way, *percent).expect("packets can be lost");
+        // A client that backs off, or waits for a retransmission after an earlier fault, can be silent for longer
+        // than the fault lasts.
+        let begin = Instant::now();
+        loop {
+            for (way, percent) in ways {
+                host.lose(*way, *percent).expect("packets can be lost");
+            }
+            sleep(fault.duration()).await;
+            let lost = host.heal().expect("packets get through again");
+            if lost > 0 || begin.elapsed() > PATIENCE {
+                return lost;
+            }
         }
-        sleep(fault.duration()).await;
-        host.heal().expect("packets get through again")
     }
 
     /// Ends what a fault has left on.
@@ -614,19 +628,19 @@ fn happened(kind: Kind, proxy: &Proxy) -> u64 {
 }
 
 /// Why two may hold a lock after this, as the guarantees say.
-fn excuse(kind: Kind, store: StoreKind, acks: u8) -> Option<&'static str> {
+fn excuse(kind: Kind, store: Deployment, acks: u8) -> Option<&'static str> {
     match (kind, store) {
         (
             Kind::FailOver | Kind::PauseServer | Kind::RestartServer,
-            StoreKind::Sentinel | StoreKind::Cluster,
+            Deployment::Sentinel | Deployment::Cluster,
         ) if acks == 0 => Some("the new master had not got the last writes"),
         (Kind::ForceRelease, _) => Some("an operator ended the grant"),
         (Kind::RevokeLeases, _) => Some("an operator revoked the lease"),
         (Kind::LoseData, _) => Some("the server lost its data"),
         // A member of another cluster than the others is refused.
-        (Kind::OtherServer, StoreKind::Etcd3) => None,
+        (Kind::OtherServer, Deployment::Etcd3) => None,
         (Kind::OtherServer, _) => Some("the address led to another server"),
-        (Kind::ClockForward, StoreKind::Sqlite) => Some("the machine's clock was set forward"),
+        (Kind::ClockForward, Deployment::Sqlite) => Some("the machine's clock was set forward"),
         (Kind::ClockForward, _) => Some("the server's clock was set forward"),
         _ => None,
     }

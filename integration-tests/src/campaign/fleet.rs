@@ -30,6 +30,8 @@ pub(super) struct Log {
     pub(super) killed: u64,
     /// How often a client was about to write when it was to say so.
     pub(super) hesitating: u64,
+    /// How often a long hold was confirmed.
+    pub(super) confirmed: u64,
     /// How often a client's runtime stood still.
     pub(super) blocked: u64,
     /// By how many milliseconds the wall clock that a client told is ahead of ours.
@@ -97,6 +99,7 @@ impl Log {
                 self.stale += u64::from(refused > 0);
                 *self.endings.entry(how).or_default() += 1;
             }
+            Event::Confirmed => self.confirmed += 1,
             Event::Hesitating => self.hesitating += 1,
             Event::Blocked => self.blocked += 1,
             Event::Clock { millis } => self.ahead = Some(millis - wall_millis()),
@@ -116,6 +119,15 @@ impl Log {
     pub(super) fn grants(&self) -> usize {
         let open = self.open.values().filter(|open| open.granted.is_some());
         self.holds.len() + open.count()
+    }
+
+    /// How many holds ended with the loss of their lock.
+    pub(super) fn lost(&self) -> u64 {
+        let endings = self.endings.iter();
+        endings
+            .filter(|(how, _)| how.starts_with("lost"))
+            .map(|(_, count)| count)
+            .sum()
     }
 
     /// Acquires and holds that nobody has told the end of.

@@ -11,6 +11,8 @@
 mod client;
 mod faults;
 mod fleet;
+mod long_holds;
+pub mod maintenance;
 mod report;
 mod schedule;
 mod server;
@@ -18,7 +20,7 @@ mod store_faults;
 
 use std::{
     collections::BTreeMap,
-    io,
+    env, io,
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     process::Command,
@@ -35,11 +37,11 @@ pub use client::{ClientOptions, run as run_client};
 pub use faults::{Injected, Kind};
 pub use report::{Report, Verdict};
 pub use schedule::{Planned, Schedule};
-pub use server::StoreKind;
 
 use crate::{
     checker::{self, Excuse, Violation},
     clock::ShiftedClock,
+    deployment::{Deployment, Servers},
     fenced::{self, Leniency, ResourceProcess},
     history::now,
     host::Host,
@@ -48,7 +50,6 @@ use crate::{
     sabotage::Bug,
 };
 use fleet::{Client, Log};
-use server::Server;
 
 /// The lengths of leases.
 const TTLS: [Duration; 3] = [
@@ -62,7 +63,7 @@ const TTLS: [Duration; 3] = [
 pub struct Options {
     /// The store
     #[arg(long)]
-    pub store: StoreKind,
+    pub store: Deployment,
     /// How long faults are brought about
     #[arg(long, default_value_t = 1.0)]
     pub minutes: f64,
@@ -100,11 +101,11 @@ pub struct Options {
 
 /// Everything that takes part.
 struct Site {
-    store: StoreKind,
+    store: Deployment,
     keys: u32,
-    server: Server,
+    server: Servers,
     /// Where a wrong address leads to; started when that happens first.
-    other: Option<Server>,
+    other: Option<Servers>,
     /// Of each client, where the machine has them and the store has a network.
     hosts: Vec<Host>,
     /// The clock that the store ends leases by.
@@ -155,6 +156,14 @@ impl Commands {
         }
         clock.apply(&mut command);
         (command, number)
+    }
+}
+
+/// Adds to a URL of Sentinel or Cluster how many replicas must acknowledge a lock.
+fn with_acks(servers: &Servers, url: String, acks: u8) -> String {
+    match servers {
+        Servers::Sentinel(_) | Servers::Cluster(_) if acks > 0 => format!("{url}?acks={acks}"),
+        _ => url,
     }
 }
 
@@ -251,11 +260,15 @@ pub async fn run(options: Options, program: &Path) -> Report {
 /// A host for each client, where that is of use and the machine allows it.
 fn hosts(options: &Options) -> Vec<Host> {
     let wanted = match options.store {
-        StoreKind::Sentinel | StoreKind::Cluster | StoreKind::Pair | StoreKind::Sqlite => 0,
+        Deployment::Sentinel | Deployment::Cluster | Deployment::Pair | Deployment::Sqlite => 0,
         _ => options.clients,
     };
     let hosts: io::Result<_> = (0..wanted).map(|_| Host::start()).collect();
     hosts.unwrap_or_else(|why| {
+        assert!(
+            env::var_os("CI").is_none(),
+            "packet loss needs network namespaces: {why}"
+        );
         eprintln!("no packets are lost, since clients cannot have hosts of their own: {why}");
         Vec::new()
     })
@@ -278,12 +291,12 @@ impl Site {
         hosts: Vec<Host>,
     ) -> Self {
         let clock = Arc::new(ShiftedClock::new());
-        let server = Server::start(options.store, &clock).await;
+        let server = Servers::start_for_faults(options.store, &clock);
         let mut proxies = Vec::new();
         for client in 0..options.clients as usize {
             let near = gateway(hosts.get(client));
             let mut own = Vec::new();
-            for address in server.addresses() {
+            for address in server.proxied_addresses() {
                 own.push(
                     Proxy::start_at(near, address)
                         .await
@@ -292,7 +305,7 @@ impl Site {
             }
             proxies.push(own);
         }
-        let url = server.url(&server.addresses(), options.acks);
+        let url = with_acks(&server, server.url(), options.acks);
         let operator = distlock::connect(&url).await.expect("the store opens");
         let clients = options.clients as usize;
         let mut site = Self {
@@ -300,7 +313,7 @@ impl Site {
             keys: options.keys,
             client_clocks: match server {
                 // Of a store in a file, the clients' clock is the one that counts.
-                Server::Sqlite(_) => vec![clock.clone(); clients],
+                Servers::Sqlite(_) => vec![clock.clone(); clients],
                 _ => (0..clients).map(|_| Arc::default()).collect(),
             },
             clock,
@@ -332,7 +345,12 @@ impl Site {
     fn new_client(&mut self, place: usize) -> Client {
         let own = self.proxies[place].iter();
         let addresses: Vec<_> = own.map(|proxy| proxy.address().to_string()).collect();
-        let url = self.server.url(&addresses, self.commands.options.acks);
+        let url = if addresses.is_empty() {
+            self.server.url()
+        } else {
+            self.server.url_at(&addresses)
+        };
+        let url = with_acks(&self.server, url, self.commands.options.acks);
         let (mut command, number) =
             self.commands
                 .client(&url, &self.client_clocks[place], self.hosts.get(place));
@@ -370,8 +388,8 @@ impl Site {
     /// All faults are over: somebody gets every lock, and soon.
     async fn recover(&self, report: &mut Report) -> Vec<Violation> {
         let begin = now();
-        let limit = self.store.recovery();
-        let patience = 3 * limit;
+        let limit = self.recovery();
+        let patience = 6 * limit;
         // How long each lock took to its first grant.
         let mut first = BTreeMap::new();
         let mut is_told = false;
@@ -394,10 +412,14 @@ impl Site {
         }
         (0..self.keys)
             .filter_map(|key| {
-                let waited = first.get(&key).copied().unwrap_or(patience);
+                let granted = first.get(&key).copied();
+                let waited = granted.unwrap_or(patience);
                 let millis = waited.as_millis() as u64;
                 report.recovery_ms = report.recovery_ms.max(millis);
-                (waited > limit).then_some(Violation::Stuck { key, millis })
+                match granted {
+                    None => Some(Violation::Stuck { key, millis }),
+                    Some(_) => (waited > limit).then_some(Violation::SlowRecovery { key, millis }),
+                }
             })
             .collect()
     }

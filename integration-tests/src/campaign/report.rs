@@ -11,7 +11,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Injected, Kind, Options, StoreKind, fleet::Log};
+use super::{Deployment, Injected, Kind, Options, fleet::Log};
 use crate::{
     checker::Violation,
     fenced::{Leniency, Tally},
@@ -47,7 +47,7 @@ impl Verdict {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Report {
     /// The store.
-    pub store: StoreKind,
+    pub store: Deployment,
     /// The program behind it, and its version.
     pub version: String,
     /// What the schedule followed from.

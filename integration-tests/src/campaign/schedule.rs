@@ -74,18 +74,18 @@ impl Iterator for Schedule {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::campaign::StoreKind;
+    use crate::deployment::Deployment;
 
     #[test]
     fn a_seed_is_a_schedule() {
-        let kinds = Kind::of(StoreKind::Redis);
+        let kinds = Kind::of(Deployment::Redis);
         let schedule =
             |seed| -> Vec<_> { Schedule::new(seed, 6, kinds.clone()).take(100).collect() };
         assert_eq!(schedule(1), schedule(1));
         assert_ne!(schedule(1), schedule(2));
         let first: Vec<_> = schedule(3).into_iter().map(|fault| fault.kind).collect();
         for kind in kinds {
-            assert!(first[..Kind::of(StoreKind::Redis).len()].contains(&kind));
+            assert!(first[..Kind::of(Deployment::Redis).len()].contains(&kind));
         }
     }
 }

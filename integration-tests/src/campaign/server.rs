@@ -1,21 +1,16 @@
-//! The server, or the file, that the clients' locks are in.
+//! A deployment under fault injection: its tuning, its time limits, and pausing and killing its servers.
 
-use std::{array, path::PathBuf, time::Duration};
+use std::time::Duration;
 
-use clap::ValueEnum;
-use serde::{Deserialize, Serialize};
-use sqlx::{Connection, SqliteConnection, sqlite::SqliteConnectOptions};
-use tempfile::TempDir;
-
-use super::TTLS;
+use super::{Site, TTLS};
 use crate::{
     clock::ShiftedClock,
+    deployment::{Deployment, Servers},
     history::wall_millis,
     process::Process,
     servers::{
         cluster::RedisCluster,
         etcd::EtcdCluster,
-        pair::PostgresPair,
         postgres::PostgresServer,
         redis::RedisServer,
         sentinel::Watched,
@@ -23,40 +18,11 @@ use crate::{
     },
 };
 
-/// Which store a campaign is about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum StoreKind {
-    /// A Redis that writes every change to its log before it answers
-    Redis,
-    /// A Redis master with a replica and Sentinels
-    Sentinel,
-    /// A Redis cluster of three masters with a replica each
-    Cluster,
-    /// A Postgres
-    Postgres,
-    /// A Postgres primary with a synchronous standby
-    Pair,
-    /// An etcd of one member
-    Etcd,
-    /// An etcd of three members, which can be cut off from each other
-    Etcd3,
-    /// A ZooKeeper of three members
-    Zookeeper,
-    /// Three independent Redis servers
-    Redlock,
-    /// A file
-    Sqlite,
-}
-
-impl StoreKind {
-    /// The longest lease that is granted.
-    pub(super) fn longest_lease(self) -> Duration {
-        match self {
-            // Whole seconds.
-            Self::Etcd | Self::Etcd3 | Self::Zookeeper => Duration::from_secs(1),
-            _ => TTLS[TTLS.len() - 1],
-        }
+impl Site {
+    /// The longest lease that is granted. A store rounds a short one up to its minimum.
+    pub(super) fn longest_lease(&self) -> Duration {
+        let minimum = self.operator.capabilities().min_ttl.as_duration();
+        minimum.max(TTLS[TTLS.len() - 1])
     }
 
     /// How long nobody may get a lock when all faults are over: the longest lease, 2 s for a waiter
@@ -64,17 +30,19 @@ impl StoreKind {
     ///
     /// A waiter in etcd costs its lease; leases begin anew with a new leader, for whose election
     /// there is a second, and are looked at twice a second.
-    pub(super) fn recovery(self) -> Duration {
+    pub(super) fn recovery(&self) -> Duration {
         let patience = Duration::from_secs(2 + 1);
-        match self {
-            Self::Etcd | Self::Etcd3 => {
+        match self.store {
+            Deployment::Etcd | Deployment::Etcd3 => {
                 let lease = self.longest_lease() + Duration::from_millis(500);
                 2 * lease + Duration::from_secs(1) + patience
             }
             // Another server takes over first, and gets a replica.
-            Self::Sentinel | Self::Cluster | Self::Pair => Duration::from_secs(10) + patience,
+            Deployment::Sentinel | Deployment::Cluster | Deployment::Pair => {
+                Duration::from_secs(10) + patience
+            }
             // What a dead process had ends with its session, of four seconds at least.
-            Self::Zookeeper => Duration::from_secs(10) + patience,
+            Deployment::Zookeeper => Duration::from_secs(10) + patience,
             _ => self.longest_lease() + Duration::from_secs(2) + patience,
         }
     }
@@ -87,127 +55,35 @@ const LOGGED: [&str; 6] = [
     "--appendonly", "yes", "--appendfsync", "no", "--auto-aof-rewrite-min-size", "1mb",
 ];
 
-/// The store itself, on a clock of its own where it has one.
-#[derive(Debug)]
-pub(super) enum Server {
-    Redis(RedisServer),
-    Sentinel(Box<Watched>),
-    Cluster(RedisCluster),
-    Postgres(PostgresServer),
-    Pair(PostgresPair),
-    Etcd(EtcdCluster),
-    Zookeeper(ZooKeeper),
-    Redlock([RedisServer; 3]),
-    Sqlite(TempDir),
-}
-
-impl Server {
-    pub(super) async fn start(kind: StoreKind, clock: &ShiftedClock) -> Self {
-        match kind {
-            StoreKind::Redis => {
+impl Servers {
+    /// Starts servers that detect failures within a second and keep their data when killed. A single Redis or
+    /// Postgres runs on `clock`.
+    pub(super) fn start_for_faults(deployment: Deployment, clock: &ShiftedClock) -> Self {
+        match deployment {
+            Deployment::Redis => {
                 let mut server = RedisServer::with(&LOGGED);
                 server.move_to(clock);
                 Self::Redis(server)
             }
-            // A master that comes back before it is replaced still has its data.
-            StoreKind::Sentinel => Self::Sentinel(Box::new(Watched::with(&LOGGED))),
-            StoreKind::Cluster => Self::Cluster(RedisCluster::watchful_with(&LOGGED)),
-            StoreKind::Postgres => {
+            Deployment::Sentinel => Self::Sentinel(Box::new(Watched::with(&LOGGED))),
+            Deployment::Cluster => Self::Cluster(RedisCluster::watchful_with(&LOGGED)),
+            Deployment::Postgres => {
                 let mut server = PostgresServer::with(&["max_connections=200"]);
                 server.move_to(clock);
                 Self::Postgres(server)
             }
-            StoreKind::Pair => {
-                let pair = PostgresPair::start();
-                pair.synchronise().await;
-                Self::Pair(pair)
-            }
-            StoreKind::Etcd => Self::Etcd(EtcdCluster::one()),
-            StoreKind::Etcd3 => Self::Etcd(EtcdCluster::divisible()),
-            StoreKind::Zookeeper => Self::Zookeeper(ZooKeeper::with(3, &[SHORT_TICKS, NO_LIMITS])),
-            // One that does not write each change to its disk has no vote for a minute after it was away.
-            StoreKind::Redlock => Self::Redlock(array::from_fn(|_| RedisServer::durable())),
-            StoreKind::Sqlite => Self::Sqlite(tempfile::tempdir().expect("a temporary folder")),
+            Deployment::Etcd => Self::Etcd(EtcdCluster::one()),
+            Deployment::Etcd3 => Self::Etcd(EtcdCluster::divisible()),
+            Deployment::Zookeeper => Self::Zookeeper(ZooKeeper::with(3, &[SHORT_TICKS, NO_LIMITS])),
+            Deployment::Pair | Deployment::Redlock | Deployment::Sqlite => deployment.start(),
         }
     }
 
-    /// `HOST:PORT` of each member that clients reach by its address alone.
-    pub(super) fn addresses(&self) -> Vec<String> {
+    /// The addresses that get a proxy for each client. Deployments with failover get no network faults.
+    pub(super) fn proxied_addresses(&self) -> Vec<String> {
         match self {
-            Self::Redis(server) => vec![server.address()],
-            Self::Postgres(server) => vec![server.address()],
-            Self::Etcd(cluster) => cluster.addresses(),
-            Self::Zookeeper(ensemble) => ensemble.addresses(),
-            Self::Redlock(servers) => servers.iter().map(RedisServer::address).collect(),
-            // The servers of Redis say where they are themselves.
-            Self::Sentinel(_) | Self::Cluster(_) | Self::Pair(_) | Self::Sqlite(_) => Vec::new(),
-        }
-    }
-
-    /// The URL of the store for clients that reach its members at `addresses`. With replicas of Redis,
-    /// a lock counts when `acks` of them have it.
-    pub(super) fn url(&self, addresses: &[String], acks: u8) -> String {
-        let addresses = addresses.join(",");
-        match self {
-            Self::Redis(_) => format!("redis://{addresses}"),
-            Self::Sentinel(watched) => format!("{}?acks={acks}", watched.url()),
-            Self::Cluster(cluster) => format!("{}?acks={acks}", cluster.url()),
-            Self::Postgres(_) => format!("postgres://postgres@{addresses}/postgres"),
-            Self::Pair(pair) => pair.url(),
-            Self::Etcd(_) => format!("etcd://{addresses}"),
-            Self::Zookeeper(_) => format!("zk://{addresses}"),
-            Self::Redlock(_) => format!("redlock://{addresses}"),
-            Self::Sqlite(_) => format!("sqlite://{}", self.file().display()),
-        }
-    }
-
-    /// The file of the locks, of a store in a file.
-    pub(super) fn file(&self) -> PathBuf {
-        match self {
-            Self::Sqlite(folder) => folder.path().join("locks.db"),
-            _ => PathBuf::new(),
-        }
-    }
-
-    pub(super) async fn version(&self) -> String {
-        match self {
-            Self::Redis(server) => format!("Redis {}", server.info("redis_version")),
-            Self::Sentinel(watched) => {
-                let version = watched.servers[0].info("redis_version");
-                format!("Redis {version} with Sentinels")
-            }
-            Self::Cluster(cluster) => {
-                let version = cluster.masters[0].info("redis_version");
-                format!("Redis {version}, three masters with a replica each")
-            }
-            Self::Postgres(server) => {
-                let version: String = server.value("SHOW server_version").await;
-                format!("Postgres {version}")
-            }
-            Self::Pair(pair) => {
-                let version: String = pair.primary.value("SHOW server_version").await;
-                format!("Postgres {version} with a synchronous standby")
-            }
-            Self::Etcd(cluster) => {
-                let status = cluster.admin().await.status().await;
-                let version = status.expect("a status").version().to_owned();
-                format!("etcd {version}, {} member(s)", cluster.size())
-            }
-            Self::Zookeeper(_) => "ZooKeeper, three members".to_owned(),
-            Self::Redlock(servers) => {
-                let version = servers[0].info("redis_version");
-                format!("Redis {version}, three independent servers")
-            }
-            Self::Sqlite(_) => {
-                let mut memory = SqliteConnection::connect("sqlite::memory:")
-                    .await
-                    .expect("SQLite opens");
-                let version: String = sqlx::query_scalar("SELECT sqlite_version()")
-                    .fetch_one(&mut memory)
-                    .await
-                    .expect("a version");
-                format!("SQLite {version}")
-            }
+            Self::Sentinel(_) | Self::Cluster(_) | Self::Pair(_) => Vec::new(),
+            _ => self.addresses(),
         }
     }
 
@@ -266,7 +142,7 @@ impl Server {
 
     /// Kills it, or one of its members, and starts it again with its data after so long; whether
     /// it is another process.
-    pub(super) async fn restart(&mut self, down: Duration, dice: u64) -> bool {
+    pub(super) async fn crash(&mut self, down: Duration, dice: u64) -> bool {
         let member = self.member(dice);
         let pid = |server: &Self| server.process(member).map(Process::pid);
         let before = pid(self);
@@ -324,15 +200,5 @@ impl Server {
             Self::Zookeeper(_) | Self::Redlock(_) => dice as usize % 3,
             _ => 0,
         }
-    }
-
-    /// A connection to the file, past the library.
-    pub(super) async fn connect(&self) -> SqliteConnection {
-        let options = SqliteConnectOptions::new()
-            .filename(self.file())
-            .busy_timeout(Duration::from_secs(20));
-        SqliteConnection::connect_with(&options)
-            .await
-            .expect("the file opens")
     }
 }

@@ -9,16 +9,15 @@ use super::{
     Site,
     faults::{Kind, PATIENCE},
     schedule::Planned,
-    server::Server,
 };
-use crate::servers::redis::RedisServer;
+use crate::{deployment::Servers, servers::redis::RedisServer};
 
 impl Site {
     /// Brings about what only some stores can have, and returns what shows it.
     pub(super) async fn of_the_store(&mut self, fault: &Planned) -> u64 {
         let time = fault.duration();
         match (&mut self.server, fault.kind) {
-            (Server::Redis(server), Kind::EndSessions) => {
+            (Servers::Redis(server), Kind::EndSessions) => {
                 let ended = ask(
                     server,
                     &["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"],
@@ -26,23 +25,23 @@ impl Site {
                 let listening = ask(server, &["CLIENT", "KILL", "TYPE", "pubsub"]);
                 number(&ended) + number(&listening)
             }
-            (Server::Redis(server), Kind::LoseData) => {
+            (Servers::Redis(server), Kind::LoseData) => {
                 // Tokens follow the clock then, so that it must not be behind: see docs/stores/redis.md.
                 sleep_until(self.caught_up).await;
                 let had = number(&ask(server, &["DBSIZE"]));
                 let lost = ask(server, &["FLUSHALL", "SYNC"]) == "OK";
                 if lost { had } else { 0 }
             }
-            (Server::Redis(server), Kind::ForgetScripts) => {
+            (Servers::Redis(server), Kind::ForgetScripts) => {
                 u64::from(ask(server, &["SCRIPT", "FLUSH"]) == "OK")
             }
-            (Server::Redis(server), Kind::RefuseWrites) => {
+            (Servers::Redis(server), Kind::RefuseWrites) => {
                 let millis = time.as_millis().to_string();
                 let done = ask(server, &["CLIENT", "PAUSE", &millis, "WRITE"]);
                 sleep(time).await;
                 u64::from(done == "OK")
             }
-            (Server::Redis(server), Kind::ReadOnly) => {
+            (Servers::Redis(server), Kind::ReadOnly) => {
                 // The replica of nobody keeps its data.
                 ask(server, &["REPLICAOF", "127.0.0.1", "1"]);
                 let refuses = ask(server, &["SET", "other", "data"]).contains("READONLY");
@@ -50,27 +49,27 @@ impl Site {
                 ask(server, &["REPLICAOF", "NO", "ONE"]);
                 u64::from(refuses)
             }
-            (Server::Redis(server), Kind::NoSpace) => {
+            (Servers::Redis(server), Kind::NoSpace) => {
                 ask(server, &["CONFIG", "SET", "maxmemory", "1"]);
                 let refuses = ask(server, &["SET", "other", "data"]).contains("OOM");
                 sleep(time).await;
                 ask(server, &["CONFIG", "SET", "maxmemory", "0"]);
                 u64::from(refuses)
             }
-            (Server::Redis(server), Kind::BusyScript) => {
+            (Servers::Redis(server), Kind::BusyScript) => {
                 let millis = time.as_millis().to_string();
                 // Within a script the server's clock stands still.
                 let script = "local n = 0 while n < ARGV[1] * 1000 do n = n + 1 end return 1";
                 number(&ask(server, &["EVAL", script, "0", &millis]))
             }
-            (Server::Sentinel(watched), Kind::FailOver) => {
+            (Servers::Sentinel(watched), Kind::FailOver) => {
                 let before = watched.master();
                 tokio::task::block_in_place(|| watched.fail_over());
                 sleep(time).await;
                 tokio::task::block_in_place(|| watched.reunite());
                 u64::from(before != watched.master())
             }
-            (Server::Cluster(cluster), Kind::FailOver) => tokio::task::block_in_place(|| {
+            (Servers::Cluster(cluster), Kind::FailOver) => tokio::task::block_in_place(|| {
                 let shard = fault.dice as usize % cluster.masters.len();
                 // A replica may have taken over late, after the last fault.
                 cluster.settle(shard);
@@ -79,7 +78,7 @@ impl Site {
                 cluster.settle(shard);
                 u64::from(before != cluster.masters[shard].port())
             }),
-            (Server::Cluster(cluster), Kind::MoveSlots) => tokio::task::block_in_place(|| {
+            (Servers::Cluster(cluster), Kind::MoveSlots) => tokio::task::block_in_place(|| {
                 // A replica may have taken over late, after the last fault.
                 for shard in 0..cluster.masters.len() {
                     cluster.settle(shard);
@@ -96,12 +95,12 @@ impl Site {
                 }
                 moved
             }),
-            (Server::Pair(pair), Kind::FailOver) => {
+            (Servers::Pair(pair), Kind::FailOver) => {
                 let before = pair.primary.port();
                 pair.fail_over(time).await;
                 u64::from(before != pair.primary.port())
             }
-            (Server::Postgres(server), Kind::EndSessions) => {
+            (Servers::Postgres(server), Kind::EndSessions) => {
                 let ended: i64 = server
                     .value(
                         "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
@@ -110,7 +109,7 @@ impl Site {
                     .await;
                 ended.unsigned_abs()
             }
-            (Server::Postgres(server), Kind::ReadOnly) => {
+            (Servers::Postgres(server), Kind::ReadOnly) => {
                 // As managed servers do when their disk is full.
                 server
                     .sql("ALTER SYSTEM SET default_transaction_read_only = on")
@@ -124,7 +123,7 @@ impl Site {
                 server.sql("SELECT pg_reload_conf()").await;
                 u64::from(is == "on")
             }
-            (Server::Postgres(server), Kind::LockTable) => {
+            (Servers::Postgres(server), Kind::LockTable) => {
                 let sql = format!(
                     "BEGIN; LOCK TABLE distlock_lock IN SHARE MODE; \
                      SELECT pg_sleep({}); COMMIT",
@@ -132,32 +131,34 @@ impl Site {
                 );
                 server.sql(&sql).await.len() as u64
             }
-            (Server::Postgres(server), Kind::VacuumTable) => {
+            (Servers::Postgres(server), Kind::VacuumTable) => {
                 server.sql("VACUUM FULL distlock_lock").await;
                 1
             }
-            (Server::Etcd(cluster), Kind::Compact) => until_done(|| cluster.compact()).await,
-            (Server::Etcd(cluster), Kind::Defragment) => {
+            (Servers::Etcd(cluster), Kind::Compact) => until_done(|| cluster.compact()).await,
+            (Servers::Etcd(cluster), Kind::Defragment) => {
                 let member = fault.dice as usize % cluster.size();
                 until_done(|| cluster.defragment(member)).await
             }
-            (Server::Etcd(cluster), Kind::RevokeLeases) => {
+            (Servers::Etcd(cluster), Kind::RevokeLeases) => {
                 until_done(|| cluster.revoke_leases()).await
             }
-            (Server::Etcd(cluster), Kind::NoSpace) => {
+            (Servers::Etcd(cluster), Kind::NoSpace) => {
                 let full = until_done(|| cluster.set_full(true)).await;
                 sleep(time).await;
                 until_done(|| cluster.set_full(false)).await.min(full)
             }
-            (Server::Etcd(cluster), Kind::MoveLeader) => until_done(|| cluster.move_leader()).await,
-            (Server::Etcd(cluster), Kind::IsolateMember) => {
+            (Servers::Etcd(cluster), Kind::MoveLeader) => {
+                until_done(|| cluster.move_leader()).await
+            }
+            (Servers::Etcd(cluster), Kind::IsolateMember) => {
                 let before = cluster.cuts();
                 cluster.isolate(fault.dice as usize % cluster.size());
                 sleep(time).await;
                 cluster.heal();
                 cluster.cuts() - before
             }
-            (Server::Sqlite(_), Kind::LockFile | Kind::ReadFile) => {
+            (Servers::Sqlite(_), Kind::LockFile | Kind::ReadFile) => {
                 let mut file = self.server.connect().await;
                 let begin = match fault.kind {
                     Kind::LockFile => "BEGIN IMMEDIATE",
@@ -168,7 +169,7 @@ impl Site {
                 let _ = file.close().await;
                 u64::from(done)
             }
-            (Server::Sqlite(_), Kind::Checkpoint | Kind::VacuumFile) => {
+            (Servers::Sqlite(_), Kind::Checkpoint | Kind::VacuumFile) => {
                 let mut file = self.server.connect().await;
                 let command = match fault.kind {
                     Kind::Checkpoint => "PRAGMA wal_checkpoint(TRUNCATE)",

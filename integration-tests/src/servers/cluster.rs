@@ -40,6 +40,11 @@ impl RedisCluster {
         Self::form(3, 1000, options)
     }
 
+    /// A cluster with a replica of each master and Redis' default node timeout.
+    pub fn stock(options: &[&str]) -> Self {
+        Self::form(3, 15_000, options)
+    }
+
     /// One without replicas that tests of one program share while any of them has it.
     pub fn shared() -> Arc<Self> {
         static SHARED: Shared<RedisCluster> = Shared::new();
@@ -209,7 +214,9 @@ impl RedisCluster {
         for node in [to].into_iter().chain(others) {
             let set = ["CLUSTER", "SETSLOT", slot, "NODE", &owner];
             until("a node hears of the move", || {
-                self.masters[node].command(&set) == "OK"
+                let reply = self.masters[node].command(&set);
+                // A master that has lost its last slot becomes a replica of the new owner.
+                reply == "OK" || node == from && reply.contains("only with masters")
             });
         }
     }
@@ -221,6 +228,6 @@ impl RedisCluster {
     }
 }
 
-fn id(node: &RedisServer) -> String {
+pub(crate) fn id(node: &RedisServer) -> String {
     node.command(&["CLUSTER", "MYID"])
 }

@@ -42,7 +42,7 @@ impl<T> Shared<T> {
 }
 
 /// Waits until servers are as they have to be.
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !holds() {
         assert!(

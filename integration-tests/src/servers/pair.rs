@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use super::postgres::PostgresServer;
+use super::{postgres::PostgresServer, until};
 
 /// Two servers, one of which is the primary.
 #[derive(Debug)]
@@ -22,7 +22,12 @@ impl PostgresPair {
     ///
     /// When they do not come up.
     pub fn start() -> Self {
-        let primary = PostgresServer::with(&["max_connections=300"]);
+        Self::with(&["max_connections=300"])
+    }
+
+    /// As [`PostgresPair::start`], with these settings for both servers.
+    pub fn with(settings: &[&str]) -> Self {
+        let primary = PostgresServer::with(settings);
         let standby = primary.standby();
         Self { primary, standby }
     }
@@ -33,18 +38,17 @@ impl PostgresPair {
     ///
     /// When the standby does not follow.
     pub async fn synchronise(&self) {
-        let names = "ALTER SYSTEM SET synchronous_standby_names = '*'";
-        self.primary.sql(names).await;
-        self.primary.sql("SELECT pg_reload_conf()").await;
-        let begin = Instant::now();
-        let state = "SELECT coalesce(max(sync_state), '') FROM pg_stat_replication";
-        while self.primary.value::<String>(state).await != "sync" {
-            assert!(
-                begin.elapsed() < Duration::from_secs(60),
-                "the standby does not follow"
-            );
-            sleep(Duration::from_millis(20)).await;
-        }
+        self.make_synchronous();
+    }
+
+    /// As [`PostgresPair::synchronise`], outside a runtime.
+    pub fn make_synchronous(&self) {
+        self.primary.configure("synchronous_standby_names", "*");
+        until("the standby is synchronous", || {
+            self.primary
+                .psql("SELECT sync_state FROM pg_stat_replication")
+                == "sync"
+        });
     }
 
     /// The URL with both, in the order of their ports, which stay.

@@ -20,6 +20,10 @@ use tempfile::TempDir;
 use super::{Shared, free_port};
 use crate::{clock::ShiftedClock, preload::Library, process::Process};
 
+/// The environment variable that names the directory of the server's programs. The default is the newest version
+/// that Debian has installed.
+pub const BINARIES: &str = "DISTLOCK_TEST_POSTGRES_BIN";
+
 /// A server on a free port on loopback, with its data in a temporary folder.
 ///
 /// Postgres does not run as root; then the server runs as the user `postgres`, or as `nobody`.
@@ -212,6 +216,28 @@ impl PostgresServer {
             .expect("the statements run");
         connection.close().await.expect("the connection closes");
         rows
+    }
+
+    /// Runs a statement with `psql` as superuser and returns its output.
+    ///
+    /// # Panics
+    ///
+    /// When it fails.
+    pub fn psql(&self, statement: &str) -> String {
+        let mut psql = program("psql");
+        let output = psql.args(["-XAtc", statement, &self.url()]).output();
+        let output = output.expect("psql runs");
+        assert!(output.status.success(), "{statement}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).trim().to_owned()
+    }
+
+    /// Changes a setting with `ALTER SYSTEM` and waits until new sessions have it.
+    pub fn configure(&self, name: &str, value: &str) {
+        self.psql(&format!("ALTER SYSTEM SET {name} = '{value}'"));
+        self.psql("SELECT pg_reload_conf()");
+        super::until("the setting is in effect", || {
+            self.psql(&format!("SHOW {name}")) == value
+        });
     }
 
     /// The one value that a statement returns.
@@ -409,8 +435,11 @@ fn other_user() -> Option<(u32, u32)> {
 
 /// The newest version that is installed, 14 at least.
 fn binaries() -> &'static Path {
-    static BINARIES: OnceLock<PathBuf> = OnceLock::new();
-    BINARIES.get_or_init(|| {
+    static FOUND: OnceLock<PathBuf> = OnceLock::new();
+    FOUND.get_or_init(|| {
+        if let Some(directory) = std::env::var_os(BINARIES) {
+            return directory.into();
+        }
         let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
         versions
             .filter_map(|entry| {

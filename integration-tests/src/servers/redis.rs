@@ -212,6 +212,24 @@ impl RedisServer {
 
     /// Starts it again on the same port with whatever its files hold.
     pub fn launch(&mut self) {
+        self.launch_with(&[]);
+    }
+
+    /// Stops it as a service manager does (SIGTERM): it waits for its replicas and saves its data.
+    pub fn terminate(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            process.terminate();
+        }
+    }
+
+    /// Starts it again on another port with whatever its files hold.
+    pub fn launch_on_new_port(&mut self) {
+        self.port = free_port();
+        self.launch();
+    }
+
+    /// As [`RedisServer::launch`], with more options for this start only.
+    pub fn launch_with(&mut self, options: &[&str]) {
         self.kill();
         let program = std::env::var(PROGRAM).unwrap_or_else(|_| "redis-server".to_owned());
         let folder = self.folder.path();
@@ -232,6 +250,7 @@ impl RedisServer {
             .arg("--dir")
             .arg(folder)
             .args(&self.options)
+            .args(options)
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .stdout(Stdio::null());
         self.process = Some(Process::start(&mut command));

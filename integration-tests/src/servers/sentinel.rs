@@ -29,27 +29,34 @@ impl Watched {
     ///
     /// When they do not come up.
     pub fn with(options: &[&str]) -> Self {
-        Self::form(500, options)
+        Self::form(Some(500), options)
     }
 
     /// Servers that tests of one program share while any of them has them. A master that is slow to answer stays.
     pub fn shared() -> Arc<Self> {
         static SHARED: Shared<Watched> = Shared::new();
-        SHARED.get_or_start(|| Self::form(30_000, &[]))
+        SHARED.get_or_start(|| Self::form(Some(30_000), &[]))
     }
 
-    fn form(down_after_ms: u32, options: &[&str]) -> Self {
+    /// As [`Watched::with`], with the Sentinels' default timeouts.
+    pub fn stock(options: &[&str]) -> Self {
+        Self::form(None, options)
+    }
+
+    fn form(down_after_ms: Option<u32>, options: &[&str]) -> Self {
         let servers = [(); 2].map(|()| RedisServer::with(options));
         let port = servers[0].port();
         assert_eq!(
             servers[1].command(&["REPLICAOF", "127.0.0.1", &port.to_string()]),
             "OK"
         );
-        let config = format!(
-            "sentinel monitor main 127.0.0.1 {port} 2\n\
-             sentinel down-after-milliseconds main {down_after_ms}\n\
-             sentinel failover-timeout main 2000\n"
-        );
+        let mut config = format!("sentinel monitor main 127.0.0.1 {port} 2\n");
+        if let Some(down_after_ms) = down_after_ms {
+            config += &format!(
+                "sentinel down-after-milliseconds main {down_after_ms}\n\
+                 sentinel failover-timeout main 2000\n"
+            );
+        }
         let sentinels = [(); 3].map(|()| RedisServer::sentinel(&config));
         let watched = Self { servers, sentinels };
         until("the Sentinels know the replica and each other", || {

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::join_all;
-use lock_core::{Error, LockClient, LockGuard, LockKey, Page, Ttl};
+use integration_tests::{deployment::Deployment, test_deployments};
+use lock_core::{Error, LockClient, LockGuard, LockKey, Page};
 use rand::{
     Rng, RngExt,
     seq::{IndexedRandom, IteratorRandom},
@@ -14,46 +15,33 @@ use crate::place::{Place, times};
 /// So many are asked for and held at a time.
 const AT_ONCE: usize = 500;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a long proof"]
-async fn redis_takes_what_is_valid_and_refuses_the_rest() {
-    ask_for_anything(Place::redis()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a long proof"]
-async fn postgres_takes_what_is_valid_and_refuses_the_rest() {
-    ask_for_anything(Place::postgres()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a long proof"]
-async fn etcd_takes_what_is_valid_and_refuses_the_rest() {
-    ask_for_anything(Place::etcd()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a long proof"]
-async fn sqlite_takes_what_is_valid_and_refuses_the_rest() {
-    ask_for_anything(Place::sqlite()).await;
+test_deployments! {
+    #[ignore = "a long proof"]
+    what_is_valid_is_taken_and_the_rest_refused;
 }
 
 /// What is valid is granted, under its own name and no other; what is not is refused before
 /// anything is sent, by an error of its own. Nothing panics, nothing is left.
-async fn ask_for_anything(place: Place) {
+#[tokio::main(worker_threads = 2)]
+async fn what_is_valid_is_taken_and_the_rest_refused(deployment: Deployment) {
+    let place = Place::new(deployment);
     let client = place.client().await;
     let rival = place.client().await;
+    let max_ttl = client.capabilities().max_ttl.as_duration();
     let mut random = rand::rng();
     let (mut taken, mut refused) = (0, 0);
     let wanted = times(2_000, 100_000);
     for _ in 0..wanted / AT_ONCE {
         let mut inputs = BTreeMap::new();
         while inputs.len() < AT_ONCE {
-            inputs.insert(name(&mut random), (ttl(&mut random), wait(&mut random)));
+            inputs.insert(
+                name(&mut random),
+                (ttl(&mut random, max_ttl), wait(&mut random)),
+            );
         }
         let asked = inputs.iter().map(async |(name, (ttl, wait))| {
             let outcome = client.lock(name.as_str()).ttl(*ttl).wait(*wait).acquire();
-            check(name, *ttl, outcome.await)
+            check(name, *ttl, max_ttl, outcome.await)
         });
         let held: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         taken += held.len();
@@ -94,9 +82,14 @@ async fn ask_for_anything(place: Place) {
 }
 
 /// The grant of what is valid.
-fn check(name: &str, ttl: Duration, outcome: Result<LockGuard, Error>) -> Option<LockGuard> {
+fn check(
+    name: &str,
+    ttl: Duration,
+    max_ttl: Duration,
+    outcome: Result<LockGuard, Error>,
+) -> Option<LockGuard> {
     let is_name = (1..=LockKey::MAX_LEN).contains(&name.len()) && !name.contains(char::is_control);
-    let is_ttl = !ttl.is_zero() && ttl <= Ttl::MAX.as_duration();
+    let is_ttl = !ttl.is_zero() && ttl <= max_ttl;
     match outcome {
         Ok(guard) if is_name && is_ttl => {
             assert_eq!(guard.key().as_str(), name);
@@ -169,14 +162,15 @@ fn name(random: &mut impl Rng) -> String {
 }
 
 /// From next to nothing to next to for ever, long enough for those to be held that are.
-fn ttl(random: &mut impl Rng) -> Duration {
+fn ttl(random: &mut impl Rng, max: Duration) -> Duration {
+    let min = Duration::from_secs(20);
     match random.random_range(0..20) {
         0 => Duration::ZERO,
         1 => Duration::MAX,
-        2 => Ttl::MAX.as_duration() + Duration::from_nanos(random.random_range(1..u64::MAX)),
-        3 => Ttl::MAX.as_duration(),
-        4 => Duration::from_nanos(random.random_range(60_000_000_000..90_000_000_000)),
-        _ => Duration::from_millis(random.random_range(60_000..=Ttl::MAX.as_millis())),
+        2 => max + Duration::from_nanos(random.random_range(1..u64::MAX)),
+        3 => max,
+        4 => random.random_range(min..min * 3 / 2),
+        _ => random.random_range(min..=max),
     }
 }
 

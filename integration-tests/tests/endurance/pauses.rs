@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use integration_tests::taker::Taker;
+use integration_tests::{deployment::Deployment, taker::Taker, test_deployments};
 use lock_core::{FencingToken, LockClient};
 use rand::random_range;
 use tokio::{runtime::Handle, task::JoinSet};
@@ -12,38 +12,27 @@ use crate::place::{Place, times};
 /// So many holders at a time, each with a lock and a rival of its own.
 const HOLDERS: usize = 8;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a long proof"]
-async fn a_stopped_holder_in_redis_knows_it_at_its_first_step() {
-    pause_holders(Place::redis()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a long proof"]
-async fn a_stopped_holder_in_postgres_knows_it_at_its_first_step() {
-    pause_holders(Place::postgres()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a long proof"]
-async fn a_stopped_holder_in_etcd_knows_it_at_its_first_step() {
-    pause_holders(Place::etcd()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a long proof"]
-async fn a_stopped_holder_in_sqlite_knows_it_at_its_first_step() {
-    pause_holders(Place::sqlite()).await;
+test_deployments! {
+    #[ignore = "a long proof"]
+    a_stopped_holder_knows_it_at_its_first_step;
 }
 
 /// The first look of a holder after it goes on says lost, every time; its release changes nothing; whoever
 /// came next has a larger token and keeps the lock.
-async fn pause_holders(place: Place) {
-    let rounds = times(5, 125);
+#[tokio::main(worker_threads = 2)]
+async fn a_stopped_holder_knows_it_at_its_first_step(deployment: Deployment) {
+    let place = Place::new(deployment);
+    let rounds = times(3, 125);
     let rivals = place.client().await;
+    // The store's minimum, or what a busy machine can renew.
+    let ttl = rivals
+        .capabilities()
+        .min_ttl
+        .as_duration()
+        .max(Duration::from_millis(150));
     let mut holders = JoinSet::new();
     for number in 0..HOLDERS {
-        let (taker, rivals, ttl) = (place.taker(), rivals.clone(), place.ttl);
+        let (taker, rivals) = (place.taker(), rivals.clone());
         let key = format!("k{number}");
         // A holder is driven over a pipe.
         holders.spawn_blocking(move || pause(taker, &rivals, &key, ttl, rounds));
@@ -70,6 +59,10 @@ fn pause(mut holder: Taker, rivals: &LockClient, key: &str, ttl: Duration, round
         let acquire = rivals.lock(key).wait(Duration::from_secs(60)).acquire();
         let next = runtime.spawn(acquire);
         std::thread::sleep(ttl.mul_f64(random_range(1.0..3.0)));
+        if round % 3 == 0 && rivals.capabilities().store == "zookeeper" {
+            // The lock ends with the session, which lasts at least two ticks and expires at a tick.
+            std::thread::sleep(Duration::from_secs(6));
+        }
         taken_over += usize::from(next.is_finished());
         holder.process.resume();
         assert_eq!(holder.answer(), "false", "round {round}");

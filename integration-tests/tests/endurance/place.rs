@@ -1,49 +1,25 @@
-//! A store of one's own, of each kind.
+//! A deployment of one's own.
 
-use std::{any::Any, env, fmt, sync::Arc, time::Duration};
+use std::{env, fmt, sync::Arc};
 
 use async_trait::async_trait;
 use integration_tests::{
-    servers::{etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer},
+    deployment::{Deployment, Servers},
     taker::Taker,
 };
 use lock_core::{DistributedLock, LockClient, conformance::Subject};
 
 pub(crate) struct Place {
     url: String,
-    /// The shortest lease that the tests take: a server's own limit, or what a busy machine can
-    /// renew.
-    pub(crate) ttl: Duration,
-    _server: Box<dyn Any + Send + Sync>,
+    _servers: Servers,
 }
 
 impl Place {
-    pub(crate) fn redis() -> Self {
-        let server = RedisServer::start();
-        Self::new(server.url(), 150, server)
-    }
-
-    pub(crate) fn postgres() -> Self {
-        let server = PostgresServer::start();
-        Self::new(server.url(), 150, server)
-    }
-
-    pub(crate) fn etcd() -> Self {
-        let cluster = EtcdCluster::one();
-        Self::new(cluster.url(), 1000, cluster)
-    }
-
-    pub(crate) fn sqlite() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let url = format!("sqlite://{}", folder.path().join("locks.db").display());
-        Self::new(url, 150, folder)
-    }
-
-    fn new(url: String, ttl_ms: u64, server: impl Any + Send + Sync) -> Self {
+    pub(crate) fn new(deployment: Deployment) -> Self {
+        let servers = deployment.start();
         Self {
-            url,
-            ttl: Duration::from_millis(ttl_ms),
-            _server: Box::new(server),
+            url: servers.url(),
+            _servers: servers,
         }
     }
 

@@ -1,15 +1,10 @@
 //! The life of a lock through the client: renewal, loss, release, cancellation, re-entry.
 
-use integration_tests::{outages, servers::etcd::EtcdCluster};
+use integration_tests::servers::etcd::EtcdCluster;
 use lock_core::{Error, LockGuard, LostReason};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::*;
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_survive_a_failing_network() {
-    outages::survive(&EtcdCluster::one()).await;
-}
 
 /// How many seconds the lease of a held lock has left, by the server.
 async fn seconds_left(cluster: &EtcdCluster, guard: &LockGuard) -> i64 {

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use integration_tests::{outages, proxy::Proxy, servers::postgres::PostgresServer};
+use integration_tests::{proxy::Proxy, servers::postgres::PostgresServer};
 use lock_core::{DistributedLock, LockClient, Release, StoreErrorKind, Wait};
 use lock_postgres::{PostgresLock, SynchronousCommit};
 use sqlx::Connection;
@@ -231,11 +231,6 @@ async fn restart_within_the_lease(kill: bool) {
     let next = waiter.await.unwrap();
     assert!(next.token() > token);
     next.release().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_survive_a_failing_network() {
-    outages::survive(&*PostgresServer::shared()).await;
 }
 
 /// A server that does not answer: each call ends within its time-out, and all is well again

@@ -1,15 +1,10 @@
 //! Renewal, and what becomes of a lock when it fails.
 
-use integration_tests::{outages, servers::redis::RedisServer};
+use integration_tests::servers::redis::RedisServer;
 use lock_core::{Error, LostReason};
 use tokio::time::{sleep, timeout};
 
 use crate::support::*;
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_survive_a_failing_network() {
-    outages::survive(&RedisServer::start()).await;
-}
 
 /// Each acquisition keeps its own ttl and cadence on a shared client.
 #[tokio::test]

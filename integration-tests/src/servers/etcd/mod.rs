@@ -448,6 +448,13 @@ impl EtcdCluster {
         }
     }
 
+    /// Stops a member as a service manager does (SIGTERM). A leader hands over first.
+    pub fn terminate(&mut self, member: usize) {
+        if let Some(mut process) = self.members[member].process.take() {
+            process.terminate();
+        }
+    }
+
     /// Starts a member again with the data that was on disk, and waits until it answers.
     pub fn restart(&mut self, member: usize) {
         self.restart_without_waiting(member);

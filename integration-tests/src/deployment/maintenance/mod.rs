@@ -1,0 +1,135 @@
+//! Routine maintenance, done with the commands that operators use.
+
+mod cluster;
+mod etcd;
+mod pair;
+mod sentinel;
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+use sqlx::Connection;
+
+use super::{Deployment, Servers};
+use crate::servers::{redis::RedisServer, zookeeper::ZooKeeper};
+
+/// A kind of maintenance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Maintenance {
+    /// SENTINEL FAILOVER, CLUSTER FAILOVER, a Postgres switchover, or etcd's move-leader
+    Failover,
+    /// The Postgres primary becomes read-only and keeps running while the standby is promoted
+    BlueGreen,
+    /// Each server in turn shuts down and starts again with its data
+    RollingRestart,
+    /// One node is removed and an empty one is added
+    ReplaceNode,
+    /// A shard joins the cluster, receives locks, returns them and leaves
+    AddShard,
+    /// A slot migration stops halfway and is completed later
+    InterruptedReshard,
+    /// All nodes restart at new addresses, as pods do
+    NewAddresses,
+    /// etcd's compaction and defragmentation, or VACUUM
+    Defragment,
+}
+
+impl Deployment {
+    /// The maintenance that applies to it.
+    pub fn maintenance(self) -> &'static [Maintenance] {
+        use Maintenance::{
+            AddShard, BlueGreen, Defragment, Failover, InterruptedReshard, NewAddresses,
+            ReplaceNode, RollingRestart,
+        };
+        match self {
+            Self::Redis | Self::Redlock | Self::Zookeeper => &[RollingRestart],
+            Self::Sentinel => &[Failover, RollingRestart, ReplaceNode],
+            Self::Cluster => &[
+                Failover,
+                RollingRestart,
+                ReplaceNode,
+                AddShard,
+                InterruptedReshard,
+                NewAddresses,
+            ],
+            Self::Postgres | Self::Etcd => &[RollingRestart, Defragment],
+            Self::Pair => &[Failover, BlueGreen, RollingRestart, ReplaceNode, Defragment],
+            Self::Etcd3 => &[Failover, RollingRestart, ReplaceNode, Defragment],
+            Self::Sqlite => &[Defragment],
+        }
+    }
+}
+
+/// Called at each intermediate state in which the store has to work, such as with one member down.
+type Checkpoint<'a> = &'a mut dyn FnMut();
+
+impl Servers {
+    /// Restarts every server in turn, keeping its data. Call it outside a runtime.
+    pub fn restart(&mut self) {
+        self.maintain(Maintenance::RollingRestart, 0, &mut || {});
+    }
+
+    /// Does one round of maintenance and returns when the deployment is healthy again. `round` selects the shard or
+    /// member. Call it outside a runtime.
+    ///
+    /// # Panics
+    ///
+    /// When a step fails, or the maintenance does not apply.
+    pub fn maintain(&mut self, maintenance: Maintenance, round: usize, checkpoint: Checkpoint<'_>) {
+        use Maintenance::{Defragment, RollingRestart};
+        match (&mut *self, maintenance) {
+            (Self::Sentinel(watched), _) => sentinel::maintain(watched, maintenance, checkpoint),
+            (Self::Cluster(nodes), _) => cluster::maintain(nodes, maintenance, round, checkpoint),
+            (Self::Pair(pair), _) => pair::maintain(pair, maintenance, checkpoint),
+            (Self::Etcd(members), _) => {
+                block_on(etcd::maintain(members, maintenance, round, checkpoint));
+            }
+            (Self::Redis(server), RollingRestart) => restart(server, &mut || {}),
+            (Self::Redlock(servers), RollingRestart) => {
+                for server in servers {
+                    restart(server, checkpoint);
+                }
+            }
+            (Self::Zookeeper(ensemble), RollingRestart) => restart_ensemble(ensemble, checkpoint),
+            (Self::Postgres(server), RollingRestart) => {
+                server.stop();
+                server.launch();
+            }
+            (Self::Postgres(server), Defragment) => pair::vacuum(server),
+            (Self::Sqlite(_), Defragment) => block_on(async {
+                let mut file = self.connect().await;
+                let done = sqlx::raw_sql("VACUUM").execute(&mut file).await;
+                done.expect("VACUUM runs");
+                file.close().await.expect("the file closes");
+            }),
+            _ => unsupported(maintenance),
+        }
+    }
+}
+
+fn restart(server: &mut RedisServer, while_down: Checkpoint<'_>) {
+    server.terminate();
+    while_down();
+    server.launch();
+}
+
+/// Restarts the leader last, so that there is only one election.
+fn restart_ensemble(ensemble: &mut ZooKeeper, checkpoint: Checkpoint<'_>) {
+    let (leader, size) = (ensemble.leader(), ensemble.addresses().len());
+    for member in (1..=size).map(|offset| (leader + offset) % size) {
+        // It has no orderly shutdown.
+        ensemble.kill(member);
+        checkpoint();
+        ensemble.launch(member);
+    }
+}
+
+fn unsupported(maintenance: Maintenance) -> ! {
+    panic!("{maintenance:?} does not apply to this deployment")
+}
+
+fn block_on(job: impl Future<Output = ()>) {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    let runtime = runtime.worker_threads(1).enable_all().build();
+    runtime.expect("a runtime").block_on(job);
+}
