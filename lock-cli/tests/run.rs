@@ -85,7 +85,7 @@ fn sigterm_comes_a_grace_before_sigkill() {
 #[test]
 fn a_stopped_distlock_does_not_leave_its_command_running() {
     let place = Place::new();
-    let mut first = Running::start(&mut place.run_script("k --ttl 2s", &stubborn("first")));
+    let mut first = Running::start(&mut place.run_script("k --ttl 3s", &stubborn("first")));
     place.text("first");
     let mut second = Running::start(&mut place.run_script("k --wait 60s", "date +%s%N > second"));
     until("a waiter", || place.waiters("k") == 1);
@@ -168,15 +168,17 @@ fn sigkill_of_distlock_ends_its_command_too() {
 #[test]
 fn renewals_go_on_until_the_command_has_ended() {
     let place = Place::new();
-    let script = "trap 'sleep 3; exit 4' TERM; echo > started; while :; do sleep 0.01; done";
-    let mut run = Running::start(&mut place.run_script("k --ttl 1s", script));
+    let script = "trap 'until test -e stop; do sleep 0.01; done; exit 4' TERM;
+        echo > started; while :; do sleep 0.01; done";
+    let mut run = Running::start(&mut place.run_script("k --ttl 3s", script));
     until("the start", || place.path("started").exists());
     run.signal(Signal::TERM);
     let asked = Instant::now();
-    while asked.elapsed() < Duration::from_millis(2500) {
+    while asked.elapsed() < 4 * SECOND {
         assert_eq!(code(&mut place.distlock("run k --no-wait -- true")), 200);
     }
     let mut next = Running::start(&mut place.distlock("run k --wait 60s -- true"));
+    fs::write(place.path("stop"), "").unwrap();
     assert_eq!(run.code(), 4);
     assert_eq!(next.code(), 0);
 }
@@ -328,7 +330,7 @@ fn on_lost_warn_lets_the_command_go_on() {
         "{} release k --force; while ! test -e stop; do sleep 0.01; done; exit 6",
         env!("CARGO_BIN_EXE_distlock")
     );
-    let mut command = place.run_script("k --ttl 1s --on-lost warn", &script);
+    let mut command = place.run_script("k --ttl 3s --on-lost warn", &script);
     let mut run = Running::start(command.stderr(fs::File::create(place.path("err")).unwrap()));
     until("a warning", || {
         read(&place.path("err")).contains("the command continues")
@@ -348,7 +350,7 @@ fn a_command_whose_lock_is_asked_for_goes_on_or_ends() {
     let script = "trap 'echo asked >> asked' TERM; echo on > started;
         while ! test -e stop; do sleep 0.01; done; exit 6";
     for (on_ask, says) in [("warn", "continues"), ("end", "receives SIGTERM")] {
-        let mut command = place.run_script(&format!("k --ttl 1s --on-ask {on_ask}"), script);
+        let mut command = place.run_script(&format!("k --ttl 3s --on-ask {on_ask}"), script);
         let mut run = Running::start(command.stderr(fs::File::create(place.path("err")).unwrap()));
         place.text("started");
         let ask = place
@@ -361,7 +363,7 @@ fn a_command_whose_lock_is_asked_for_goes_on_or_ends() {
             assert_eq!(place.text("asked"), "asked\n");
         }
         // For longer than its lease.
-        std::thread::sleep(std::time::Duration::from_millis(1500));
+        std::thread::sleep(std::time::Duration::from_millis(3500));
         assert!(!run.has_ended() && !place.is_free("k"));
         fs::write(place.path("stop"), "").unwrap();
         assert_eq!(run.code(), 6);

@@ -210,7 +210,7 @@ fn a_job_that_is_stopped_past_its_lease_is_ended() {
     let place = Place::new();
     let mut terminal = Terminal::new(&place);
     let script = "echo $$ > pid; echo started; while :; do date +%s%N >> first; sleep 0.01; done";
-    terminal.line(&format!("distlock run k --ttl 1s -- bash -c '{script}'"));
+    terminal.line(&format!("distlock run k --ttl 3s -- bash -c '{script}'"));
     terminal.expect("started");
     terminal.key('z');
     terminal.expect("Stopped");

@@ -29,7 +29,7 @@ fn text(place: &Place, args: &str) -> String {
 fn a_release_takes_the_token_that_inspect_prints() {
     let place = Place::new();
     let script = "trap 'exit 9' TERM; echo started > started; while :; do sleep 0.01; done";
-    let mut holder = Running::start(&mut place.run_script("k --ttl 2s", script));
+    let mut holder = Running::start(&mut place.run_script("k --ttl 3s", script));
     place.text("started");
     let token = place.inspect("k")["holder"]["token"].as_u64().unwrap();
 
@@ -111,7 +111,7 @@ fn try_leaves_the_lock_held_for_its_ttl() {
     assert!(!place.is_free("k"), "entered and left, but not released");
 
     // A short lease ends by itself.
-    assert_eq!(code(&mut place.distlock("try short --ttl 200ms")), 0);
+    assert_eq!(code(&mut place.distlock("try short --ttl 2s")), 0);
     assert_eq!(code(&mut place.distlock("run short --wait 60s -- true")), 0);
 }
 
