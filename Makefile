@@ -1,9 +1,11 @@
 CARGO ?= cargo
 
-.PHONY: help demo test proofs released load campaign endurance mutants lint features doc bench wear
+DEPLOYMENTS = redis sentinel cluster redlock postgres pair etcd etcd3 zookeeper sqlite
+
+.PHONY: help demo test versions proofs released load campaign maintenance endurance mutants lint features doc bench wear
 
 help: ## what there is to make
-	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 8
+	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 13
 
 demo: ## sell 100 items without and with a lock, then run a rush, on the embedded store
 	$(CARGO) run --features sqlite --example flash_sale
@@ -11,6 +13,10 @@ demo: ## sell 100 items without and with a lock, then run a rush, on the embedde
 test: ## install what the tests need and run them; STORE=redis runs those of one store
 	.ci/packages
 	.ci/test
+
+versions: ## the stores' tests on other servers: REDIS_SERVER=, VALKEY_SERVER=, POSTGRES_BIN=, ETCD_SERVER=
+	.ci/packages
+	.ci/versions
 
 proofs: ## the long tests: short campaigns, planted bugs, the protocol as a model, endurance, the releases
 	.ci/packages
@@ -29,17 +35,26 @@ load: ## 16 processes x 200 runs of one lock, the full size of a test that `test
 	DISTLOCK_TEST_RUNS=200 $(CARGO) test --release -p lock-cli --test queue -- --nocapture
 
 campaign: ## try to break each store for 7 minutes; see docs/reliability.md
-	for store in redis sentinel cluster postgres pair etcd etcd3 zookeeper redlock sqlite; do \
+	for store in $(DEPLOYMENTS); do \
 		$(CARGO) run --release -p integration-tests --bin campaign -- --store $$store --minutes 7 || exit; \
 	done
+
+ROUNDS ?= 50
+
+maintenance: ## ROUNDS=50 of each kind of routine maintenance under load; DEPLOYMENTS=cluster selects
+	.ci/packages
+	$(CARGO) build --workspace --all-features --test connect --bin campaign
+	failed=0; for store in $(DEPLOYMENTS); do \
+		$(or $(CARGO_TARGET_DIR),target)/debug/campaign maintenance --store $$store --rounds $(ROUNDS) || failed=1; \
+	done; exit $$failed
 
 endurance: ## 10,000 dropped acquires, 1,000 pauses and 100,000 names on each store
 	DISTLOCK_TEST_FULL=1 $(CARGO) test --release -p integration-tests --test endurance -- --ignored --test-threads 1 --nocapture
 
-mutants: ## change the code in 1,500 ways, one by one: does a test notice? takes days; see docs/reliability.md
+mutants: ## change the code, one place at a time: does a test notice? takes days; see docs/reliability.md
 	mkdir -p target/mutants
 	-$(CARGO) mutants --package lock-core --output target/mutants/core $(MUTANTS)
-	-for store in redis postgres etcd sqlite; do \
+	-for store in redis postgres etcd sqlite zookeeper; do \
 		$(CARGO) mutants --package lock-$$store --output target/mutants/$$store $(MUTANTS) \
 			--test-package lock-$$store,integration-tests -- --lib --test $$store; \
 	done
