@@ -151,8 +151,12 @@ pub(crate) struct Claim {
     pub(crate) owner: Option<OwnerId>,
 
     /// Acquire a shared (read) lock
-    #[arg(long)]
+    #[arg(short, long)]
     pub(crate) shared: bool,
+
+    /// The default; accepted for compatibility with flock
+    #[arg(short = 'x', short_alias = 'e', long = "exclusive", hide = true, conflicts_with_all = ["shared", "limit"])]
+    _exclusive: bool,
 
     /// Use the lock as a semaphore with this many permits
     #[arg(long, value_name = "NUMBER", conflicts_with = "shared")]
@@ -187,11 +191,11 @@ pub(crate) struct Run {
     pub(crate) claim: Claim,
 
     /// How long to wait in the FIFO queue (default: forever)
-    #[arg(short, long, value_name = "DURATION", value_parser = wait)]
+    #[arg(short, long, alias = "timeout", value_name = "DURATION", value_parser = wait)]
     pub(crate) wait: Option<Wait>,
 
     /// Fail immediately if the lock is busy
-    #[arg(short, long, conflicts_with = "wait")]
+    #[arg(short, long, aliases = ["nonblock", "nonblocking", "nb"], conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 
     /// Terminate the command after this time

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use crate::failure::Kind;
 
 #[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
     /// The store URL, such as `redis://host`, `postgres://host/db` or `sqlite:///path`
     ///

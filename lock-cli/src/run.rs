@@ -15,6 +15,7 @@ use crate::{
     job::{Ended, Job, Policy},
     keyboard::Keyboard,
     nested::OuterLocks,
+    show,
     signals::Signals,
     start::Start,
     store::{self, Store},
@@ -40,6 +41,13 @@ async fn acquire_and_run(
     let key = &args.claim.key;
     let ttl = args.claim.ttl.unwrap_or(store.settings.config.ttl);
     let policy = Policy::new(&args, ttl, store.json);
+    if let (Some(min), Some(max)) = (args.min_hold, args.max_hold)
+        && min > policy.longest_hold().unwrap_or(max)
+    {
+        let [min, max] = [min, max].map(show::rounded);
+        let message = format!("--min-hold is {min}; it must be at most --max-hold, which is {max}");
+        return Err(Failure::new(Kind::Usage, message));
+    }
     let wait = match args.wait {
         Some(wait) => wait,
         None if args.no_wait => Wait::No,

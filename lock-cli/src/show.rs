@@ -1,8 +1,8 @@
 //! Writes results to stdout: tables for people, JSON for programs.
 
 use std::{
+    collections::HashMap,
     io::{self, Write},
-    num::NonZeroU32,
     time::Duration,
 };
 
@@ -114,7 +114,8 @@ pub(crate) fn wants(mode: Mode) -> String {
 }
 
 /// A table of locks. It has a column for limit overrides if there are any.
-pub(crate) fn locks(locks: &[LockInfo], limit: impl Fn(&LockInfo) -> Option<NonZeroU32>) -> String {
+pub(crate) fn locks(locks: &[LockInfo], groups: &HashMap<LockKey, GroupInfo>) -> String {
+    let limit = |info: &LockInfo| groups.get(&info.key)?.limit;
     if locks.is_empty() {
         return "no locks".into();
     }
@@ -133,7 +134,9 @@ pub(crate) fn locks(locks: &[LockInfo], limit: impl Fn(&LockInfo) -> Option<NonZ
         let mut row = vec![name(&info.key)];
         row.extend(match &info.holder {
             Some(holder) => [
-                holder.asker.to_string(),
+                groups
+                    .get(&info.key)
+                    .map_or_else(|| holder.asker.to_string(), members),
                 holder.token.to_string(),
                 rounded(holder.held_for),
                 rounded(holder.remaining),

@@ -113,18 +113,40 @@ fn improve_run(why: &mut Error) {
     let tip = match (why.kind(), why.get(ContextKind::InvalidArg)) {
         (ErrorKind::MissingRequiredArgument, _) => after_dashes("COMMAND"),
         (ErrorKind::UnknownArgument, Some(ContextValue::String(arg))) => {
-            match arg.starts_with('-') {
-                false => after_dashes(arg),
-                true if why.get(ContextKind::SuggestedArg).is_some() => ContextValue::None,
+            if let Some(hint) = instead_of_flock(arg) {
+                why.remove(ContextKind::SuggestedArg);
+                tip(hint.to_owned())
+            } else if !arg.starts_with('-') {
+                after_dashes(arg)
+            } else if why.get(ContextKind::SuggestedArg).is_some() {
+                ContextValue::None
+            } else {
                 // With clap's suggestion, it would be the command.
-                true => tip(format!(
+                tip(format!(
                     "a lock of this name is given as `distlock run -- {arg} -- COMMAND`"
-                )),
+                ))
             }
         }
         _ => return,
     };
     why.insert(ContextKind::Suggested, tip);
+}
+
+/// What to write for an option of flock that distlock does not have.
+fn instead_of_flock(option: &str) -> Option<&'static str> {
+    Some(match option {
+        "-c" | "--command" => "to run a shell command, write `distlock run KEY -- sh -c 'COMMAND'`",
+        "-E" | "--conflict-exit-code" => {
+            "`--accept busy` exits with 0 if the lock is busy, and `--exit-code-base N` with N"
+        }
+        "-u" | "--unlock" => {
+            "`distlock try KEY` leaves a lock held, and `distlock release KEY --token TOKEN` releases it"
+        }
+        "-o" | "--close" | "-F" | "--no-fork" => {
+            "omit it: distlock itself holds and renews the lock while the command runs"
+        }
+        _ => return None,
+    })
 }
 
 /// The exit code base without an option.

@@ -157,7 +157,7 @@ pub(crate) async fn list(prefix: &str, store: &Store) -> Result<i32, Failure> {
         let objects = locks.iter().map(|info| lock_json(info, limit(info)));
         serde_json::Value::from_iter(objects).to_string()
     } else {
-        show::locks(&locks, limit)
+        show::locks(&locks, &groups)
     })?;
     Ok(0)
 }

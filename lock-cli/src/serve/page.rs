@@ -19,13 +19,14 @@ const STYLE: &str = "
     th { text-align: left; font-size: .85rem; color: var(--soft); font-weight: normal; }
     th, td { padding: .35rem .6rem .35rem 0; border-bottom: 1px solid var(--line); vertical-align: top; }
     .n { text-align: right; font-variant-numeric: tabular-nums; white-space: nowrap; }
-    td { overflow-wrap: anywhere; } .key { font-family: ui-monospace, monospace; min-width: 8rem; } button { white-space: nowrap; }
+    td { overflow-wrap: anywhere; } .key { font-family: ui-monospace, monospace; min-width: 8rem; max-width: 22rem; } button { white-space: nowrap; }
     ol, ul { margin: 0; padding-left: 1.4rem; } .trouble { background: #c223; padding: .5rem .8rem; border-left: .3rem solid #c22; }
+    #stale:not([hidden]) ~ main { opacity: .5; }
     small { color: var(--soft); } footer { margin: 2rem 0; color: var(--soft); font-size: .85rem; }
     /* Where the table is too wide, each lock is a paragraph. */
     @media (max-width: 66rem) {
         thead { display: none; } tr { display: block; padding: .6rem 0; border-bottom: 1px solid var(--line); }
-        td { display: block; padding: 0; border: 0; } .key { font-weight: bold; }
+        td { display: block; padding: 0; border: 0; } .key { font-weight: bold; max-width: none; }
         td.n { display: inline-block; margin-right: 1rem; } .n::before, ol::before { color: var(--soft); font-size: .85rem; }
         .n:nth-child(3)::before { content: 'held for '; } .n:nth-child(4)::before { content: 'lease left '; }
         ol::before { content: 'waiting, in order'; margin-left: -1.4rem; }
@@ -42,6 +43,9 @@ pub(super) fn front(seen: &Seen, store: &str, may_release: bool) -> Markup {
             @if may_release {
                 // It leads to a page that asks for the secret.
                 form id="release" action="/release" {}
+            }
+            p #stale .trouble role="alert" hidden {
+                "No connection to " code { "distlock serve" } ". These are the locks as of " time {} "."
             }
             main { (changing(seen, may_release)) }
             footer { a href="/metrics" { "Metrics" } " · " a href="/healthz" { "Health" } }
@@ -85,7 +89,7 @@ pub(super) fn changing(seen: &Seen, may_release: bool) -> Markup {
 
 fn row(info: &LockInfo, group: Option<&GroupInfo>, may_release: bool) -> Markup {
     html! {
-        tr {
+        tr data-key=(info.key) {
             td.key { (name(&info.key)) }
             @match &info.holder {
                 Some(holder) => {
