@@ -1,5 +1,5 @@
-//! An application that gets its store as a parameter: any store in production, the memory store in
-//! tests.
+//! An application that is given its `LockClient`: any store in production, the memory store in tests.
+//! `main` also wraps the store in a decorator.
 //!
 //! `cargo run --example inject`, or with a URL: `… --features sqlite --example inject sqlite:///tmp/locks.db`
 
@@ -13,25 +13,28 @@ use std::{
     time::Duration,
 };
 
-use distlock::{DistributedLock, LockClient};
+use distlock::{
+    LockClient, StoreError,
+    store::{Attempt, Claim, Decorated, Decorator, DistributedLock, async_trait},
+};
 
-/// Sells items from a stock. It uses the contract of a lock, and knows no store.
+/// Sells items from a stock. It does not know which store has its locks.
 struct Shop {
     locks: LockClient,
     stock: AtomicU32,
 }
 
 impl Shop {
-    fn new(store: Arc<dyn DistributedLock>, stock: u32) -> Self {
+    fn new(locks: LockClient, stock: u32) -> Self {
         Self {
-            locks: LockClient::new(store),
+            locks,
             stock: AtomicU32::new(stock),
         }
     }
 
     /// Sells one item; `false` if none is left.
     async fn sell(&self) -> Result<bool, distlock::Error> {
-        let sold = self.locks.run("stock", async |_| {
+        let sold = self.locks.with_lock("stock", async |_| {
             let left = self.stock.load(Relaxed);
             pay().await;
             if left > 0 {
@@ -39,7 +42,7 @@ impl Shop {
             }
             left > 0
         });
-        Ok(sold.await?)
+        sold.await
     }
 }
 
@@ -48,10 +51,30 @@ async fn pay() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }
 
+/// Prints every exclusive grant. All other operations are forwarded unchanged.
+#[derive(Debug)]
+struct Audit;
+
+#[async_trait]
+impl Decorator for Audit {
+    async fn try_acquire(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Attempt, StoreError> {
+        let attempt = store.try_acquire(claim).await?;
+        if let Attempt::Granted(grant) = &attempt {
+            println!("audit: {} granted with token {}", claim.key, grant.token);
+        }
+        Ok(attempt)
+    }
+}
+
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let url = env::args().nth(1).unwrap_or("memory:".to_owned());
-    let shop = Shop::new(distlock::open(&url).await?, 3);
+    let store = Decorated::new(distlock::open(&url).await?, Audit);
+    let shop = Shop::new(LockClient::new(Arc::new(store)), 3);
     while shop.sell().await? {
         println!("sold one, {} left", shop.stock.load(Relaxed));
     }
@@ -60,13 +83,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 #[cfg(test)]
 mod tests {
-    use distlock::MemoryLock;
+    use distlock::testing::TestStore;
 
     use super::*;
 
     #[tokio::test]
     async fn a_stock_is_sold_once() {
-        let shop = Shop::new(Arc::new(MemoryLock::new()), 5);
+        let shop = Shop::new(distlock::connect("memory:").await.unwrap(), 5);
         let sales = futures_util::future::join_all((0..20).map(|_| shop.sell())).await;
         let sold = sales.into_iter().filter(|sale| matches!(sale, Ok(true)));
         assert_eq!(sold.count(), 5);
@@ -74,18 +97,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_sale_waits_for_the_lock() {
-        let store = MemoryLock::new();
-        let shop = Shop::new(Arc::new(store.handle()), 1);
-        let stocktaking = LockClient::new(Arc::new(store));
-        let guard = stocktaking.acquire("stock").await.unwrap();
-
-        let sale = shop.sell();
-        tokio::pin!(sale);
-        let early = tokio::time::timeout(Duration::from_millis(50), &mut sale).await;
-        assert!(early.is_err(), "sold during stocktaking");
-
-        guard.release().await.unwrap();
-        assert!(sale.await.unwrap());
+    async fn a_sale_whose_lock_is_lost_takes_no_item() {
+        let store = TestStore::new();
+        let shop = Shop::new(store.client(), 1);
+        let (sale, ()) = tokio::join!(biased; shop.sell(), store.lose("stock"));
+        assert!(matches!(sale, Err(distlock::Error::Lost { .. })));
+        assert_eq!(shop.stock.load(Relaxed), 1);
     }
 }

@@ -49,8 +49,8 @@
 //! }
 //! ```
 //!
-//! If the closure returns a `Result`, [`LockClient::run_fallible`] merges lock errors into its error
-//! type.
+//! [`LockClient::with_lock`] does the same but fails with a plain [`Error`], which suits `?` with your
+//! own error type. Without async, use [`blocking`].
 //!
 //! # Choosing a store
 //!
@@ -243,6 +243,7 @@
 // docs.rs shows which feature an item needs; that takes a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+pub mod blocking;
 mod connect;
 #[cfg(feature = "config")]
 mod settings;
@@ -279,6 +280,10 @@ mod pages {
     struct Concepts;
     #[doc = include_str!("../docs/recipes.md")]
     struct Recipes;
+    #[doc = include_str!("../docs/integration.md")]
+    struct Integration;
+    #[doc = include_str!("../docs/testing.md")]
+    struct Testing;
     #[doc = include_str!("../docs/operating.md")]
     struct Operating;
     #[cfg(feature = "config")]

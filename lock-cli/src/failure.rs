@@ -229,20 +229,7 @@ fn holder(busy: Busy) -> Option<Holder> {
 /// The error with its causes, without repetitions.
 pub(crate) fn with_causes(error: &Error) -> String {
     let causes = iter::successors(error.source(), |cause| (*cause).source());
-    causes.fold(error.to_string(), |text, cause| {
-        let cause = cause.to_string();
-        // The driver of Postgres appends a line number of the server's source.
-        let words = cause.trim_end_matches(|c: char| c.is_ascii_digit());
-        let words = words.strip_suffix(" at line ").unwrap_or(&cause);
-        let last = text.rsplit(": ").next().unwrap_or(&text);
-        let repeats = words
-            .trim_end_matches(')')
-            .ends_with(last.trim_end_matches(')'));
-        match text.contains(words) || repeats {
-            true => text,
-            false => format!("{text}: {words}"),
-        }
-    })
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
 #[cfg(test)]

@@ -17,6 +17,8 @@ use crate::{
 /// * [`run`](Self::run) and [`run_fallible`](Self::run_fallible) hold the lock while a closure
 ///   runs.
 /// * [`run_spawned`](Self::run_spawned) finishes the work even if the caller is dropped.
+/// * [`with`](Self::with) and [`with_spawned`](Self::with_spawned) do the same, and fail with a
+///   plain [`Error`].
 /// * [`run_once`](Self::run_once) skips the work if the lock is busy.
 ///
 /// # Examples
@@ -239,6 +241,8 @@ impl Acquire {
     /// Acquires the lock, runs `work` and releases the lock. Cancels the work if the lock is lost.
     ///
     /// Commit database transactions inside `work`, so that the next holder sees their changes.
+    /// Write `work` as an async closure, `async |guard| { .. }`: the compiler rejects
+    /// `|guard| async { .. }` as "not general enough".
     ///
     /// # Examples
     ///

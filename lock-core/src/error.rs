@@ -1,26 +1,24 @@
 //! The errors of the client and of the stores.
 
-use std::{convert::Infallible, error::Error as StdError, fmt, sync::Arc, time::Duration};
+use std::{convert::Infallible, error::Error as StdError, fmt, iter, sync::Arc, time::Duration};
 
 use crate::{Busy, Fenced, InvalidKey, InvalidTtl, LockKey, LostReason};
 
 /// An error from a [`LockClient`](crate::LockClient) or a [`LockGuard`](crate::LockGuard).
 ///
-/// Match on the variants, which are stable, rather than on messages.
-#[derive(Debug, thiserror::Error)]
+/// Match on the variants, which are stable, rather than on messages. A message is complete, so
+/// [`source`](StdError::source) returns only causes that it does not already name.
+#[derive(Debug)]
 #[non_exhaustive]
 pub enum Error {
     /// The key is invalid. Nothing was sent.
-    #[error("the lock key cannot be used: {0}")]
-    InvalidKey(#[from] InvalidKey),
+    InvalidKey(InvalidKey),
     /// A setting or a combination of settings is invalid. Nothing was sent.
-    #[error("invalid configuration: {what}")]
     InvalidConfig {
         /// The setting, its value and the allowed values.
         what: String,
     },
     /// The lock is not available, and the call did not wait.
-    #[error("lock {key} is busy{}", describe(Some(busy)))]
     Busy {
         /// The lock's key.
         key: LockKey,
@@ -28,7 +26,6 @@ pub enum Error {
         busy: Box<Busy>,
     },
     /// The wait elapsed before the lock was granted.
-    #[error("timed out waiting for lock {key} after {waited:.3?}{}", describe(busy.as_deref()))]
     Timeout {
         /// The lock's key.
         key: LockKey,
@@ -38,7 +35,6 @@ pub enum Error {
         busy: Option<Box<Busy>>,
     },
     /// The client can no longer prove that it holds the lock.
-    #[error("lock {key} is lost: {reason}")]
     Lost {
         /// The lock's key.
         key: LockKey,
@@ -46,20 +42,17 @@ pub enum Error {
         reason: LostReason,
     },
     /// A fence has accepted a newer ticket for the lock. Nothing was written.
-    #[error(transparent)]
-    Fenced(#[from] Fenced),
+    Fenced(Fenced),
     /// The owner holds a shared lock and requested an upgrade or more permits, but it blocks a
     /// waiter ahead in the queue.
     ///
     /// The owner keeps what it holds. Release the lock and acquire it again.
-    #[error("lock {key} cannot be granted: a waiter ahead needs this owner to release it first")]
     Deadlock {
         /// The lock's key.
         key: LockKey,
     },
     /// The owner's hold count has reached [`max_holds`](crate::LockClientBuilder::max_holds). Its
     /// existing holds are unaffected.
-    #[error("lock {key} already has {limit} holds of this owner, which is the limit")]
     TooManyHolds {
         /// The lock's key.
         key: LockKey,
@@ -67,7 +60,6 @@ pub enum Error {
         limit: u32,
     },
     /// The store failed; the request may or may not have taken effect.
-    #[error("cannot {operation}{}: {source}", .key.as_ref().map(|key| format!(" lock {key}")).unwrap_or_default())]
     Store {
         /// The operation that failed, such as `acquire`.
         operation: &'static str,
@@ -77,7 +69,6 @@ pub enum Error {
         source: StoreError,
     },
     /// The client is draining or shut down, or was inherited by a forked child.
-    #[error("the lock client is closed")]
     Closed,
 }
 
@@ -110,6 +101,70 @@ impl Error {
     }
 }
 
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InvalidKey(error) => write!(f, "the lock key cannot be used: {error}"),
+            Self::InvalidConfig { what } => write!(f, "invalid configuration: {what}"),
+            Self::Busy { key, busy } => write!(f, "lock {key} is busy{}", describe(Some(busy))),
+            Self::Timeout { key, waited, busy } => {
+                let holder = describe(busy.as_deref());
+                write!(
+                    f,
+                    "timed out waiting for lock {key} after {waited:.3?}{holder}"
+                )
+            }
+            Self::Lost { key, reason } => write!(f, "lock {key} is lost: {reason}"),
+            Self::Fenced(error) => error.fmt(f),
+            Self::Deadlock { key } => write!(
+                f,
+                "lock {key} cannot be granted: a waiter ahead needs this owner to release it first"
+            ),
+            Self::TooManyHolds { key, limit } => write!(
+                f,
+                "lock {key} already has {limit} holds of this owner, which is the limit"
+            ),
+            Self::Store {
+                operation,
+                key: Some(key),
+                source,
+            } => write!(f, "cannot {operation} lock {key}: {source}"),
+            Self::Store {
+                operation, source, ..
+            } => write!(f, "cannot {operation}: {source}"),
+            Self::Closed => f.write_str("the lock client is closed"),
+        }
+    }
+}
+
+impl StdError for Error {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        let error = self.store_error()?;
+        let causes = || iter::successors(error.source(), |cause| (*cause).source());
+        if is_named(&causes().last()?.to_string(), &error.message) {
+            return None;
+        }
+        // Drivers repeat a cause in each of its wrappers.
+        causes().find(|cause| {
+            let text = cause.to_string();
+            let repeats = |inner: &dyn StdError| text.contains(&inner.to_string());
+            !is_named(&text, &error.message) && !cause.source().is_some_and(repeats)
+        })
+    }
+}
+
+/// Whether `message` already says what `cause` does. A driver may put an error code before the server's words, and
+/// sqlx puts a line number of the server's source after them.
+fn is_named(cause: &str, message: &str) -> bool {
+    let words = cause.trim_end_matches(|c: char| c.is_ascii_digit());
+    let words = words.strip_suffix(" at line ").unwrap_or(cause);
+    let last = message.rsplit(": ").next().unwrap_or(message);
+    message.contains(words)
+        || words
+            .trim_end_matches(')')
+            .ends_with(last.trim_end_matches(')'))
+}
+
 /// `, held by NAME for 3s; its lease ends in 27s unless it is renewed`.
 fn describe(busy: Option<&Busy>) -> String {
     match busy.and_then(|busy| busy.holder.as_ref()) {
@@ -118,6 +173,18 @@ fn describe(busy: Option<&Busy>) -> String {
             holder.asker, holder.held_for, holder.remaining
         ),
         None => String::new(),
+    }
+}
+
+impl From<InvalidKey> for Error {
+    fn from(error: InvalidKey) -> Self {
+        Self::InvalidKey(error)
+    }
+}
+
+impl From<Fenced> for Error {
+    fn from(error: Fenced) -> Self {
+        Self::Fenced(error)
     }
 }
 
@@ -137,8 +204,9 @@ impl From<Infallible> for Error {
 
 /// An error from [`Acquire::run`](crate::Acquire::run) and related methods.
 ///
-/// `?` converts it to [`Error`], which discards the result of work that finished too late.
-#[derive(Debug, thiserror::Error)]
+/// `?` converts it to [`Error`], which discards the result of work that finished too late. If you
+/// do not need that result, [`Acquire::with`](crate::Acquire::with) returns [`Error`] directly.
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError<T> {
     /// The lock was not acquired, so the work never started.
@@ -154,6 +222,25 @@ pub enum RunError<T> {
         /// The work's result, if it finished anyway.
         finished: Option<T>,
     },
+}
+
+/// Omits the work's result, so that this is an error type whatever the work returns.
+impl<T> fmt::Debug for RunError<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotAcquired(error) => f.debug_tuple("NotAcquired").field(error).finish(),
+            Self::Lost {
+                key,
+                reason,
+                finished,
+            } => f
+                .debug_struct("Lost")
+                .field("key", key)
+                .field("reason", reason)
+                .field("finished", &finished.as_ref().map(|_| ..))
+                .finish(),
+        }
+    }
 }
 
 impl<T> From<RunError<T>> for Error {

@@ -1,10 +1,54 @@
-//! Fallible work under a lock, with one error type for the lock and the work.
+//! The forms of `run` whose errors suit `?` in an application.
+
+use std::sync::Arc;
 
 use crate::{
     Acquire, AcquireAll, Error, GuardSet, LockClient, LockGuard, LockKey, Result, RunError,
 };
 
 impl LockClient {
+    /// Like [`run`](Self::run), but fails with [`Error`], so that `?` works with any error type
+    /// that wraps it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use lock_core::{Error, LockClient};
+    /// #[derive(Debug, thiserror::Error)]
+    /// enum ShopError {
+    ///     #[error(transparent)]
+    ///     Lock(#[from] Error),
+    ///     #[error("the stock cannot be read")]
+    ///     Stock(#[from] std::io::Error),
+    /// }
+    ///
+    /// async fn stock(locks: &LockClient) -> Result<u32, ShopError> {
+    ///     // The lock's error, then the work's.
+    ///     let left = locks.with_lock("stock", async |_| read_stock().await).await??;
+    ///     Ok(left)
+    /// }
+    /// # async fn read_stock() -> std::io::Result<u32> { Ok(3) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Acquire::with`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`Acquire::run`].
+    pub async fn with_lock<K, T>(
+        &self,
+        key: K,
+        work: impl AsyncFnOnce(&LockGuard) -> T,
+    ) -> Result<T>
+    where
+        K: TryInto<LockKey>,
+        Error: From<K::Error>,
+    {
+        self.lock(key).with(work).await
+    }
+
     /// Like [`run`](Self::run), but for work that returns a [`Result`], so that one `?` handles
     /// lock errors and the work's errors.
     ///
@@ -46,6 +90,45 @@ impl LockClient {
 }
 
 impl Acquire {
+    /// Like [`run`](Self::run), but fails with [`Error`].
+    ///
+    /// See [`LockClient::with_lock`] for an example.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error from [`acquire`](Self::acquire), or [`Error::Lost`] if the lock was lost before
+    /// the release.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`run`](Self::run).
+    pub async fn with<T>(self, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T> {
+        Ok(self.run(work).await?)
+    }
+
+    /// Like [`run_spawned`](Self::run_spawned), but fails with [`Error`].
+    ///
+    /// # Errors
+    ///
+    /// Same as [`with`](Self::with).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the work panics.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`run_spawned`](Self::run_spawned).
+    pub async fn with_spawned<F>(
+        self,
+        work: impl FnOnce(Arc<LockGuard>) -> F + Send + 'static,
+    ) -> Result<F::Output>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        Ok(self.run_spawned(work).await?)
+    }
+
     /// Like [`run`](Self::run), but for work that returns a [`Result`].
     ///
     /// See [`LockClient::run_fallible`] for an example.
@@ -68,6 +151,45 @@ impl Acquire {
 }
 
 impl AcquireAll {
+    /// Like [`run`](Self::run), but fails with [`Error`].
+    ///
+    /// See [`LockClient::with_lock`] for an example.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error from [`acquire`](Self::acquire), or [`Error::Lost`] if any lock was lost before
+    /// the release.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`run`](Self::run).
+    pub async fn with<T>(self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<T> {
+        Ok(self.run(work).await?)
+    }
+
+    /// Like [`run_spawned`](Self::run_spawned), but fails with [`Error`].
+    ///
+    /// # Errors
+    ///
+    /// Same as [`with`](Self::with).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the work panics.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`run_spawned`](Self::run_spawned).
+    pub async fn with_spawned<F>(
+        self,
+        work: impl FnOnce(Arc<GuardSet>) -> F + Send + 'static,
+    ) -> Result<F::Output>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        Ok(self.run_spawned(work).await?)
+    }
+
     /// Like [`run`](Self::run), but for work that returns a [`Result`].
     ///
     /// # Errors
@@ -98,7 +220,7 @@ fn flatten<T, E: From<Error>>(done: Result<Result<T, E>, RunError<Result<T, E>>>
 
 #[cfg(test)]
 mod tests {
-    use std::{io, sync::Arc};
+    use std::io;
 
     use super::*;
     use crate::{LostReason, MemoryLock};

@@ -5,7 +5,7 @@
 //!
 //! * To acquire locks, start with [`LockClient`]. [`Acquire`] configures one acquisition,
 //!   [`LockGuard`] represents a held lock, and [`Owner`] makes locks reentrant.
-//! * To test code that uses locks, use [`MemoryLock`], an in-memory store, and [`ManualClock`].
+//! * To test code that uses locks, use [`MemoryLock`], an in-memory store, or [`testing`].
 //! * To add a store, implement [`DistributedLock`] with the types in [`store`](mod@store), and run
 //!   the `conformance` suite.
 
@@ -25,6 +25,7 @@ mod clock;
 mod compete;
 #[cfg(feature = "conformance")]
 pub mod conformance;
+mod decorator;
 mod error;
 mod fallible;
 mod fence;
@@ -53,6 +54,7 @@ mod several;
 mod sharing;
 mod shutdown;
 pub mod store;
+pub mod testing;
 mod ticket;
 mod token;
 mod ttl;

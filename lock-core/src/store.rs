@@ -14,7 +14,8 @@
 
 use std::{fmt, num::NonZeroU32, sync::Arc};
 
-use async_trait::async_trait;
+#[doc(no_inline)]
+pub use async_trait::async_trait;
 
 use crate::{
     Busy, Capabilities, FencingToken, Finding, GroupInfo, LockInfo, LockKey, LockPage, Mode,
@@ -24,6 +25,7 @@ use crate::{
 pub use crate::{
     answer::{Attempt, Grant, Membership, Release, Renewal, SharedAttempt, SharedRenewal},
     claim::Claim,
+    decorator::{Decorated, Decorator},
     id::HoldId,
     mode::admitted,
 };
@@ -33,7 +35,7 @@ pub use crate::{
 /// Applications use [`LockClient`](crate::LockClient), which adds waiting, retries, renewal and
 /// cleanup. A store decides only what must be atomic: who holds a lock, until when, with which
 /// token, and who is next. The conformance suite (feature `conformance`) checks that a store
-/// upholds distlock's guarantees.
+/// upholds distlock's guarantees. To wrap an existing store, implement [`Decorator`] instead.
 ///
 /// # Cancel safety
 ///

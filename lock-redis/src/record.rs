@@ -353,6 +353,8 @@ pub(crate) fn int(value: &Value) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::{prelude::*, test_runner::RngSeed};
+
     use super::*;
 
     fn names(key: &str) -> Vec<String> {
@@ -412,5 +414,38 @@ mod tests {
         assert_eq!(text(&Value::BulkString("a".into())), Some("a"));
         assert_eq!(text(&Value::BulkString(vec![0xff])), None);
         assert_eq!(text(&Value::Int(1)), None);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_key_name_leads_back_to_its_lock(name in "([%{}:*a\u{e9} ]|%7B|%25|\\}:queue){1,12}") {
+            let key = LockKey::new(name).unwrap();
+            let stored = format!("p:{{{}}}:claim", tag(&key));
+            prop_assert_eq!(lock_of("p", stored.as_bytes()), Some((key, Part::Claim)));
+        }
+
+        #[test]
+        fn a_claim_reads_back_and_a_damaged_one_does_not_panic(
+            label in "\\PC{1,20}",
+            reason in proptest::option::of("\\PC{1,20}"),
+            token in 1_u64..,
+            cut in any::<prop::sample::Index>(),
+            junk in "[\\n,0-9a\u{e9}+-]{0,6}",
+        ) {
+            let holder = Asker::new(Some(label), "host".to_owned(), 7).unwrap();
+            let request = reason.as_ref().map(|it| format!("\n{it}")).unwrap_or_default();
+            let stored = format!("-{0}\n{0}\n{token}\n5\n{1}{request}", OwnerId::GROUP, asker(&holder, true));
+            let read = Claimed::read(&stored).unwrap().holder(5, Duration::ZERO).unwrap();
+            prop_assert_eq!((&*read.asker, read.token.as_u64()), (&holder, token));
+            prop_assert_eq!(read.revocation.as_deref(), reason.as_deref());
+
+            let (head, tail) = stored.split_at(stored.floor_char_boundary(cut.index(stored.len())));
+            for damaged in [head.to_owned(), format!("{head}{junk}{tail}")] {
+                Claimed::read(&damaged);
+                Waiting::read(&damaged);
+            }
+        }
     }
 }

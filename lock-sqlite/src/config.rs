@@ -90,10 +90,7 @@ impl SqliteLockBuilder {
     /// Returns a permanent [`StoreError`] that names the invalid part.
     pub fn from_url(url: &str) -> Result<Self, StoreError> {
         // The URL may be meant for another store, and contain a secret.
-        let shown = url
-            .split(['?', '#'])
-            .next()
-            .filter(|url| !url.contains('@'));
+        let shown = url.split(['?', '#']).next().filter(|_| !url.contains('@'));
         let shown = shown.unwrap_or("sqlite:…");
         let wrong = |what: String| StoreError::permanent(format!("store URL {shown:?}: {what}"));
         let parsed = Url::parse(url).map_err(|why| wrong(why.to_string()))?;

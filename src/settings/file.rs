@@ -1,12 +1,18 @@
 //! Reading a file of settings.
 
-use std::{fmt, fs, io::ErrorKind, path::Path};
+use std::{
+    collections::HashMap,
+    fmt, fs,
+    io::{self, ErrorKind, Read},
+    path::Path,
+};
 
 use config::{Config, File, FileFormat, Map, Value, ValueKind};
 use serde::{
     Deserialize, Deserializer,
     de::{IgnoredAny, MapAccess, Visitor},
 };
+use yaml_rust2::{Event, parser::Parser};
 
 use super::{
     check::Problem,
@@ -14,6 +20,12 @@ use super::{
     load::invalid,
 };
 use crate::Result;
+
+/// The size limit of a file, also after YAML aliases are expanded.
+const MAX_BYTES: usize = 1 << 20;
+
+/// The nesting limit for YAML. The parsers of the other formats have their own.
+const MAX_DEPTH: usize = 32;
 
 /// Reads the values of a file; `None` if it is missing and not required.
 pub(super) fn read(path: &Path, required: bool) -> Result<Option<Map<String, Value>>> {
@@ -30,12 +42,15 @@ pub(super) fn read(path: &Path, required: bool) -> Result<Option<Map<String, Val
         }
     };
     let unreadable = |why: &str| invalid(format!("{} cannot be read: {why}", path.display()));
-    let bytes = match fs::read(path) {
+    let bytes = match read_limited(path) {
         Ok(bytes) => bytes,
         Err(why) if why.kind() == ErrorKind::NotFound && !required => return Ok(None),
         Err(why) => return Err(unreadable(&why.to_string())),
     };
     let text = decode(&bytes).map_err(unreadable)?;
+    if format == FileFormat::Yaml {
+        check_yaml(text).map_err(unreadable)?;
+    }
     let values = Config::builder()
         .add_source(File::from_str(text, format))
         .build()
@@ -52,6 +67,50 @@ pub(super) fn read(path: &Path, required: bool) -> Result<Option<Map<String, Val
     }
     .map_err(|why| invalid(format!("{why} (in {})", path.display())))?;
     Ok(Some(values))
+}
+
+fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let file = fs::File::open(path)?;
+    file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > MAX_BYTES {
+        return Err(io::Error::other("it is larger than 1 MiB"));
+    }
+    Ok(bytes)
+}
+
+/// Refuses YAML that would exhaust the stack or memory: the loader recurses, and copies what an alias names.
+/// Syntax errors are left to it.
+fn check_yaml(text: &str) -> Result<(), &'static str> {
+    let mut parser = Parser::new_from_str(text);
+    // The anchor of each open collection and the size before it, and the size of each anchored node.
+    let (mut open, mut anchored) = (Vec::new(), HashMap::new());
+    let mut size = 0;
+    while let Ok((event, _)) = parser.next_token() {
+        match event {
+            Event::StreamEnd => break,
+            Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
+                open.push((anchor, size));
+                size += 1;
+            }
+            Event::SequenceEnd | Event::MappingEnd => {
+                anchored.extend(open.pop().map(|(anchor, before)| (anchor, size - before)));
+            }
+            Event::Scalar(value, _, anchor, _) => {
+                anchored.insert(anchor, value.len().max(1));
+                size += value.len().max(1);
+            }
+            Event::Alias(anchor) => size += anchored.get(&anchor).unwrap_or(&1),
+            _ => {}
+        }
+        if open.len() > MAX_DEPTH {
+            return Err("it is nested more than 32 levels deep");
+        }
+        if size > MAX_BYTES {
+            return Err("it is larger than 1 MiB once its aliases are expanded");
+        }
+    }
+    Ok(())
 }
 
 /// Decodes a file. Editors on Windows put a byte order mark before the text, or write UTF-16.

@@ -392,5 +392,12 @@ fn with_origin(key: &str, what: &str, origins: &Origins) -> Error {
 }
 
 pub(super) fn invalid(what: impl Into<String>) -> Error {
-    Error::InvalidConfig { what: what.into() }
+    /// How much of each end of a message is kept. Between them is a value that is far too long.
+    const KEPT: usize = 400;
+    let mut what = what.into();
+    if what.len() > 2 * KEPT {
+        let middle = what.floor_char_boundary(KEPT)..what.ceil_char_boundary(what.len() - KEPT);
+        what.replace_range(middle, "…");
+    }
+    Error::InvalidConfig { what }
 }

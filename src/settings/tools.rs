@@ -208,11 +208,14 @@ fn flat(values: &Map<String, Value>) -> BTreeMap<String, String> {
     for (name, value) in values {
         match &value.kind {
             ValueKind::Table(section) => {
-                let section = section.iter();
+                let section = section
+                    .iter()
+                    .filter(|(_, value)| value.kind != ValueKind::Nil);
                 flat.extend(
                     section.map(|(key, value)| (format!("{name}.{key}"), value.to_string())),
                 );
             }
+            ValueKind::Nil => {}
             _ => drop(flat.insert(name.clone(), value.to_string())),
         }
     }

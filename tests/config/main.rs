@@ -2,9 +2,11 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod limits;
 mod secrets;
 mod sources;
 mod stores;
+mod urls;
 
 use std::{fs, path::PathBuf};
 

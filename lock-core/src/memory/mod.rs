@@ -46,6 +46,8 @@ use crate::{
 pub struct MemoryLock {
     shared: Arc<Shared>,
     closed: AtomicBool,
+    /// Shared with this handle's dedicated ones.
+    unreachable: Arc<AtomicBool>,
 }
 
 impl Default for MemoryLock {
@@ -68,6 +70,7 @@ impl MemoryLock {
                 state: Mutex::default(),
             }),
             closed: AtomicBool::new(false),
+            unreachable: Arc::default(),
         }
     }
 
@@ -76,12 +79,32 @@ impl MemoryLock {
         Self {
             shared: self.shared.clone(),
             closed: AtomicBool::new(false),
+            unreachable: Arc::default(),
         }
+    }
+
+    /// Another handle that is reachable whenever this one is.
+    pub(crate) fn linked_handle(&self) -> Self {
+        Self {
+            unreachable: self.unreachable.clone(),
+            ..self.handle()
+        }
+    }
+
+    /// Simulates a network outage: while `reachable` is false, requests fail with a transient error.
+    ///
+    /// This affects clients that use this handle, including their renewals, but not other
+    /// [handles](Self::handle).
+    pub fn set_reachable(&self, reachable: bool) {
+        self.unreachable.store(!reachable, Ordering::Release);
     }
 
     fn state(&self) -> Result<(parking_lot::MutexGuard<'_, State>, Moment), StoreError> {
         if self.closed.load(Ordering::Acquire) {
             return Err(StoreError::closed());
+        }
+        if self.unreachable.load(Ordering::Acquire) {
+            return Err(StoreError::transient("the store is set to unreachable"));
         }
         let state = self.shared.state.lock();
         let now = self.shared.clock.now();
@@ -170,10 +193,8 @@ struct Waiting<'a>(&'a MemoryLock, &'a Claim);
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         let Self(store, claim) = self;
-        if let Ok((mut state, now)) = store.state()
-            && let Some(lock) = state.locks.get_mut(&claim.key)
-        {
-            lock.stopped_waiting(claim, now);
+        if let Some(lock) = store.shared.state.lock().locks.get_mut(&claim.key) {
+            lock.stopped_waiting(claim, store.shared.clock.now());
         }
     }
 }
@@ -321,7 +342,7 @@ impl DistributedLock for MemoryLock {
     }
 
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
-        Ok(Arc::new(self.handle()))
+        Ok(Arc::new(self.linked_handle()))
     }
 
     async fn close(&self) -> Result<(), StoreError> {

@@ -145,6 +145,27 @@ impl Watchdog {
         agenda.locks().filter(is_own).cloned().collect()
     }
 
+    /// All locks of the client.
+    pub(crate) fn locks(&self) -> Vec<Arc<Held>> {
+        self.shared.agenda.lock().locks().cloned().collect()
+    }
+
+    /// Returns when no withdrawal is in flight or due.
+    pub(crate) async fn caught_up(&self) {
+        loop {
+            let answered = self.shared.answered.notified();
+            if !self
+                .shared
+                .agenda
+                .lock()
+                .is_withdrawing(self.shared.clock.now())
+            {
+                return;
+            }
+            answered.await;
+        }
+    }
+
     /// Returns when every withdrawal is confirmed by the store, or given up.
     pub(crate) async fn withdrawn(&self) {
         loop {

@@ -1,0 +1,110 @@
+//! The blocking API on every store.
+
+#![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
+
+use std::{
+    process::Command,
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    thread,
+    time::Duration,
+};
+
+use distlock::{LockClient, RunError, blocking::Block};
+use integration_tests::{claims::PATIENCE, deployment::Deployment, test_deployments};
+use tokio::runtime::Builder;
+
+test_deployments! {
+    calls_work_without_async, except Sentinel | Cluster | Pair | Etcd3: "the store's other deployments run the same tasks";
+}
+
+const TTL: Duration = Duration::from_secs(4);
+
+/// One test, so that the cases share the servers and wait at the same time.
+fn calls_work_without_async(deployment: Deployment) {
+    let servers = deployment.start();
+    let url = servers.url();
+    let locks = &distlock::connect(&url).block().unwrap();
+    thread::scope(|scope| {
+        scope.spawn(|| work_that_blocks_keeps_its_lock(locks));
+        scope.spawn(|| a_loss_during_the_work_is_reported(locks));
+        calls_work_inside_any_runtime(&url);
+        threads_share_a_client(locks);
+        // ZooKeeper's client library has one timer thread per process, which a fork does not copy.
+        if deployment != Deployment::Zookeeper {
+            let forked = Command::new(env!("CARGO_BIN_EXE_forking"))
+                .arg(&url)
+                .status();
+            assert!(forked.unwrap().success());
+        }
+    });
+}
+
+fn calls_work_inside_any_runtime(url: &str) {
+    let url = url.to_owned();
+    let cycle = move || {
+        let locks = distlock::connect(&url).block().unwrap();
+        // More than a task's budget of 128 operations.
+        for _ in 0..40 {
+            locks
+                .read("inside")
+                .block()
+                .unwrap()
+                .release()
+                .block()
+                .unwrap();
+        }
+        drop(locks.lock("inside").block().unwrap());
+    };
+    let single = Builder::new_current_thread().build().unwrap();
+    single.block_on(async { cycle() });
+    let pool = Builder::new_multi_thread()
+        .worker_threads(1)
+        .build()
+        .unwrap();
+    let in_task = cycle.clone();
+    pool.block_on(pool.spawn(async move { in_task() })).unwrap();
+    pool.block_on(pool.spawn_blocking(cycle)).unwrap();
+}
+
+fn threads_share_a_client(locks: &LockClient) {
+    let counter = AtomicU32::new(0);
+    let increment = || {
+        let turn = locks.lock("counter").wait(PATIENCE).with(async |_| {
+            let value = counter.load(Relaxed);
+            thread::yield_now();
+            counter.store(value + 1, Relaxed);
+        });
+        turn.block().unwrap();
+    };
+    thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| (0..5).for_each(|_| increment()));
+        }
+    });
+    assert_eq!(counter.into_inner(), 40);
+}
+
+fn work_that_blocks_keeps_its_lock(locks: &LockClient) {
+    let work = locks.lock("long").ttl(TTL).with(async |guard| {
+        thread::sleep(TTL * 5 / 2);
+        let own = Builder::new_current_thread().build().unwrap();
+        own.block_on(async { locks.with_lock("nested", async |_| ()).block() })
+            .unwrap();
+        guard.is_held()
+    });
+    assert!(work.block().unwrap());
+}
+
+fn a_loss_during_the_work_is_reported(locks: &LockClient) {
+    let work = locks.lock("lost").ttl(TTL).run(async |guard| {
+        assert!(locks.force_release("lost", None).block().unwrap());
+        guard.lost().block();
+        guard.is_held()
+    });
+    let result = work.block();
+    let finished = Some(false);
+    assert!(
+        matches!(&result, Err(RunError::Lost { finished: it, .. }) if *it == finished),
+        "{result:?}"
+    );
+}

@@ -1,0 +1,350 @@
+//! Wrapping a store to change some of its operations.
+
+use std::{fmt, num::NonZeroU32, slice, sync::Arc};
+
+use async_trait::async_trait;
+
+use crate::{
+    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
+    LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
+    SharedRenewal, StoreError,
+};
+
+/// Behavior added around a store, such as auditing or fault injection.
+///
+/// Each method receives the wrapped store and by default forwards to it, so you override only what
+/// you need. Prefer this to implementing [`DistributedLock`] on a wrapper: that trait's defaults do
+/// not forward, so such a wrapper silently loses shared locks, batching and failover detection.
+///
+/// # Examples
+///
+/// ```
+/// use std::sync::Arc;
+/// use lock_core::{LockClient, MemoryLock, StoreError, store::*};
+///
+/// /// Logs every exclusive grant.
+/// #[derive(Debug)]
+/// struct Audit;
+///
+/// #[async_trait]
+/// impl Decorator for Audit {
+///     async fn try_acquire(
+///         &self,
+///         store: &dyn DistributedLock,
+///         claim: &Claim,
+///     ) -> Result<Attempt, StoreError> {
+///         let attempt = store.try_acquire(claim).await?;
+///         if let Attempt::Granted(grant) = &attempt {
+///             println!("{} granted with token {}", claim.key, grant.token);
+///         }
+///         Ok(attempt)
+///     }
+/// }
+///
+/// let store = Decorated::new(Arc::new(MemoryLock::new()), Audit);
+/// let locks = LockClient::new(Arc::new(store));
+/// ```
+#[async_trait]
+pub trait Decorator: fmt::Debug + Send + Sync + 'static {
+    /// Wraps [`DistributedLock::capabilities`].
+    fn capabilities(&self, store: &dyn DistributedLock) -> Capabilities {
+        store.capabilities()
+    }
+
+    /// Wraps [`DistributedLock::try_acquire`].
+    async fn try_acquire(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Attempt, StoreError> {
+        store.try_acquire(claim).await
+    }
+
+    /// Wraps [`DistributedLock::try_acquire_shared`].
+    async fn try_acquire_shared(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedAttempt, StoreError> {
+        store.try_acquire_shared(claim, mode).await
+    }
+
+    /// Wraps [`DistributedLock::try_acquire_above`].
+    async fn try_acquire_above(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+        mode: Mode,
+        token: FencingToken,
+    ) -> Result<SharedAttempt, StoreError> {
+        store.try_acquire_above(claim, mode, token).await
+    }
+
+    /// Wraps [`DistributedLock::renew_all`]. Every exclusive renewal comes here, also a single one.
+    async fn renew_all(
+        &self,
+        store: &dyn DistributedLock,
+        claims: &[Claim],
+    ) -> Vec<Result<Renewal, StoreError>> {
+        store.renew_all(claims).await
+    }
+
+    /// Wraps [`DistributedLock::renew_shared`].
+    async fn renew_shared(
+        &self,
+        store: &dyn DistributedLock,
+        claims: &[(Claim, Mode)],
+    ) -> Vec<Result<SharedRenewal, StoreError>> {
+        store.renew_shared(claims).await
+    }
+
+    /// Wraps [`DistributedLock::release`].
+    async fn release(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Release, StoreError> {
+        store.release(claim).await
+    }
+
+    /// Wraps [`DistributedLock::release_shared`].
+    async fn release_shared(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Release, StoreError> {
+        store.release_shared(claim).await
+    }
+
+    /// Wraps [`DistributedLock::wait`].
+    async fn wait(&self, store: &dyn DistributedLock, claim: &Claim, busy: &Busy) {
+        store.wait(claim, busy).await
+    }
+
+    /// Wraps [`DistributedLock::inspect`].
+    async fn inspect(
+        &self,
+        store: &dyn DistributedLock,
+        key: &LockKey,
+    ) -> Result<Option<LockInfo>, StoreError> {
+        store.inspect(key).await
+    }
+
+    /// Wraps [`DistributedLock::inspect_group`].
+    async fn inspect_group(
+        &self,
+        store: &dyn DistributedLock,
+        key: &LockKey,
+    ) -> Result<GroupInfo, StoreError> {
+        store.inspect_group(key).await
+    }
+
+    /// Wraps [`DistributedLock::list`].
+    async fn list(
+        &self,
+        store: &dyn DistributedLock,
+        prefix: &str,
+        page: Page,
+    ) -> Result<LockPage, StoreError> {
+        store.list(prefix, page).await
+    }
+
+    /// Wraps [`DistributedLock::force_release`].
+    async fn force_release(
+        &self,
+        store: &dyn DistributedLock,
+        key: &LockKey,
+        token: Option<FencingToken>,
+    ) -> Result<bool, StoreError> {
+        store.force_release(key, token).await
+    }
+
+    /// Wraps [`DistributedLock::request_release`].
+    async fn request_release(
+        &self,
+        store: &dyn DistributedLock,
+        key: &LockKey,
+        token: Option<FencingToken>,
+        reason: &str,
+    ) -> Result<bool, StoreError> {
+        store.request_release(key, token, reason).await
+    }
+
+    /// Wraps [`DistributedLock::remove_member`].
+    async fn remove_member(
+        &self,
+        store: &dyn DistributedLock,
+        key: &LockKey,
+        owner: OwnerId,
+    ) -> Result<bool, StoreError> {
+        store.remove_member(key, owner).await
+    }
+
+    /// Wraps [`DistributedLock::set_limit`].
+    async fn set_limit(
+        &self,
+        store: &dyn DistributedLock,
+        key: &LockKey,
+        limit: Option<NonZeroU32>,
+    ) -> Result<(), StoreError> {
+        store.set_limit(key, limit).await
+    }
+
+    /// Wraps [`DistributedLock::examine`].
+    async fn examine(&self, store: &dyn DistributedLock) -> Result<Vec<Finding>, StoreError> {
+        store.examine().await
+    }
+
+    /// Wraps [`DistributedLock::server_changed`].
+    async fn server_changed(&self, store: &dyn DistributedLock) {
+        store.server_changed().await
+    }
+
+    /// Wraps [`DistributedLock::close`].
+    async fn close(&self, store: &dyn DistributedLock) -> Result<(), StoreError> {
+        store.close().await
+    }
+}
+
+/// A store whose operations pass through a [`Decorator`].
+///
+/// The watchdog's [dedicated](DistributedLock::dedicated) handle shares the decorator, so that also
+/// sees background renewals and releases.
+#[derive(Debug)]
+pub struct Decorated<D> {
+    store: Arc<dyn DistributedLock>,
+    decorator: Arc<D>,
+}
+
+impl<D: Decorator> Decorated<D> {
+    /// Wraps `store`. See [`Decorator`] for an example.
+    pub fn new(store: Arc<dyn DistributedLock>, decorator: D) -> Self {
+        let decorator = Arc::new(decorator);
+        Self { store, decorator }
+    }
+
+    /// Returns the decorator.
+    pub fn decorator(&self) -> &D {
+        &self.decorator
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl<D: Decorator> DistributedLock for Decorated<D> {
+    fn capabilities(&self) -> Capabilities {
+        self.decorator.capabilities(&*self.store)
+    }
+
+    async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
+        Ok(Arc::new(Self {
+            store: self.store.dedicated().await?,
+            decorator: self.decorator.clone(),
+        }))
+    }
+
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        let renewal = self.renew_all(slice::from_ref(claim)).await.pop();
+        renewal.unwrap_or_else(|| Err(StoreError::transient("the renewal has no result")))
+    }
+
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        self.decorator.try_acquire(&*self.store, claim).await
+    }
+
+    async fn try_acquire_shared(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedAttempt, StoreError> {
+        self.decorator
+            .try_acquire_shared(&*self.store, claim, mode)
+            .await
+    }
+
+    async fn try_acquire_above(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        token: FencingToken,
+    ) -> Result<SharedAttempt, StoreError> {
+        self.decorator
+            .try_acquire_above(&*self.store, claim, mode, token)
+            .await
+    }
+
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        self.decorator.renew_all(&*self.store, claims).await
+    }
+
+    async fn renew_shared(
+        &self,
+        claims: &[(Claim, Mode)],
+    ) -> Vec<Result<SharedRenewal, StoreError>> {
+        self.decorator.renew_shared(&*self.store, claims).await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.decorator.release(&*self.store, claim).await
+    }
+
+    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.decorator.release_shared(&*self.store, claim).await
+    }
+
+    async fn wait(&self, claim: &Claim, busy: &Busy) {
+        self.decorator.wait(&*self.store, claim, busy).await
+    }
+
+    async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
+        self.decorator.inspect(&*self.store, key).await
+    }
+
+    async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
+        self.decorator.inspect_group(&*self.store, key).await
+    }
+
+    async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
+        self.decorator.list(&*self.store, prefix, page).await
+    }
+
+    async fn force_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+    ) -> Result<bool, StoreError> {
+        self.decorator.force_release(&*self.store, key, token).await
+    }
+
+    async fn request_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+        reason: &str,
+    ) -> Result<bool, StoreError> {
+        self.decorator
+            .request_release(&*self.store, key, token, reason)
+            .await
+    }
+
+    async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
+        self.decorator.remove_member(&*self.store, key, owner).await
+    }
+
+    async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
+        self.decorator.set_limit(&*self.store, key, limit).await
+    }
+
+    async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
+        self.decorator.examine(&*self.store).await
+    }
+
+    async fn server_changed(&self) {
+        self.decorator.server_changed(&*self.store).await
+    }
+
+    async fn close(&self) -> Result<(), StoreError> {
+        self.decorator.close(&*self.store).await
+    }
+}

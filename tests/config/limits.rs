@@ -1,0 +1,68 @@
+//! Files that are too large or too deep.
+
+use crate::*;
+
+#[test]
+fn a_file_beyond_a_limit_is_refused_in_a_short_message() {
+    let aliases =
+        (1..10).map(|n| format!("a{n}: &a{n} [{}]\n", format!("*a{}, ", n - 1).repeat(9)));
+    let aliases = format!("a0: &a0 x\n{}", aliases.collect::<String>());
+    let value = |bytes| format!("url = 'memory:'\nttl = '{}'", "x".repeat(bytes));
+    let label = format!("url = 'memory:'\nlabel = '{}'", "x".repeat(500_000));
+    for (name, text, expected) in [
+        ("big.toml", value(5_000_000), "larger than 1 MiB"),
+        ("long.toml", value(500_000), "ttl"),
+        ("label.toml", label, "label"),
+        (
+            "key.toml",
+            format!("{} = 1", "k".repeat(500_000)),
+            "key.toml",
+        ),
+        (
+            "deep.yaml",
+            format!("a:\n{}x", "- ".repeat(50_000)),
+            "32 levels",
+        ),
+        (
+            "flow.yaml",
+            format!("a: {}", "[".repeat(50_000)),
+            "flow.yaml",
+        ),
+        ("aliases.yaml", aliases, "aliases are expanded"),
+        ("deep.json", "[".repeat(50_000), "deep.json"),
+        (
+            "deep.toml",
+            format!("a = {}", "[".repeat(50_000)),
+            "deep.toml",
+        ),
+        (
+            "dotted.toml",
+            format!("{}a = 1", "a.".repeat(50_000)),
+            "dotted.toml",
+        ),
+    ] {
+        let message = why(load(name, &text));
+        assert!(message.len() < 1000, "{name}: {} bytes", message.len());
+        assert!(message.contains(expected), "{message}");
+    }
+}
+
+#[test]
+fn aliases_within_the_limit_work() {
+    let config = load("a.yaml", "url: 'memory:'\nttl: &time 9s\nwait: *time\n").unwrap();
+    assert_eq!(config.wait, config.ttl.into());
+}
+
+#[cfg(feature = "redis")]
+#[test]
+fn an_empty_value_is_shown_as_its_default() {
+    let folder = Folder::new();
+    let file = folder.write("a.yaml", "url: redis://h\nprefix:\n");
+    let in_force = LockConfig::loader()
+        .file(file)
+        .load_store()
+        .unwrap()
+        .in_force;
+    let prefix = in_force.iter().find(|it| it.key == "prefix").unwrap();
+    assert_eq!(prefix.value, "distlock");
+}

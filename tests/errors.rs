@@ -1,0 +1,87 @@
+//! Errors and futures fit the usual libraries of an application.
+
+#![allow(clippy::unwrap_used)]
+
+use axum::{Router, extract::State, http::StatusCode, routing::post};
+use distlock::{Error, LockClient, Wait};
+
+struct NotDebug;
+
+#[derive(Debug, thiserror::Error)]
+enum AppError {
+    #[error(transparent)]
+    Lock(#[from] Error),
+}
+
+#[tokio::test]
+async fn the_question_mark_works_with_anyhow_and_thiserror_in_a_task() {
+    async fn with_anyhow(locks: LockClient) -> anyhow::Result<usize> {
+        let name = String::from("borrowed");
+        let NotDebug = locks.run("k", async |_| NotDebug).await?;
+        Ok(locks.with_lock("k", async |_| name.as_str()).await?.len())
+    }
+    async fn with_thiserror(locks: LockClient) -> Result<u8, AppError> {
+        let one = locks.lock("k").with_spawned(|_| async { 1 }).await?;
+        Ok(one + locks.lock_all(["a", "b"]).with(async |_| 2).await?)
+    }
+    let locks = distlock::connect("memory:").await.unwrap();
+    assert_eq!(
+        tokio::spawn(with_anyhow(locks.clone()))
+            .await
+            .unwrap()
+            .unwrap(),
+        8
+    );
+    assert_eq!(
+        tokio::spawn(with_thiserror(locks)).await.unwrap().unwrap(),
+        3
+    );
+}
+
+#[tokio::test]
+async fn a_handler_can_tell_a_busy_lock_by_downcasting() {
+    async fn sell(locks: &LockClient) -> anyhow::Result<()> {
+        Ok(locks.lock("k").wait(Wait::No).with(async |_| ()).await?)
+    }
+    async fn buy(State(locks): State<LockClient>) -> StatusCode {
+        match sell(&locks).await {
+            Ok(()) => StatusCode::OK,
+            Err(error) if error.downcast_ref().is_some_and(Error::is_retryable) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            Err(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+    let locks = distlock::connect("memory:").await.unwrap();
+    let _: Router = Router::new()
+        .route("/", post(buy))
+        .with_state(locks.clone());
+    let _held = locks.acquire("k").await.unwrap();
+    assert_eq!(buy(State(locks)).await, StatusCode::SERVICE_UNAVAILABLE);
+}
+
+#[tokio::test]
+async fn a_chain_names_each_cause_once() {
+    let chain = |error: Error| format!("{:#}", anyhow::Error::from(error));
+    let locks = distlock::connect("memory:").await.unwrap();
+    let empty = chain(locks.acquire("").await.unwrap_err());
+    assert_eq!(empty.matches("empty").count(), 1, "{empty}");
+
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("sqlite://{}/missing/l.db", directory.path().display());
+    let missing = chain(distlock::connect(&url).await.unwrap_err());
+    let mut parts: Vec<_> = missing.split(": ").collect();
+    let count = parts.len();
+    parts.sort_unstable();
+    parts.dedup();
+    assert_eq!(parts.len(), count, "{missing}");
+
+    let source = distlock::StoreError::transient("no connection").with_source("reset by peer");
+    let (operation, key) = ("connect", None);
+    let hidden = chain(Error::Store {
+        operation,
+        key,
+        source,
+    });
+    assert_eq!(hidden, "cannot connect: no connection: reset by peer");
+}
