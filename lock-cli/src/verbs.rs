@@ -38,7 +38,8 @@ async fn take(
         Some(owner) => owner,
         None => outer_locks.owner_of(&claim.key, client).await?,
     };
-    let ttl = claim.ttl.unwrap_or(DEFAULT_TTL);
+    let longest = client.capabilities().max_ttl.as_duration();
+    let ttl = claim.ttl.unwrap_or(DEFAULT_TTL.min(longest));
     let acquire = claim.acquire(client, owner).ttl(ttl);
     let guard = acquire.manual_renewal().try_acquire().await?;
     let taken = show::Taken {

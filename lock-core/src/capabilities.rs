@@ -18,6 +18,9 @@ pub struct Capabilities {
     pub min_ttl: Ttl,
     /// The maximum TTL. A longer one is rejected.
     pub max_ttl: Ttl,
+    /// The setting that determines [`max_ttl`](Self::max_ttl), for error messages.
+    #[serde(skip)]
+    pub max_ttl_setting: Option<&'static str>,
     /// The source of fencing tokens.
     pub tokens: TokenSource,
     /// The failures that a granted lock survives.
@@ -49,6 +52,7 @@ impl Capabilities {
             fairness: Fairness::Fifo,
             min_ttl: MIN_TTL,
             max_ttl: Ttl::MAX,
+            max_ttl_setting: None,
             tokens,
             durability,
             sharing: Sharing::default(),

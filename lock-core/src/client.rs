@@ -103,6 +103,7 @@ pub(crate) struct Inner {
     pub(crate) metrics: Arc<Metrics>,
     /// The store's longest lease.
     pub(crate) max_ttl: Ttl,
+    max_ttl_setting: Option<&'static str>,
     pub(crate) lifecycle: Lifecycle,
 }
 
@@ -112,10 +113,19 @@ impl Inner {
         if ttl <= self.max_ttl {
             return Ok(());
         }
-        let [ttl, longest] = [ttl, self.max_ttl].map(Ttl::as_duration);
+        let (ttl, longest) = (ttl.as_duration(), self.describe_max_ttl());
         Err(Error::InvalidConfig {
-            what: format!("ttl is {ttl:?}; on this store it must be at most {longest:?}"),
+            what: format!("ttl is {ttl:?}; on this store it must be at most {longest}"),
         })
+    }
+
+    /// The store's longest lease, and the setting that raises it.
+    pub(crate) fn describe_max_ttl(&self) -> String {
+        let longest = self.max_ttl.as_duration();
+        match self.max_ttl_setting {
+            Some(setting) => format!("{longest:?} (limited by {setting})"),
+            None => format!("{longest:?}"),
+        }
     }
 
     /// Refuses a call from the phase `until` on.
@@ -274,10 +284,14 @@ impl LockClient {
     pub(crate) fn with(
         store: Arc<dyn DistributedLock>,
         clock: Arc<dyn Clock>,
-        options: Options,
+        mut options: Options,
         asker: Asker,
     ) -> Self {
         let capabilities = store.capabilities();
+        // The defaults work on every store, even one whose longest lease is shorter.
+        if options.ttl == Options::default().ttl && options.renew_every.is_none() {
+            options.ttl = options.ttl.min(capabilities.max_ttl.as_duration());
+        }
         let metrics = Arc::new(Metrics::new(
             capabilities.store,
             asker.label(),
@@ -304,6 +318,7 @@ impl LockClient {
                 in_order: capabilities.in_order,
                 random_ids: RandomIds::default(),
                 max_ttl: capabilities.max_ttl,
+                max_ttl_setting: capabilities.max_ttl_setting,
                 lifecycle: Lifecycle::default(),
             }),
         }

@@ -103,7 +103,8 @@ impl AcquireOptions {
                 "min_hold is {min:?}; it must be at most max_hold, {max:?}"
             )),
             _ if min > longest_lease => invalid(format!(
-                "min_hold is {min:?}; it must be at most this store's longest lease, {longest_lease:?}"
+                "min_hold is {min:?}; it must be at most this store's longest lease, {}",
+                inner.describe_max_ttl()
             )),
             _ => Ok(Some(Ttl::new(min)?)),
         }
