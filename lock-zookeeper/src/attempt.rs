@@ -8,12 +8,14 @@ use zookeeper_client::{Client, CreateMode, Error};
 
 use crate::{
     claims::{ClaimNode, WaitFor},
+    clock,
     entry::{Entered, Entering},
-    error::store_error,
-    queue::{Queue, read},
+    error::{repeat_if_disconnected, store_error},
+    foreign,
+    queue::{Children, Queue, read},
     record::{Data, Entries, Node, claim_path, lock_path, node_path, to_bytes},
     store::Shared,
-    view::{holder_from, read_data, token},
+    view::{read_data, token},
 };
 
 /// How many members of a group are read to describe it in a refusal.
@@ -29,6 +31,22 @@ pub(crate) enum OwnNode {
 impl Shared {
     /// One attempt in any mode, for a lock that others may share.
     pub(crate) async fn attempt(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<Result<Membership, Busy>, StoreError> {
+        let outcome = repeat_if_disconnected(|| self.attempt_once(claim, mode)).await;
+        if outcome.as_ref().is_err_and(|error| !error.is_transient()) {
+            // The caller will not try again, so the claim must not stay in the queue.
+            let id = claim_path(&lock_path(&self.root, &claim.key), claim);
+            if self.claims.get(&id).is_some_and(|node| !node.is_held) {
+                Box::pin(self.release(claim)).await.ok();
+            }
+        }
+        outcome
+    }
+
+    async fn attempt_once(
         &self,
         claim: &Claim,
         mode: Mode,
@@ -54,6 +72,9 @@ impl Shared {
                     (claim_node, false, queue)
                 }
             };
+            if !claim_node.is_held {
+                foreign::check(&claim_node.session, &lock, &queue).await?;
+            }
             let is_there = queue.has(claim_node.name());
             if queue.is_held_by(claim_node.name()) && !self.outlasts_lease(&claim_node, claim) {
                 self.take_over(claim, mode, &id, &lock).await?;
@@ -118,7 +139,7 @@ impl Shared {
         Entering {
             claim: claim.clone(),
             mode,
-            data: self.renewed(claim, &node.data),
+            data: self.renewed(claim, &node),
             node,
             queue,
             moves_from: None,
@@ -136,11 +157,15 @@ impl Shared {
         if let Some(claim_node) = self.claims.get(id) {
             return Ok(OwnNode::Existing(claim_node));
         }
-        let session = self
-            .sessions
-            .for_lease(self.granted(claim).as_duration())
-            .await?;
-        let may_have_two_nodes = self.claims.request(id, &session);
+        let (lease, path) = (self.granted(claim).as_duration(), node_path(id, mode));
+        // Only the session of an earlier request is sure to see whether that has created a node.
+        let earlier = self.claims.slot(id);
+        let slot = match earlier.filter(|slot| self.sessions.outlasts(&slot.session, lease)) {
+            Some(slot) => slot,
+            None => self.sessions.reserve(lease, &path).await?,
+        };
+        let session = slot.session.clone();
+        let may_have_two_nodes = self.claims.request(id, &slot);
         if may_have_two_nodes {
             // The session may use another member than before.
             session.sync("/").await.map_err(store_error)?;
@@ -150,7 +175,7 @@ impl Shared {
                 if let Some((data, stat)) = read_data(&session, &path).await?
                     && stat.ephemeral_owner == session.session_id().0
                 {
-                    let claim_node = ClaimNode::new(session, path, data, &stat);
+                    let claim_node = ClaimNode::new(slot, path, data, &stat);
                     self.claims
                         .put(id, claim_node.clone(), self.sessions.runtime());
                     return Ok(OwnNode::Existing(claim_node));
@@ -161,28 +186,37 @@ impl Shared {
             ttl: self.granted(claim).as_millis(),
             asker: claim.asker.clone(),
             revocation: None,
+            waited: None,
         };
         let options = CreateMode::EphemeralSequential.with_acls(self.sessions.acls());
-        let (path, bytes) = (node_path(id, mode), to_bytes(&data));
+        let bytes = to_bytes(&data);
         // Claims of this process that may enter together share a later read instead.
         let lists = mode.is_exclusive() || !self.claims.has_others(lock, id);
+        let sent = clock::now();
         let (created, others) = loop {
             // Both are sent at the same time, and executed in this order.
             let created = session.create(&path, &bytes, &options);
             let others = OptionFuture::from(lists.then(|| session.get_children(lock)));
             match join(created, others).await {
                 (Err(Error::NoNode), _) => self.create_lock(&session, lock).await?,
+                (Err(error @ (Error::NoAuth | Error::InvalidAcl)), _) if !may_have_two_nodes => {
+                    self.claims.remove(id);
+                    return Err(store_error(error));
+                }
                 (created, others) => break (created.map_err(store_error)?, others),
             }
         };
         let (stat, sequence) = created;
-        let mut claim_node = ClaimNode::new(session, format!("{path}{sequence}"), data, &stat);
+        self.clock.observe(sent, stat.ctime);
+        let mut claim_node = ClaimNode::new(slot, format!("{path}{sequence}"), data, &stat);
         claim_node.may_have_two_nodes = may_have_two_nodes;
         self.claims
             .put(id, claim_node.clone(), self.sessions.runtime());
         let others = others.transpose().map_err(store_error)?;
-        let others = others.filter(|(_, lock)| lock.data_length == 0);
-        let queue = others.map(|(names, lock)| Queue::new(names, &Entries::default(), &lock));
+        let others = others.map(|(names, lock)| (Children::new(names), lock));
+        let others =
+            others.filter(|(children, lock)| lock.data_length == 0 && children.is_ordered());
+        let queue = others.map(|(children, lock)| Queue::new(children, &Entries::default(), &lock));
         Ok(OwnNode::Created(claim_node, queue.map(Arc::new)))
     }
 
@@ -195,7 +229,7 @@ impl Shared {
         queue: &Queue,
         is_new: bool,
     ) -> Result<Option<Entered>, StoreError> {
-        let data = self.renewed(claim, &claim_node.data);
+        let data = self.renewed(claim, claim_node);
         let version = match is_new {
             true => claim_node.version,
             false => {
@@ -237,7 +271,9 @@ impl Shared {
         let Some((position, before)) = queue.position(claim) else {
             return Ok(None);
         };
-        let Some(holder) = holder_from(&claim_node.session, lock, queue, MEMBERS_READ).await?
+        let Some(holder) = self
+            .holder_from(&claim_node.session, lock, queue, MEMBERS_READ)
+            .await?
         else {
             return Ok(None);
         };
@@ -291,6 +327,7 @@ pub(crate) async fn downgrade(
     let Some((_, stat)) = read_data(session, &format!("{lock}/{}", holders[0].name)).await? else {
         return Ok(false);
     };
+    queue.check_writable(lock)?;
     let mut modes = queue.modes.clone();
     modes.retain(|name, _| holders.iter().any(|node| node.name == *name));
     modes.extend(permits(mode).map(|permits| (own.name.clone(), permits)));
@@ -300,10 +337,15 @@ pub(crate) async fn downgrade(
         nodes: holders.iter().map(|node| node.name.clone()).collect(),
         modes,
     };
-    let written = session.set_data(lock, &to_bytes(&entries), Some(queue.version));
-    match written.await {
+    // The version alone does not tell this lock's node from a later one with the same path.
+    let mut change = session.new_multi_writer();
+    let changed = change
+        .add_check_version(&format!("{lock}/{}", own.name), -1)
+        .and_then(|()| change.add_set_data(lock, &to_bytes(&entries), Some(queue.version)));
+    changed.map_err(store_error)?;
+    match change.commit().await.map_err(Error::from) {
         // The queue has changed: it must be read again.
-        Ok(_) | Err(Error::BadVersion | Error::NoNode) => Ok(false),
+        Ok(_) | Err(Error::BadVersion | Error::NoNode | Error::RuntimeInconsistent) => Ok(false),
         Err(why) => Err(store_error(why)),
     }
 }

@@ -19,7 +19,7 @@ use tokio::{
 };
 use zookeeper_client::{Client, Error, Stat};
 
-use crate::{queue, record::Data};
+use crate::{queue, record::Data, session::Slot};
 
 /// The claims of a store, by the paths of their nodes without the sequence numbers.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ pub(crate) struct Claims(Mutex<BTreeMap<String, Entry>>);
 #[derive(Debug)]
 enum Entry {
     /// A node was requested through this session; it is unknown whether it exists.
-    Requested(Client),
+    Requested(Arc<Slot>),
     Exists(Box<ClaimNode>),
 }
 
@@ -36,6 +36,7 @@ enum Entry {
 #[derive(Clone, Debug)]
 pub(crate) struct ClaimNode {
     pub(crate) session: Client,
+    pub(crate) slot: Arc<Slot>,
     pub(crate) path: String,
     pub(crate) data: Data,
     /// The version of the data that this process has written; a later one has a release request.
@@ -55,6 +56,8 @@ pub(crate) struct ClaimNode {
     pub(crate) wait_for: Option<WaitFor>,
     /// The versions of the lock when that was decided.
     pub(crate) seen: Versions,
+    /// When this process created or found it.
+    pub(crate) since: Instant,
     ends: Instant,
     /// Notified when `ends` is earlier than before.
     shortened: Arc<Notify>,
@@ -83,9 +86,10 @@ impl ClaimNode {
         self.path.rsplit('/').next().unwrap_or_default()
     }
 
-    pub(crate) fn new(session: Client, path: String, data: Data, stat: &Stat) -> Self {
+    pub(crate) fn new(slot: Arc<Slot>, path: String, data: Data, stat: &Stat) -> Self {
         Self {
-            session,
+            session: slot.session.clone(),
+            slot,
             path,
             data,
             version: stat.version,
@@ -97,6 +101,7 @@ impl ClaimNode {
             may_have_two_nodes: false,
             wait_for: None,
             seen: Versions::default(),
+            since: Instant::now(),
             ends: Instant::now() + CLAIM_WINDOW,
             shortened: Arc::default(),
             waiting: 0,
@@ -125,18 +130,18 @@ impl Drop for Entry {
 
 impl Claims {
     /// Records that a node is about to be requested through a session. Returns whether one was requested before.
-    pub(crate) fn request(&self, id: &str, session: &Client) -> bool {
-        let requested = Entry::Requested(session.clone());
+    pub(crate) fn request(&self, id: &str, slot: &Arc<Slot>) -> bool {
+        let requested = Entry::Requested(slot.clone());
         self.0.lock().insert(id.to_owned(), requested).is_some()
     }
 
-    /// The session through which a claim's node was requested, if it is alive.
-    pub(crate) fn session(&self, id: &str) -> Option<Client> {
-        let session = match self.0.lock().get(id)? {
-            Entry::Requested(session) => session.clone(),
-            Entry::Exists(claim_node) => claim_node.session.clone(),
+    /// The slot for which a claim's node was requested, if its session is alive.
+    pub(crate) fn slot(&self, id: &str) -> Option<Arc<Slot>> {
+        let slot = match self.0.lock().get(id)? {
+            Entry::Requested(slot) => slot.clone(),
+            Entry::Exists(claim_node) => claim_node.slot.clone(),
         };
-        (!session.state().is_terminated()).then_some(session)
+        (!slot.session.state().is_terminated()).then_some(slot)
     }
 
     /// The claim's node, if its session is alive.
@@ -181,7 +186,7 @@ impl Claims {
 
     /// Makes room for a node in a longer session. The old one stays until its own lease ends, at the latest.
     pub(crate) fn replace(&self, id: &str, old: ClaimNode, runtime: &Handle) {
-        self.request(id, &old.session);
+        self.request(id, &old.slot);
         runtime.spawn(async move {
             sleep(old.ends.saturating_duration_since(Instant::now())).await;
             old.delete().await;

@@ -213,13 +213,13 @@ impl ZooKeeperLockBuilder {
         })
     }
 
-    /// The members, as zookeeper-client reads them.
-    pub(crate) fn addresses(&self) -> String {
+    /// A member, as zookeeper-client reads it.
+    pub(crate) fn address(&self, member: &str) -> String {
         #[cfg(feature = "tls")]
         if self.tls.is_some() {
-            return format!("tcp+tls://{}", self.members.join(",tcp+tls://"));
+            return format!("tcp+tls://{member}");
         }
-        self.members.join(",")
+        member.to_owned()
     }
 
     /// The path of the node that all locks are below.

@@ -105,6 +105,7 @@ async fn write(
     let (Some(one), Some(first)) = (claims.first(), holders.first()) else {
         return Ok(Vec::new());
     };
+    queue.check_writable(lock)?;
     let first_path = format!("{lock}/{}", first.name);
     let Some((theirs, stat)) = read_data(session, &first_path).await? else {
         return Ok(Vec::new());

@@ -1,5 +1,7 @@
 //! ZooKeeper's errors as errors of the contract.
 
+use std::error::Error as _;
+
 use lock_core::{StoreError, StoreErrorKind};
 use zookeeper_client::Error;
 
@@ -25,7 +27,24 @@ pub(crate) fn store_error(why: Error) -> StoreError {
     StoreError::new(kind, format!("ZooKeeper: {why}{hint}")).with_source(why)
 }
 
-/// A node below that of a lock, with data that distlock did not write.
-pub(crate) fn foreign(path: &str) -> StoreError {
-    StoreError::permanent(format!("the node {path} is not that of a lock"))
+/// Runs an idempotent operation, and again whenever its connection breaks. The client holds new requests back until
+/// it has reconnected; the caller sets the time limit.
+pub(crate) async fn repeat_if_disconnected<T, F>(
+    mut operation: impl FnMut() -> F,
+) -> Result<T, StoreError>
+where
+    F: Future<Output = Result<T, StoreError>>,
+{
+    loop {
+        match operation().await {
+            Err(error) if is_disconnection(&error) => {}
+            outcome => return outcome,
+        }
+    }
+}
+
+/// The client reports I/O errors and silent connections as `Custom` (`serve_session` in its source).
+fn is_disconnection(error: &StoreError) -> bool {
+    let source = error.source().and_then(|source| source.downcast_ref());
+    matches!(source, Some(Error::ConnectionLoss | Error::Custom(_)))
 }

@@ -1,6 +1,6 @@
 //! Locks that several owners hold together.
 
-use std::{collections::HashMap, num::NonZeroU32, time::Duration};
+use std::{collections::HashMap, num::NonZeroU32};
 
 use futures_util::future::join_all;
 use lock_core::{
@@ -12,8 +12,9 @@ use zookeeper_client::{CreateMode, Error};
 use crate::{
     attempt::downgrade,
     error::store_error,
+    foreign,
     queue::read,
-    record::{LIMIT, Node, claim_path, lock_path, since},
+    record::{LIMIT, Node, claim_path, lock_path},
     store::{Shared, remove},
     view::{read_data, token},
 };
@@ -60,14 +61,17 @@ impl Shared {
         let lock = lock_path(&self.root, key);
         loop {
             let queue = read(&session, &lock).await.map_err(store_error)?;
+            if queue.owner().is_none() {
+                foreign::check(&session, &lock, &queue).await?;
+            }
             let nodes = queue.holders().iter().chain(queue.waiters());
             let found = nodes.map(async |node: &Node| {
                 let found = read_data(&session, &format!("{lock}/{}", node.name)).await?;
                 let Some((data, stat)) = found else {
                     return Ok::<_, StoreError>(None);
                 };
-                let left = Duration::from_millis(data.ttl).saturating_sub(since(stat.mtime));
-                let seen = (data.asker, since(stat.ctime), left);
+                let (age, left) = (self.age(&data, &stat), self.remaining(&data, &stat));
+                let seen = (data.asker, age, left);
                 Ok(Some((node.name.clone(), seen)))
             });
             let found = join_all(found).await.into_iter();

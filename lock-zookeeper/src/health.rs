@@ -1,57 +1,241 @@
 //! How the ensemble is set up, and what that means for the guarantees.
 
-use lock_core::{Capabilities, Durability, Finding, Sharing, StoreError, TokenSource};
-use zookeeper_client::{Client, Error};
+use std::{sync::Arc, time::Duration};
 
-use crate::error::store_error;
+use futures_util::future::{join_all, try_join_all};
+use lock_core::{Capabilities, Durability, Finding, Sharing, StoreError, TokenSource, Ttl};
+use zookeeper_client::{Acl, AuthId, Client, Error, Permission};
 
-/// How many members vote; `None` when the user may not ask.
-async fn voters(session: &Client) -> Result<Option<usize>, StoreError> {
+use crate::{
+    ensemble::Member,
+    error::store_error,
+    foreign,
+    queue::read,
+    session::{Sessions, USUAL_LEASE},
+};
+
+/// What one member reports about the ensemble and the node of the prefix.
+pub(crate) struct Setup {
+    /// The IDs of the voting members: none for a standalone server, and `None` if the user may not ask.
+    voters: Option<Vec<u64>>,
+    access: Finding,
+}
+
+impl Setup {
+    /// Fails if the locks belong to another user.
+    pub(crate) async fn read(sessions: &Arc<Sessions>, root: &str) -> Result<Self, StoreError> {
+        let session = sessions.any().await?;
+        Ok(Self {
+            voters: voters(&session).await?,
+            access: access(&session, root, sessions.has_user()).await?,
+        })
+    }
+
+    /// What the store guarantees as it is set up now.
+    pub(crate) fn capabilities(self, sessions: &Sessions) -> Capabilities {
+        let durability = match self.voters.map(|voters| voters.len()) {
+            Some(0..3) => Durability::Disk,
+            _ => Durability::Replicated,
+        };
+        let mut capabilities = Capabilities::new("zookeeper", TokenSource::Revision, durability);
+        capabilities.sharing = Sharing::Full;
+        // Ending a lease takes a request, so much shorter ones make no sense.
+        capabilities.min_ttl = Ttl::new(Duration::from_secs(1)).unwrap_or(Ttl::MAX);
+        capabilities.max_ttl = Ttl::new(max_ttl(sessions)).unwrap_or(Ttl::MAX);
+        capabilities.max_ttl_setting = Some("ZooKeeper's maxSessionTimeout");
+        capabilities.warn([self.access]);
+        capabilities
+    }
+
+    /// The findings for an operator. This contacts every member in the URL.
+    pub(crate) async fn findings(self, sessions: &Sessions) -> Vec<Finding> {
+        let names = &sessions.ensemble.options.members;
+        let probes = join_all(names.iter().map(|name| sessions.ensemble.probe(name))).await;
+        let (mut serving, mut errors) = (Vec::new(), Vec::new());
+        for (name, probe) in names.iter().zip(probes) {
+            match probe {
+                Ok(member) => serving.push((name.as_str(), member)),
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+        vec![
+            members(self.voters.as_deref(), &serving, &errors),
+            session_lengths(sessions, &serving),
+            self.access,
+        ]
+    }
+}
+
+/// In whole seconds, for people.
+fn max_ttl(sessions: &Sessions) -> Duration {
+    Duration::from_secs(sessions.longest.as_secs().max(1))
+}
+
+async fn voters(session: &Client) -> Result<Option<Vec<u64>>, StoreError> {
     match session.get_config().await {
         Ok((config, _)) => {
             let config = String::from_utf8_lossy(&config);
-            let voters = config
-                .lines()
-                .filter(|line| line.starts_with("server.") && !line.contains(":observer"));
-            // A standalone server lists none.
-            Ok(Some(voters.count().max(1)))
+            let voters = config.lines().filter(|line| !line.contains(":observer"));
+            let id = |line: &str| {
+                line.strip_prefix("server.")?
+                    .split_once('=')?
+                    .0
+                    .parse()
+                    .ok()
+            };
+            Ok(Some(voters.filter_map(id).collect()))
         }
         Err(Error::NoAuth | Error::NoNode | Error::Unimplemented) => Ok(None),
         Err(why) => Err(store_error(why)),
     }
 }
 
-/// What the store guarantees as it is set up now.
-pub(crate) async fn capabilities(session: &Client) -> Result<Capabilities, StoreError> {
-    let durability = match voters(session).await? {
-        Some(0..3) => Durability::Disk,
-        _ => Durability::Replicated,
+fn members(voters: Option<&[u64]>, serving: &[(&str, Member)], errors: &[String]) -> Finding {
+    if !errors.is_empty() {
+        let meaning =
+            "fewer members may fail before the ensemble stops; restore them, or correct the URL";
+        return Finding::warning("members", errors.join("; "), meaning);
+    }
+    let Some(voters) = voters else {
+        let what = "the user may not read how many members vote";
+        return Finding::note(
+            "members",
+            what,
+            "with fewer than three, no machine may fail",
+        );
     };
-    let mut capabilities = Capabilities::new("zookeeper", TokenSource::Revision, durability);
-    capabilities.sharing = Sharing::Full;
-    Ok(capabilities)
+    let count = voters.len().max(1);
+    if count < 3 {
+        let meaning = "no lock is granted or renewed while one of them is away";
+        return Finding::warning("members", format!("{count} member(s) vote"), meaning);
+    }
+    let is_serving = |id: u64| serving.iter().any(|(_, member)| member.id == id as u8);
+    match voters.iter().filter(|id| is_serving(**id)).count() {
+        all if all == count => {
+            Finding::ok("members", format!("{count} members vote, and all answer"))
+        }
+        some => Finding::note(
+            "members",
+            format!("{count} members vote, but only {some} of them could be checked"),
+            "list all members in the URL, so that clients can fail over to them",
+        ),
+    }
 }
 
-/// All findings for an operator.
-pub(crate) async fn findings(session: &Client) -> Result<Vec<Finding>, StoreError> {
-    let members = match voters(session).await? {
-        None => Finding::note(
-            "members",
-            "the user may not read how many members vote",
-            "with fewer than three, no machine may fail",
-        ),
-        Some(few @ 0..3) => Finding::warning(
-            "members",
-            format!("{few} member(s) vote"),
-            "no lock is granted or renewed while one of them is away",
-        ),
-        Some(count) => Finding::ok("members", format!("{count} members vote")),
+fn session_lengths(sessions: &Sessions, serving: &[(&str, Member)]) -> Finding {
+    if serving
+        .windows(2)
+        .any(|pair| pair[0].1.longest != pair[1].1.longest)
+    {
+        let limits = serving
+            .iter()
+            .map(|(name, member)| format!("{:?} on {name}", member.longest));
+        return Finding::warning(
+            "sessions",
+            format!(
+                "maxSessionTimeout is {}",
+                limits.collect::<Vec<_>>().join(", ")
+            ),
+            "a session that moves to a member with a lower limit can end before its leases; use one value on all",
+        );
+    }
+    let (shortest, max_ttl) = (sessions.limits.shortest, max_ttl(sessions));
+    let what =
+        format!("the shortest session takes {shortest:?}, and the maximum TTL is {max_ttl:?}");
+    let mut meaning =
+        "a holder that dies keeps its locks for at least the shortest session, regardless of their TTL".to_owned();
+    if max_ttl < USUAL_LEASE {
+        meaning += "; the default TTL is reduced to the maximum, which maxSessionTimeout raises";
+    }
+    Finding::note("sessions", what, meaning)
+}
+
+/// Checks the ACL of the prefix's node.
+async fn access(session: &Client, root: &str, has_user: bool) -> Result<Finding, StoreError> {
+    if !has_user {
+        let meaning = "any client that can connect can release its locks";
+        return Ok(Finding::note("access", "the URL has no user", meaning));
+    }
+    // The scheme `digest` accepts any password: a wrong one fails only at an existing node.
+    let acls = match session.get_acl(root).await {
+        Ok((acls, _)) => acls,
+        Err(Error::NoNode) => {
+            return Ok(Finding::note(
+                "access",
+                format!("{root} does not exist, so no ACL confirms the password"),
+                "the first lock creates it, for this user and password only",
+            ));
+        }
+        Err(error) => return Err(store_error(error)),
     };
-    let length = session.session_timeout();
-    let shortest = Finding::note(
-        "sessions",
-        format!("the shortest session takes {length:?}"),
-        "a holder that dies keeps its locks for at least this long, regardless of their TTL",
-    );
-    Ok(vec![members, shortest])
+    let changes = [Permission::CREATE, Permission::DELETE, Permission::ADMIN];
+    let is_open = |acl: &Acl| {
+        *acl.auth_id() == AuthId::anyone() && changes.iter().any(|it| acl.permission().has(*it))
+    };
+    Ok(match acls.iter().any(is_open) {
+        true => Finding::warning(
+            "access",
+            format!("the ACL of {root} lets anyone change it"),
+            "a client without a login can create and release these locks; restrict it with setAcl",
+        ),
+        false => Finding::ok(
+            "access",
+            format!("the ACL of {root} excludes anonymous changes"),
+        ),
+    })
+}
+
+/// Looks for lock requests of other libraries below the prefix.
+pub(crate) async fn other_libraries(
+    sessions: &Arc<Sessions>,
+    root: &str,
+) -> Result<Finding, StoreError> {
+    const MAX_LOCKS: usize = 200;
+    let session = &sessions.latest().await?;
+    let names = match session.list_children(root).await {
+        Ok(names) => names,
+        Err(Error::NoNode) => Vec::new(),
+        Err(error @ Error::NoAuth) => {
+            let meaning = "its locks cannot be used with this URL";
+            return Ok(Finding::failure(
+                "prefix",
+                store_error(error).to_string(),
+                meaning,
+            ));
+        }
+        Err(error) => return Err(store_error(error)),
+    };
+    let requests = names.iter().take(MAX_LOCKS).map(|name| async move {
+        let lock = format!("{root}/{name}");
+        match read(session, &lock).await {
+            Ok(queue) => Ok(Some(foreign::find_request(session, &lock, &queue).await?)),
+            Err(Error::NoAuth) => Ok(None),
+            Err(error) => Err(store_error(error)),
+        }
+    });
+    let checked: Vec<_> = try_join_all(requests)
+        .await?
+        .into_iter()
+        .flatten()
+        .collect();
+    Ok(match checked.iter().flatten().next() {
+        Some(path) => Finding::warning(
+            "prefix",
+            format!("another library has created {path}"),
+            "it ignores distlock's locks, so both can hold the same key; use a separate prefix",
+        ),
+        None if checked.len() < names.len() => Finding::note(
+            "prefix",
+            format!(
+                "{} of the {} locks below {root} were checked",
+                checked.len(),
+                names.len()
+            ),
+            "no other library uses those; the rest is unknown",
+        ),
+        None => Finding::ok(
+            "prefix",
+            format!("no other library has a lock request below {root}"),
+        ),
+    })
 }

@@ -2,7 +2,7 @@
 //!
 //! [`ZooKeeperLock`] keeps each lock request in an ephemeral sequential node under the lock's node,
 //! and the first one holds the lock. Each waiter watches its predecessor, so a release wakes one
-//! process. Locks with the same TTL share a session, which a background thread keeps alive.
+//! process. Locks with the same TTL share sessions, which a background thread keeps alive.
 //!
 //! It requires ZooKeeper 3.5 or later.
 //!
@@ -24,9 +24,13 @@
 
 mod attempt;
 mod claims;
+mod cleanup;
+mod clock;
 mod config;
+mod ensemble;
 mod entry;
 mod error;
+mod foreign;
 mod group;
 mod health;
 mod queue;

@@ -1,12 +1,13 @@
 //! The holders and the waiters of a lock, from the names of its nodes.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     num::NonZeroU32,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use futures_util::future::try_join_all;
 use lock_core::{
     Asker, Claim, FencingToken, HoldId, Mode, Moment, OwnerId, StoreError,
     backend::{Group, GroupMember, LockState, Queued, fits, permits},
@@ -15,6 +16,7 @@ use zookeeper_client::{Client, Error, Stat};
 
 use crate::{
     error::store_error,
+    foreign,
     record::{Entries, LIMIT, Node},
     store::Shared,
 };
@@ -36,6 +38,10 @@ pub(crate) struct Queue {
     pub(crate) modes: BTreeMap<String, (NonZeroU32, NonZeroU32)>,
     /// The limit that replaces those of the claims.
     pub(crate) limit: Option<NonZeroU32>,
+    /// The names of children that distlock did not create.
+    pub(crate) unknown: Vec<String>,
+    /// Whether the lock's own data is another library's, such as the limit of a kazoo semaphore.
+    pub(crate) has_foreign_data: bool,
     /// The version of the lock's own data.
     pub(crate) version: i32,
     /// The version of the list of its nodes.
@@ -44,20 +50,72 @@ pub(crate) struct Queue {
     rules: OnceLock<LockState>,
 }
 
+/// The children of a lock.
+#[derive(Debug, Default)]
+pub(crate) struct Children {
+    /// In the order of arrival, except for those that are [unnumbered](Node::is_unnumbered), which come last.
+    nodes: Vec<Node>,
+    limit: Option<NonZeroU32>,
+    unknown: Vec<String>,
+}
+
+impl Children {
+    pub(crate) fn new(names: Vec<String>) -> Self {
+        let mut children = Self::default();
+        for name in names {
+            if let Some(limit) = name.strip_prefix(LIMIT) {
+                children.limit = children.limit.or(limit.parse().ok());
+            } else if let Some(node) = Node::read(&name) {
+                children.nodes.push(node);
+            } else {
+                children.unknown.push(name);
+            }
+        }
+        let nodes = &mut children.nodes;
+        nodes.sort_by_key(|node| node.sequence.cast_unsigned());
+        children
+    }
+
+    /// Whether the names alone give the order.
+    pub(crate) fn is_ordered(&self) -> bool {
+        !self
+            .nodes
+            .iter()
+            .rev()
+            .nth(1)
+            .is_some_and(Node::is_unnumbered)
+    }
+
+    /// Orders unnumbered nodes by the transactions that created them; `false` if one has gone meanwhile.
+    async fn break_ties(&mut self, session: &Client, lock: &str) -> Result<bool, Error> {
+        if self.is_ordered() {
+            return Ok(true);
+        }
+        let numbered = self.nodes.partition_point(|node| !node.is_unnumbered());
+        let tied = &mut self.nodes[numbered..];
+        let stats = tied.iter().map(|node| async move {
+            let stat = session.check_stat(&format!("{lock}/{}", node.name)).await?;
+            Ok::<_, Error>(stat.map(|stat| (node.name.clone(), stat.czxid)))
+        });
+        let created: Option<HashMap<_, _>> = try_join_all(stats).await?.into_iter().collect();
+        let Some(created) = created else {
+            return Ok(false);
+        };
+        tied.sort_by_key(|node| created[&node.name]);
+        Ok(true)
+    }
+}
+
 impl Queue {
     /// The first node has the lock, unless it was entered again: then the lock belongs to all nodes that have
     /// entered, as long as one of them exists.
-    pub(crate) fn new(names: Vec<String>, entries: &Entries, lock: &Stat) -> Self {
-        let limit = names
-            .iter()
-            .find_map(|name| name.strip_prefix(LIMIT)?.parse().ok());
-        let mut nodes: Vec<_> = names.into_iter().filter_map(Node::read).collect();
+    pub(crate) fn new(children: Children, entries: &Entries, lock: &Stat) -> Self {
+        let mut nodes = children.nodes;
         for node in &mut nodes {
             if let Some((permits, limit)) = entries.modes.get(&node.name) {
                 node.mode = Mode::shared(*permits, *limit);
             }
         }
-        nodes.sort_by(Node::order);
         let list: HashSet<_> = entries.nodes.iter().collect();
         let has_entered = |node: &Node| list.contains(&node.name);
         // The sort is stable: the waiters stay in order.
@@ -73,7 +131,9 @@ impl Queue {
             token: (entered > 0).then_some(entries.token),
             founder: entries.founder.filter(|_| entered > 0),
             modes: entries.modes.clone(),
-            limit,
+            limit: children.limit,
+            unknown: children.unknown,
+            has_foreign_data: false,
             nodes,
             doubles,
             version: lock.version,
@@ -103,6 +163,14 @@ impl Queue {
     pub(crate) fn has(&self, name: &str) -> bool {
         let mut all = self.nodes.iter().chain(&self.doubles);
         all.any(|node| node.name == name)
+    }
+
+    /// Fails if writing the list of holders would overwrite another library's data.
+    pub(crate) fn check_writable(&self, lock: &str) -> Result<(), StoreError> {
+        match self.has_foreign_data {
+            true => Err(foreign::error(lock)),
+            false => Ok(()),
+        }
     }
 
     /// Whether a node is one of the holders'.
@@ -186,11 +254,11 @@ impl Queue {
         });
         let group = |founder| Group::new(NO_TOKEN, founder, NOW).with_members(members);
         let group = self.founder().map(group);
-        let waiters = self.waiters().iter().map(|node| {
+        let waiters = self.waiters().iter().zip(1..).map(|(node, seq)| {
             let (asker, waited, _) = data(node);
             let since = NOW - waited;
             Queued {
-                seq: node.sequence.into(),
+                seq,
                 owner: node.owner,
                 hold: node.hold,
                 permits: permits(node.mode),
@@ -248,13 +316,20 @@ pub(crate) async fn read(session: &Client, lock: &str) -> Result<Queue, Error> {
             Err(Error::NoNode) => return Ok(Queue::default()),
             answer => answer?,
         };
+        let mut children = Children::new(names);
+        if !children.break_ties(session, lock).await? {
+            continue;
+        }
         if stat.data_length == 0 {
-            return Ok(Queue::new(names, &Entries::default(), &stat));
+            return Ok(Queue::new(children, &Entries::default(), &stat));
         }
         match session.get_data(lock).await {
-            Ok((data, now)) if now.version == stat.version => {
-                let entries = serde_json::from_slice(&data).unwrap_or_default();
-                return Ok(Queue::new(names, &entries, &stat));
+            Ok((data, now)) if now.mzxid == stat.mzxid => {
+                let entries = serde_json::from_slice(&data);
+                return Ok(Queue {
+                    has_foreign_data: entries.is_err(),
+                    ..Queue::new(children, &entries.unwrap_or_default(), &stat)
+                });
             }
             Ok(_) | Err(Error::NoNode) => {}
             Err(why) => return Err(why),
@@ -303,7 +378,7 @@ mod tests {
             (vec![1, 3], true, vec![1], vec![3]),
         ];
         for (left, entered, holders, waiters) in cases {
-            let names = left.iter().map(|node| nodes[*node].clone()).collect();
+            let names = Children::new(left.iter().map(|node| nodes[*node].clone()).collect());
             let none = Entries::default();
             let queue = Queue::new(names, if entered { &entries } else { &none }, &lock);
             let of = |part: &[Node]| -> Vec<_> {
@@ -315,9 +390,9 @@ mod tests {
             let token = entered && [0, 2].contains(holders.first().unwrap_or(&1));
             assert_eq!(queue.token, token.then_some(7));
         }
-        let queue = Queue::new(nodes.to_vec(), &entries, &lock);
+        let queue = Queue::new(Children::new(nodes.to_vec()), &entries, &lock);
         for (waiter, position, before) in [(3, 2, 1), (1, 1, 2)] {
-            let node = Node::read(nodes[waiter].clone()).unwrap();
+            let node = Node::read(&nodes[waiter]).unwrap();
             let claim = Claim {
                 key: "l".parse().unwrap(),
                 owner: node.owner,

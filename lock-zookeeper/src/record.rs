@@ -4,14 +4,7 @@
 //! `OWNER-HOLD-SEQUENCE`, or `OWNER-HOLD-PERMITS.LIMIT_SEQUENCE` if it shares the lock, so that the names alone
 //! tell the order.
 
-use std::{
-    cmp::Ordering,
-    collections::BTreeMap,
-    fmt::Write as _,
-    num::NonZeroU32,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeMap, fmt::Write as _, num::NonZeroU32, sync::Arc};
 
 use lock_core::{Asker, Claim, HoldId, LockKey, Mode, OwnerId, backend::permits};
 use percent_encoding::percent_decode_str;
@@ -68,7 +61,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn read(name: String) -> Option<Self> {
+    pub(crate) fn read(name: &str) -> Option<Self> {
         let mut parts = name.splitn(3, '-');
         let owner = parts.next()?.parse().ok()?;
         let hold = parts.next()?.parse().ok()?;
@@ -83,7 +76,7 @@ impl Node {
         };
         let sequence = sequence.parse().ok()?;
         Some(Self {
-            name,
+            name: name.to_owned(),
             owner,
             hold,
             mode,
@@ -95,10 +88,11 @@ impl Node {
         self.owner == claim.owner && self.hold == claim.hold
     }
 
-    /// The order of arrival. After two thousand million claims on a lock, the largest number is followed by the
-    /// smallest.
-    pub(crate) fn order(&self, other: &Self) -> Ordering {
-        self.sequence.wrapping_sub(other.sequence).cmp(&0)
+    /// Whether the lock's counter had run out when this node was created, so that its number says nothing about its
+    /// order. The counter stays at its maximum, since `DataTree.createNode` only lets it grow. Requests that the leader
+    /// prepares before the previous one is committed get negative numbers (`PrepRequestProcessor`).
+    pub(crate) fn is_unnumbered(&self) -> bool {
+        self.sequence == i32::MAX || self.sequence < 0
     }
 }
 
@@ -112,6 +106,9 @@ pub(crate) struct Data {
     /// The reason of a release request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) revocation: Option<Arc<str>>,
+    /// The milliseconds between its creation and the grant, if it had to wait.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) waited: Option<u64>,
 }
 
 /// The data of a lock's node, as JSON; empty while one claim at a time has it.
@@ -133,13 +130,6 @@ pub(crate) fn to_bytes(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).unwrap_or_default()
 }
 
-/// The time since a moment of the server's clock, which is assumed to be about right.
-pub(crate) fn since(millis: i64) -> Duration {
-    let at = Duration::from_millis(millis.unsigned_abs());
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    now.unwrap_or_default().saturating_sub(at)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -159,17 +149,17 @@ mod tests {
     }
 
     #[test]
-    fn the_order_outlives_the_largest_number() {
+    fn names_give_the_mode_and_the_number() {
         let (owner, hold) = (OwnerId::random(), HoldId::random());
-        let node = |number: &str| Node::read(format!("{owner}-{hold}-{number}")).unwrap();
-        let order = ["2147483646", "2147483647", "-2147483648", "-2147483647"].map(node);
-        assert!(order.is_sorted_by(|a, b| a.order(b).is_lt()));
+        let node = |number: &str| Node::read(&format!("{owner}-{hold}-{number}")).unwrap();
+        let last = ["2147483646", "2147483647", "-2147483648"].map(node);
+        assert_eq!(last.map(|node| node.is_unnumbered()), [false, true, true]);
         assert_eq!(node("0000000012").sequence, 12);
-        assert_eq!(Node::read("lock-0000000012".to_owned()), None);
+        assert_eq!(Node::read("lock-0000000012"), None);
         let shared = Mode::shared(2.try_into().unwrap(), 5.try_into().unwrap());
         for mode in [Mode::Exclusive, Mode::READ, shared] {
             let path = node_path(&format!("{owner}-{hold}-"), mode);
-            let node = Node::read(format!("{path}0000000012")).unwrap();
+            let node = Node::read(&format!("{path}0000000012")).unwrap();
             assert_eq!((node.mode, node.sequence), (mode, 12));
         }
     }

@@ -1,107 +1,104 @@
-//! Sessions: one for each length of lease in use, shared by all locks with it.
+//! The sessions of a store: which one gets a new node, and when one is closed.
 
 use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    thread,
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
-use lock_core::{
-    StoreError,
-    backend::{KeyBatcher, timeout},
-};
+use lock_core::{StoreError, backend::KeyBatcher};
 use parking_lot::Mutex;
-use tokio::{
-    runtime::{Builder, Handle},
-    sync::oneshot,
+use tokio::{runtime::Handle, time::sleep};
+use zookeeper_client::{Acls, Client, SessionState};
+
+use crate::{
+    config::ZooKeeperLockBuilder,
+    ensemble::{Ensemble, Limits},
+    error::{repeat_if_disconnected, store_error},
 };
-use zookeeper_client::{Acls, Client, Connector, Error, SaslOptions, SessionInfo};
 
-use crate::{config::ZooKeeperLockBuilder, error::store_error};
+/// The server ends a session in one transaction with the paths of all its nodes (`CloseSessionTxn`). If that exceeds
+/// `jute.maxbuffer`, just under 1 MB by default, members cannot read it from the leader or from their own logs
+/// (ZOOKEEPER-4306).
+const MAX_PATH_BYTES: usize = 512 * 1024;
 
-/// The lengths that are requested to learn the shortest and the longest possible session. A shorter one would end
-/// whenever a busy machine stands still for a moment.
-const SHORT: Duration = Duration::from_secs(4);
-const LONG: Duration = Duration::from_secs(24 * 60 * 60);
+/// The default TTL of a client. The first session fits it, so that most processes need no second one.
+pub(crate) const USUAL_LEASE: Duration = Duration::from_secs(30);
+
+/// Up to this many sessions fit their leases exactly. Each needs a connection, of which a server allows 60 per address
+/// by default (`maxClientCnxns`), so further leases get sessions that are up to twice as long.
+const EXACT_SESSIONS: usize = 3;
+
+/// How long a session without nodes stays open, unless it is the last one.
+const IDLE: Duration = Duration::from_secs(5);
 
 /// The sessions of a store.
 #[derive(Debug)]
 pub(crate) struct Sessions {
-    ensemble: ZooKeeperLockBuilder,
-    thread: Thread,
+    pub(crate) ensemble: Ensemble,
+    pub(crate) limits: Limits,
     /// The followers report their sessions to the leader twice a tick, so it may end one up to that much earlier than
-    /// its last contact allows (`Learner.ping` and `LearnerHandler` in the server's source). The shortest session has
-    /// two ticks.
+    /// its last contact allows (`Learner.ping` and `LearnerHandler` in the server's source).
     tick: Duration,
     /// The longest lease that a session outlives.
     pub(crate) longest: Duration,
-    /// By their length.
-    open: Mutex<BTreeMap<Duration, Client>>,
-    opening: KeyBatcher<Duration, (), Client>,
+    open: Arc<Mutex<Vec<Session>>>,
+    opening: KeyBatcher<Duration, (), ()>,
+}
+
+#[derive(Debug)]
+struct Session {
+    client: Client,
+    /// The length that was requested. A member may have granted more.
+    length: Duration,
+    usage: Arc<Mutex<Usage>>,
+    /// Whether it was opened before any lease needed it, and has never had a node.
+    is_spare: bool,
+}
+
+#[derive(Debug)]
+struct Usage {
+    path_bytes: usize,
+    changed: Instant,
+}
+
+/// Room for one node in a session. Keep it for as long as the node may exist.
+#[derive(Debug)]
+pub(crate) struct Slot {
+    pub(crate) session: Client,
+    usage: Arc<Mutex<Usage>>,
+    path_bytes: usize,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut usage = self.usage.lock();
+        usage.path_bytes -= self.path_bytes;
+        usage.changed = Instant::now();
+    }
 }
 
 impl Sessions {
-    /// Connects, and asks for the shortest session.
-    pub(crate) async fn open(ensemble: ZooKeeperLockBuilder) -> Result<Self, StoreError> {
-        let mut sessions = Self {
+    /// Learns the limits of the ensemble. Sessions are opened when they are needed.
+    pub(crate) async fn open(options: ZooKeeperLockBuilder) -> Result<Self, StoreError> {
+        let ensemble = Ensemble::new(options)?;
+        let limits = ensemble.limits().await?;
+        let (tick, open) = (tick(limits), Arc::default());
+        ensemble.runtime().spawn(close_idle(Arc::downgrade(&open)));
+        Ok(Self {
             ensemble,
-            thread: Thread::start()?,
-            tick: Duration::ZERO,
-            longest: Duration::ZERO,
-            open: Mutex::default(),
+            limits,
+            tick,
+            longest: limits.longest - tick,
+            open,
             opening: KeyBatcher::default(),
-        };
-        let (shortest, longest) = tokio::join!(sessions.connect(SHORT), sessions.connect(LONG));
-        let shortest = shortest?;
-        let length = shortest.session_timeout();
-        sessions.tick = length / 2;
-        sessions.longest = longest?.session_timeout() - sessions.tick;
-        sessions.open.get_mut().insert(length, shortest);
-        sessions.check_members().await?;
-        Ok(sessions)
-    }
-
-    /// Fails if the members are of different ensembles: each would grant the same locks. Only the members of its own
-    /// ensemble know a session. One that is late to answer is not checked.
-    async fn check_members(&self) -> Result<(), StoreError> {
-        const SOON: Duration = Duration::from_millis(300);
-        let addresses = self.ensemble.addresses();
-        let members = &self.ensemble.members;
-        let mut known: Option<(SessionInfo, Instant, &String)> = None;
-        for (member, address) in members.iter().zip(addresses.split(',')) {
-            if members.len() == 1 {
-                break;
-            }
-            let mut connector = self.connector(SHORT);
-            if let Some((session, ..)) = &known {
-                connector = connector.with_session(session.clone());
-            }
-            let (address, begin) = (address.to_owned(), Instant::now());
-            let connecting = async move { connector.connect(&address).await };
-            let connected = timeout(SOON, self.thread.runtime.spawn(connecting)).await;
-            match (connected, &known) {
-                (Ok(Ok(Ok(session))), _) => known = Some((session.into_session(), begin, member)),
-                // Unless this machine stood still for so long that it has ended.
-                (Ok(Ok(Err(Error::SessionExpired))), Some((_, seen, other)))
-                    if seen.elapsed() < SHORT / 2 =>
-                {
-                    return Err(StoreError::permanent(format!(
-                        "{other} and {member} belong to different ensembles of ZooKeeper, so each would grant the \
-                         same locks; name the members of one"
-                    )));
-                }
-                _ => {}
-            }
-        }
-        Ok(())
+        })
     }
 
     pub(crate) fn operation_timeout(&self) -> Duration {
-        self.ensemble.operation_timeout
+        self.ensemble.options.operation_timeout
     }
 
-    /// The rights on new nodes: for the user, or for everybody if there is no login.
+    /// The permissions on new nodes: for the user, or for everybody if there is no login.
     pub(crate) fn acls(&self) -> Acls<'static> {
         match self.has_user() {
             true => Acls::creator_all(),
@@ -110,46 +107,99 @@ impl Sessions {
     }
 
     pub(crate) fn has_user(&self) -> bool {
-        self.ensemble.login.is_some()
+        self.ensemble.options.login.is_some()
     }
 
-    /// The runtime for timers that must run even if the application blocks its own.
+    /// As [`Ensemble::runtime`].
     pub(crate) fn runtime(&self) -> &Handle {
-        &self.thread.runtime
+        self.ensemble.runtime()
     }
 
-    /// A session that outlives a lease.
+    /// Reserves room for a node in a session that outlives a lease. `path` is without the sequence number.
     ///
     /// # Errors
     ///
     /// When no member can be reached.
-    pub(crate) async fn for_lease(self: &Arc<Self>, lease: Duration) -> Result<Client, StoreError> {
-        let ticks = (lease + self.tick)
-            .as_nanos()
-            .div_ceil(self.tick.as_nanos().max(1));
-        let length = self.tick * u32::try_from(ticks.max(2)).unwrap_or(u32::MAX);
-        let length = length.min(self.longest + self.tick);
-        if let Some(session) = self.alive(length) {
-            return Ok(session);
+    pub(crate) async fn reserve(
+        self: &Arc<Self>,
+        lease: Duration,
+        path: &str,
+    ) -> Result<Arc<Slot>, StoreError> {
+        // With the sequence number and the length prefix.
+        let path_bytes = path.len() + 11 + 4;
+        loop {
+            match self.try_reserve(self.length_for(lease), path_bytes) {
+                Ok(slot) => return Ok(Arc::new(slot)),
+                Err(length) => self.add(length, Some(path_bytes)).await?,
+            }
         }
+    }
+
+    /// Reserves room in an open session, or returns the length of the session to open.
+    fn try_reserve(&self, needed: Duration, path_bytes: usize) -> Result<Slot, Duration> {
+        let mut open = self.open.lock();
+        open.retain(Session::is_alive);
+        let in_use = open.iter().filter(|session| !session.is_spare).count();
+        let (length, tolerated) = match in_use < EXACT_SESSIONS {
+            true => (needed, needed),
+            false => (self.round_up(needed), 2 * needed),
+        };
+        let fitting = open.iter_mut().filter(|session| {
+            (needed..=tolerated).contains(&session.length) && session.has_room(path_bytes)
+        });
+        let session = fitting.min_by_key(|it| it.length).ok_or(length)?;
+        session.is_spare = false;
+        session.usage.lock().path_bytes += path_bytes;
+        Ok(Slot {
+            session: session.client.clone(),
+            usage: session.usage.clone(),
+            path_bytes,
+        })
+    }
+
+    /// The shortest session that outlives a lease.
+    fn length_for(&self, lease: Duration) -> Duration {
+        let ticks = (lease + self.tick).as_nanos();
+        let ticks = ticks.div_ceil(self.tick.as_nanos().max(1));
+        let length = self.tick * u32::try_from(ticks).unwrap_or(u32::MAX);
+        length.clamp(self.limits.shortest, self.limits.longest)
+    }
+
+    /// The next of the lengths that result from halving the longest session.
+    fn round_up(&self, needed: Duration) -> Duration {
+        let mut length = self.limits.longest;
+        while length / 2 >= needed {
+            length /= 2;
+        }
+        // The protocol counts milliseconds.
+        Duration::from_millis(length.as_millis() as u64).max(needed)
+    }
+
+    /// Opens a session for a node with `path_bytes`, or for reads, unless a concurrent call has opened one.
+    async fn add(
+        self: &Arc<Self>,
+        length: Duration,
+        path_bytes: Option<usize>,
+    ) -> Result<(), StoreError> {
         let sessions = self.clone();
         let open = move |calls: Vec<()>| {
             let sessions = sessions.clone();
             async move {
-                let session = match sessions.alive(length) {
-                    Some(session) => session,
-                    None => sessions.connect(length).await?,
+                let fits = |session: &Session| {
+                    let has_room = session.has_room(path_bytes.unwrap_or(0));
+                    session.is_alive() && session.length == length && has_room
                 };
-                sessions.open.lock().insert(length, session.clone());
-                Ok(vec![session; calls.len()])
+                if !sessions.open.lock().iter().any(fits) {
+                    let client = sessions.ensemble.connect(length).await?;
+                    let session = Session::new(client, length, path_bytes.is_none());
+                    let mut open = sessions.open.lock();
+                    open.retain(|session| !session.is_spare);
+                    open.push(session);
+                }
+                Ok(calls)
             }
         };
         self.opening.send(length, (), open).await
-    }
-
-    fn alive(&self, length: Duration) -> Option<Client> {
-        let session = self.open.lock().get(&length).cloned();
-        session.filter(|session| !session.state().is_terminated())
     }
 
     /// Whether a session outlives a lease, or is the longest that there is.
@@ -159,118 +209,86 @@ impl Sessions {
 
     /// Any session, for requests that no lease depends on.
     pub(crate) async fn any(self: &Arc<Self>) -> Result<Client, StoreError> {
-        self.for_lease(Duration::ZERO).await
+        loop {
+            if let Some(session) = self.best_open() {
+                return Ok(session);
+            }
+            self.add(self.length_for(USUAL_LEASE), None).await?;
+        }
+    }
+
+    /// An open session, preferably one that is connected.
+    pub(crate) fn best_open(&self) -> Option<Client> {
+        let open = self.open.lock();
+        let alive = open.iter().filter(|session| session.is_alive());
+        let clients = alive.map(|session| &session.client);
+        let best = clients.min_by_key(|client| client.state() != SessionState::SyncConnected);
+        best.cloned()
     }
 
     /// Any session, to read the latest state: its member may be behind the others, and catches up first (`sync`).
+    /// That also replaces a dead connection before a request that cannot be repeated.
     pub(crate) async fn latest(self: &Arc<Self>) -> Result<Client, StoreError> {
-        let session = self.any().await?;
-        session.sync("/").await.map_err(store_error)?;
-        Ok(session)
-    }
-
-    async fn connect(&self, length: Duration) -> Result<Client, StoreError> {
-        /// The client of ZooKeeper allows a login two fifths of the session; a refused connection takes no time.
-        const SLOW: Duration = Duration::from_secs(1);
-        /// The client sends its first SASL request without waiting for the session (`start_once` in its source). A
-        /// server with Netty sometimes answers that one first, which ends the connection.
-        const SASL_RETRIES: u32 = 10;
-        let is_sasl = self.ensemble.login.as_ref().is_some_and(|it| it.is_sasl);
-        let mut retries = if is_sasl { SASL_RETRIES } else { 0 };
-        let addresses = self.ensemble.addresses();
-        let (begin, limit) = (Instant::now(), self.operation_timeout());
-        loop {
-            let (connector, addresses) = (self.connector(length), addresses.clone());
-            let connecting = async move { connector.connect(&addresses).await };
-            let connecting = self.thread.runtime.spawn(connecting);
-            let tried = Instant::now();
-            match timeout(limit.saturating_sub(begin.elapsed()), connecting).await {
-                Ok(Ok(Ok(session))) => return Ok(session),
-                Ok(Ok(Err(Error::NoHosts))) => {
-                    let is_slow = tried.elapsed() >= SLOW;
-                    let why = self.unreachable().await;
-                    // A busy member needs another try.
-                    if !why.is_transient() || (!is_slow && retries == 0) {
-                        return Err(why);
-                    }
-                    retries = retries.saturating_sub(1);
-                }
-                Ok(Ok(Err(why))) => return Err(store_error(why)),
-                _ => {
-                    return Err(StoreError::transient(format!(
-                        "ZooKeeper at {} did not answer within {:.0?}",
-                        self.ensemble.members.join(","),
-                        begin.elapsed()
-                    )));
-                }
-            }
-        }
-    }
-
-    fn connector(&self, length: Duration) -> Connector {
-        let mut connector = Client::connector()
-            .with_session_timeout(length)
-            // Otherwise the client leaves a silent member only after two fifths of the session.
-            .with_connection_timeout(self.operation_timeout())
-            .with_fail_eagerly();
-        if length != LONG {
-            // When this process ends, its locks stay held until their leases end.
-            connector = connector.with_detached();
-        }
-        #[cfg(feature = "tls")]
-        if let Some(tls) = &self.ensemble.tls {
-            connector = connector.with_tls(tls.options.clone());
-        }
-        match &self.ensemble.login {
-            Some(login) if login.is_sasl => {
-                let (user, password) = (login.user.clone(), login.password.clone());
-                connector.with_sasl(SaslOptions::digest_md5(user, password))
-            }
-            Some(login) => {
-                let login = format!("{}:{}", login.user, login.password);
-                connector.with_auth("digest", login.as_bytes())
-            }
-            None => connector,
-        }
-    }
-
-    /// Why no member can be reached.
-    async fn unreachable(&self) -> StoreError {
-        #[cfg(feature = "tls")]
-        if let Some(tls) = &self.ensemble.tls {
-            for member in &self.ensemble.members {
-                let refusal = timeout(self.operation_timeout(), tls.refusal(member));
-                if let Ok(Some(why)) = refusal.await {
-                    return why;
-                }
-            }
-        }
-        let members = self.ensemble.members.join(",");
-        StoreError::transient(format!("ZooKeeper cannot be reached at {members}"))
-    }
-}
-
-/// A thread with a runtime of its own. It ends when this is dropped.
-#[derive(Debug)]
-struct Thread {
-    runtime: Handle,
-    _end: oneshot::Sender<()>,
-}
-
-impl Thread {
-    fn start() -> Result<Self, StoreError> {
-        let failed = |why| StoreError::transient("no thread for the sessions").with_source(why);
-        let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(failed)?;
-        let handle = runtime.handle().clone();
-        let (end, ended) = oneshot::channel();
-        thread::Builder::new()
-            .name("distlock-zookeeper".to_owned())
-            .spawn(move || runtime.block_on(ended).unwrap_or_default())
-            .map_err(failed)?;
-        Ok(Self {
-            runtime: handle,
-            _end: end,
+        repeat_if_disconnected(|| async {
+            let session = self.any().await?;
+            session.sync("/").await.map_err(store_error)?;
+            Ok(session)
         })
+        .await
+    }
+}
+
+impl Session {
+    fn new(client: Client, length: Duration, is_spare: bool) -> Self {
+        let usage = Usage {
+            path_bytes: 0,
+            changed: Instant::now(),
+        };
+        Self {
+            client,
+            length,
+            usage: Arc::new(Mutex::new(usage)),
+            is_spare,
+        }
+    }
+
+    fn is_alive(&self) -> bool {
+        !self.client.state().is_terminated()
+    }
+
+    fn has_room(&self, path_bytes: usize) -> bool {
+        let used = self.usage.lock().path_bytes;
+        used == 0 || used + path_bytes <= MAX_PATH_BYTES
+    }
+
+    fn is_idle(&self) -> bool {
+        let usage = self.usage.lock();
+        usage.path_bytes == 0 && usage.changed.elapsed() >= IDLE
+    }
+}
+
+/// Estimates `tickTime`, which the server does not report. Sessions last 2 to 20 ticks unless `minSessionTimeout` or
+/// `maxSessionTimeout` is set (the administrator's guide). Either may be, so the longest session never lowers the
+/// estimate below the server's built-in tick.
+fn tick(limits: Limits) -> Duration {
+    const BUILT_IN: Duration = Duration::from_secs(3);
+    let tick = (limits.shortest / 2).min((limits.longest / 20).max(BUILT_IN));
+    Duration::from_millis(tick.as_millis() as u64)
+}
+
+/// Closes the connections of idle sessions, which then expire. One session stays open for the next request.
+async fn close_idle(open: Weak<Mutex<Vec<Session>>>) {
+    loop {
+        sleep(IDLE / 5).await;
+        let Some(open) = open.upgrade() else { return };
+        let mut open = open.lock();
+        open.retain(Session::is_alive);
+        open.sort_by_cached_key(|session| session.usage.lock().changed);
+        let mut left = open.len();
+        open.retain(|session| {
+            let closes = left > 1 && session.is_idle();
+            left -= usize::from(closes);
+            !closes
+        });
     }
 }

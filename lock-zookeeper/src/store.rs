@@ -22,9 +22,11 @@ use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Error, Permission}
 use crate::{
     attempt::OwnNode,
     claims::{ClaimNode, Claims},
+    cleanup::{self, CreatedLocks},
+    clock::ServerClock,
     config::ZooKeeperLockBuilder,
     entry::{Entered, Entering, enter_one},
-    error::store_error,
+    error::{repeat_if_disconnected, store_error},
     health,
     queue::{Queue, read},
     record::{Data, Node, claim_path, lock_path, to_bytes},
@@ -45,6 +47,8 @@ pub(crate) struct Shared {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) claims: Arc<Claims>,
     pub(crate) root: String,
+    pub(crate) created: CreatedLocks,
+    pub(crate) clock: ServerClock,
     /// Reads of queues, by session id and lock.
     pub(crate) reads: KeyBatcher<(i64, String), (), Arc<Queue>>,
     /// Claims that join a group, by session id and lock.
@@ -81,36 +85,39 @@ impl ZooKeeperLock {
     pub(crate) async fn open(options: ZooKeeperLockBuilder) -> Result<Self, StoreError> {
         let root = options.root();
         let sessions = Arc::new(Sessions::open(options).await?);
-        let session = sessions.any().await?;
-        // The scheme `digest` accepts any password: a wrong one fails only at existing locks.
-        if sessions.has_user()
-            && let Err(why @ Error::NoAuth) = session.list_children(&root).await
-        {
-            return Err(store_error(why));
-        }
-        let mut capabilities = health::capabilities(&session).await?;
-        // Ending a lease takes a request, so much shorter ones make no sense.
-        capabilities.min_ttl = Ttl::new(Duration::from_secs(1)).unwrap_or(Ttl::MAX);
-        // Whole seconds, for people.
-        let longest = Duration::from_secs(sessions.longest.as_secs().max(1));
-        capabilities.max_ttl = Ttl::new(longest).unwrap_or(Ttl::MAX);
+        let limit = sessions.operation_timeout();
+        let setup = repeat_if_disconnected(|| health::Setup::read(&sessions, &root));
+        let capabilities = within(limit, setup).await?.capabilities(&sessions);
         for warning in &capabilities.warnings {
             tracing::warn!("{warning}");
         }
+        let shared = Arc::new(Shared {
+            sessions,
+            claims: Arc::default(),
+            root,
+            created: CreatedLocks::default(),
+            clock: ServerClock::default(),
+            reads: KeyBatcher::default(),
+            entries: KeyBatcher::default(),
+            capabilities,
+        });
+        let cleanup = cleanup::run(Arc::downgrade(&shared));
+        shared.sessions.runtime().spawn(cleanup);
         Ok(Self {
-            shared: Arc::new(Shared {
-                sessions,
-                claims: Arc::default(),
-                root,
-                reads: KeyBatcher::default(),
-                entries: KeyBatcher::default(),
-                capabilities,
-            }),
+            shared,
             closed: AtomicBool::new(false),
         })
     }
 
-    /// Does `work` within the operation time-out.
+    /// Runs an idempotent operation within the operation timeout, on a new connection if necessary.
+    async fn repeatable<T, F>(&self, operation: impl FnMut() -> F) -> Result<T, StoreError>
+    where
+        F: Future<Output = Result<T, StoreError>>,
+    {
+        self.within_limit(repeat_if_disconnected(operation)).await
+    }
+
+    /// Does `work` within the operation timeout.
     async fn within_limit<T>(
         &self,
         work: impl Future<Output = Result<T, StoreError>>,
@@ -118,13 +125,19 @@ impl ZooKeeperLock {
         if self.closed.load(Ordering::Acquire) {
             return Err(StoreError::closed());
         }
-        let limit = self.shared.sessions.operation_timeout();
-        timeout(limit, work).await.unwrap_or_else(|_| {
-            Err(StoreError::transient(format!(
-                "ZooKeeper did not answer within {limit:?}"
-            )))
-        })
+        within(self.shared.sessions.operation_timeout(), work).await
     }
+}
+
+async fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = Result<T, StoreError>>,
+) -> Result<T, StoreError> {
+    timeout(limit, work).await.unwrap_or_else(|_| {
+        Err(StoreError::transient(format!(
+            "ZooKeeper did not answer within {limit:?}"
+        )))
+    })
 }
 
 #[async_trait]
@@ -139,7 +152,7 @@ impl DistributedLock for ZooKeeperLock {
     }
 
     async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        self.within_limit(self.shared.renew(claim, Mode::Exclusive))
+        self.repeatable(|| self.shared.renew(claim, Mode::Exclusive))
             .await
     }
 
@@ -159,8 +172,8 @@ impl DistributedLock for ZooKeeperLock {
         claims: &[(Claim, Mode)],
     ) -> Vec<Result<SharedRenewal, StoreError>> {
         let renewals = claims.iter();
-        let renewals =
-            renewals.map(|(claim, mode)| self.within_limit(self.shared.renew_member(claim, *mode)));
+        let renewals = renewals
+            .map(|(claim, mode)| self.repeatable(|| self.shared.renew_member(claim, *mode)));
         join_all(renewals).await
     }
 
@@ -169,7 +182,7 @@ impl DistributedLock for ZooKeeperLock {
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
-        self.within_limit(self.shared.group(key)).await
+        self.repeatable(|| self.shared.group(key)).await
     }
 
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
@@ -194,15 +207,12 @@ impl DistributedLock for ZooKeeperLock {
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
-        let look = async {
-            let session = self.shared.sessions.latest().await?;
-            self.shared.inspect(&session, key).await
-        };
-        self.within_limit(look).await
+        self.repeatable(|| self.shared.inspect(key)).await
     }
 
     async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
-        self.within_limit(self.shared.list(prefix, page)).await
+        self.repeatable(|| self.shared.list(prefix, page.clone()))
+            .await
     }
 
     async fn force_release(
@@ -225,8 +235,12 @@ impl DistributedLock for ZooKeeperLock {
     }
 
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
-        let look = async { health::findings(&self.shared.sessions.any().await?).await };
-        self.within_limit(look).await
+        let shared = &*self.shared;
+        let setup = self.repeatable(|| health::Setup::read(&shared.sessions, &shared.root));
+        let mut findings = setup.await?.findings(&shared.sessions).await;
+        let foreign = self.repeatable(|| health::other_libraries(&shared.sessions, &shared.root));
+        findings.push(foreign.await?);
+        Ok(findings)
     }
 
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
@@ -251,30 +265,53 @@ impl Shared {
     }
 
     /// The data that a renewal writes to the node of a claim.
-    pub(crate) fn renewed(&self, claim: &Claim, data: &Data) -> Data {
+    pub(crate) fn renewed(&self, claim: &Claim, node: &ClaimNode) -> Data {
+        let data = &node.data;
+        let has_waited = !node.is_held && node.busy.is_some();
+        let waited = has_waited.then(|| node.since.elapsed().as_millis() as u64);
         Data {
             ttl: data.ttl.max(self.granted(claim).as_millis()),
+            waited: waited.or(data.waited),
             ..data.clone()
         }
     }
 
-    /// Creates the node of a lock, and missing nodes above it. The server removes them when they are empty.
+    /// Creates the node of a lock, and missing nodes above it.
     pub(crate) async fn create_lock(&self, session: &Client, lock: &str) -> Result<(), StoreError> {
-        let folder = CreateMode::Container.with_acls(self.sessions.acls());
-        let (above, _) = self.root.rsplit_once('/').unwrap_or_default();
-        match session.create(lock, &[], &folder).await {
-            Ok(_) | Err(Error::NodeExists) => return Ok(()),
-            Err(Error::NoNode) if !above.is_empty() && self.sessions.has_user() => {
-                // Other users may have their locks below the same path.
-                let everybody = Acl::new(Permission::READ | Permission::CREATE, AuthId::anyone());
-                let acls = [Acl::new(Permission::ALL, AuthId::authed()), everybody];
-                let shared = CreateMode::Container.with_acls(Acls::new(&acls));
-                session.mkdir(above, &shared).await.map_err(store_error)?;
+        let container = CreateMode::Container.with_acls(self.sessions.acls());
+        loop {
+            match session.create(lock, &[], &container).await {
+                Ok(_) => {
+                    self.created.insert(lock);
+                    return Ok(());
+                }
+                Err(Error::NodeExists) => return Ok(()),
+                Err(Error::NoNode) => self.create_root(session).await.map_err(store_error)?,
+                Err(why) => return Err(store_error(why)),
             }
-            Err(Error::NoNode) => {}
-            Err(why) => return Err(store_error(why)),
         }
-        session.mkdir(lock, &folder).await.map_err(store_error)
+    }
+
+    /// Creates the node of the prefix. That of a user is persistent, so that its ACL also protects idle locks.
+    async fn create_root(&self, session: &Client) -> Result<(), Error> {
+        if !self.sessions.has_user() {
+            let container = CreateMode::Container.with_acls(self.sessions.acls());
+            return session.mkdir(&self.root, &container).await;
+        }
+        let (above, _) = self.root.rsplit_once('/').unwrap_or_default();
+        if !above.is_empty() && session.check_stat(above).await?.is_none() {
+            // Other users may have their locks below the same path.
+            let everybody = Acl::new(Permission::READ | Permission::CREATE, AuthId::anyone());
+            let acls = [Acl::new(Permission::ALL, AuthId::authed()), everybody];
+            let shared = CreateMode::Container.with_acls(Acls::new(&acls));
+            session.mkdir(above, &shared).await?;
+        }
+        let persistent = CreateMode::Persistent.with_acls(self.sessions.acls());
+        match session.create(&self.root, &[], &persistent).await {
+            // With `NoNode`, the server has just removed the empty parent, and the caller tries again.
+            Ok(_) | Err(Error::NodeExists | Error::NoNode) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Renews a hold. `mode` is for a new node, if the hold needs one.
@@ -288,7 +325,7 @@ impl Shared {
             else {
                 return self.take_over(claim, mode, &id, &lock).await;
             };
-            let data = self.renewed(claim, &claim_node.data);
+            let data = self.renewed(claim, &claim_node);
             let bytes = to_bytes(&data);
             let written =
                 claim_node
@@ -342,10 +379,6 @@ impl Shared {
         id: &str,
         lock: &str,
     ) -> Result<Renewal, StoreError> {
-        let session = self
-            .sessions
-            .for_lease(self.granted(claim).as_duration())
-            .await?;
         // The member of the new session may be behind, and not know of the hold yet.
         let mut knows = self.session_of(id).await?;
         loop {
@@ -355,13 +388,14 @@ impl Shared {
                 return Ok(Renewal::Gone { taken_over });
             }
             if let Some(old) = self.claims.get(id)
-                && old.session.session_id() != session.session_id()
+                && !self.outlasts_lease(&old, claim)
             {
                 self.claims.replace(id, old, self.sessions.runtime());
             }
             let (OwnNode::Created(claim_node, _) | OwnNode::Existing(claim_node)) =
                 self.own_node(claim, mode, id, lock).await?;
             // This session has created the node, after everything that the other one has read.
+            let session = claim_node.session.clone();
             knows = session.clone();
             let queue = self.read_queue(&session, lock).await?;
             // The old node may have ended since the first read. The new one is then a waiter, or holds a new
@@ -393,7 +427,28 @@ impl Shared {
         }
     }
 
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+    pub(crate) async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        let lock = lock_path(&self.root, &claim.key);
+        let id = claim_path(&lock, claim);
+        let was_held = self.claims.get(&id).map(|claim_node| claim_node.is_held);
+        let mut tries = 0;
+        let released = repeat_if_disconnected(|| {
+            tries += 1;
+            self.release_once(claim)
+        });
+        match (released.await?, was_held) {
+            // An earlier request, whose answer was lost, has deleted the node.
+            (Release::NotHeld, Some(true)) if tries > 1 => {
+                let session = self.sessions.latest().await?;
+                let holds = self.leave(&session, claim, &lock).await?;
+                Ok(Release::Released { holds })
+            }
+            (Release::NotHeld, Some(false)) if tries > 1 => Ok(Release::Withdrawn),
+            (released, _) => Ok(released),
+        }
+    }
+
+    async fn release_once(&self, claim: &Claim) -> Result<Release, StoreError> {
         let lock = lock_path(&self.root, &claim.key);
         let id = claim_path(&lock, claim);
         // The claim is removed only when its node is gone: until then its timer must run.
@@ -464,9 +519,10 @@ impl Shared {
     /// A session that sees the result of a claim: the one through which its node was requested, which executes its
     /// requests in order. Another one might read before the node exists.
     pub(crate) async fn session_of(&self, id: &str) -> Result<Client, StoreError> {
-        let Some(session) = self.claims.session(id) else {
+        let Some(slot) = self.claims.slot(id) else {
             return self.sessions.latest().await;
         };
+        let session = slot.session.clone();
         // It may use another member by now.
         session.sync("/").await.map_err(store_error)?;
         Ok(session)

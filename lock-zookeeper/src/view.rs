@@ -10,14 +10,27 @@ use lock_core::{
 use zookeeper_client::{Client, Error, Stat};
 
 use crate::{
-    error::{foreign, store_error},
+    error::store_error,
+    foreign,
     queue::{Queue, read},
     record::{self, Data, Node, lock_path, to_bytes},
     store::Shared,
 };
 
 impl Shared {
-    pub(crate) async fn inspect(
+    /// A lock that seems free is an error if another library is using it.
+    pub(crate) async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
+        let session = self.sessions.latest().await?;
+        let info = self.describe(&session, key).await?;
+        if info.is_none() {
+            let lock = lock_path(&self.root, key);
+            let queue = read(&session, &lock).await.map_err(store_error)?;
+            foreign::check(&session, &lock, &queue).await?;
+        }
+        Ok(info)
+    }
+
+    async fn describe(
         &self,
         session: &Client,
         key: &LockKey,
@@ -30,9 +43,10 @@ impl Shared {
             }
             let waiters = queue.waiters().iter().map(|node| async {
                 let found = read_data(session, &format!("{lock}/{}", node.name)).await?;
-                Ok(found.map(|(data, stat)| waiter(node, &data, &stat)))
+                Ok(found.map(|(data, stat)| self.waiter(node, &data, &stat)))
             });
-            let (holder, waiters) = join(holder(session, &lock, &queue), join_all(waiters)).await;
+            let (holder, waiters) =
+                join(self.holder(session, &lock, &queue), join_all(waiters)).await;
             let Some(holder) = holder? else {
                 continue; // it has just gone
             };
@@ -62,7 +76,7 @@ impl Shared {
         let next = keys.get(limit).and(keys.get(limit - 1));
         let next = next.map(|key| key.as_str().to_owned());
         keys.truncate(limit);
-        let locks = join_all(keys.iter().map(|key| self.inspect(&session, key))).await;
+        let locks = join_all(keys.iter().map(|key| self.describe(&session, key))).await;
         let locks = locks.into_iter().collect::<Result<Vec<_>, _>>()?;
         Ok(LockPage {
             locks: locks.into_iter().flatten().collect(),
@@ -79,7 +93,7 @@ impl Shared {
         let lock = lock_path(&self.root, key);
         loop {
             let queue = read(&session, &lock).await.map_err(store_error)?;
-            let holder = holder(&session, &lock, &queue).await?;
+            let holder = self.holder(&session, &lock, &queue).await?;
             let Some(holder) = holder else {
                 if queue.owner().is_some() {
                     continue; // it has just gone, and somebody else is next
@@ -114,7 +128,7 @@ impl Shared {
         let session = self.sessions.latest().await?;
         let lock = lock_path(&self.root, key);
         let queue = read(&session, &lock).await.map_err(store_error)?;
-        let holder = holder(&session, &lock, &queue).await?;
+        let holder = self.holder(&session, &lock, &queue).await?;
         if holder.is_none_or(|holder| token.is_some_and(|token| token != holder.token)) {
             return Ok(false);
         }
@@ -137,58 +151,85 @@ impl Shared {
         }
         Ok(asked)
     }
-}
 
-/// The holder of a lock; `None` when the first node has just gone.
-pub(crate) async fn holder(
-    session: &Client,
-    lock: &str,
-    queue: &Queue,
-) -> Result<Option<Holder>, StoreError> {
-    holder_from(session, lock, queue, usize::MAX).await
-}
+    /// The holder of a lock; `None` when the first node has just gone.
+    pub(crate) async fn holder(
+        &self,
+        session: &Client,
+        lock: &str,
+        queue: &Queue,
+    ) -> Result<Option<Holder>, StoreError> {
+        self.holder_from(session, lock, queue, usize::MAX).await
+    }
 
-/// As [`holder`], from the first `count` holders. If there are more, any of them may have a full lease left.
-pub(crate) async fn holder_from(
-    session: &Client,
-    lock: &str,
-    queue: &Queue,
-    count: usize,
-) -> Result<Option<Holder>, StoreError> {
-    let nodes = queue.holders().iter().take(count);
-    let nodes =
-        nodes.map(|node| async move { read_data(session, &format!("{lock}/{}", node.name)).await });
-    let nodes = join_all(nodes)
-        .await
-        .into_iter()
-        .collect::<Result<Vec<_>, _>>()?;
-    let left = |(data, stat): &(Data, Stat)| {
+    /// As [`holder`](Self::holder), from the first `count` holders. If there are more, any of them may have a full lease left.
+    pub(crate) async fn holder_from(
+        &self,
+        session: &Client,
+        lock: &str,
+        queue: &Queue,
+        count: usize,
+    ) -> Result<Option<Holder>, StoreError> {
+        let nodes = queue.holders().iter().take(count);
+        let nodes = nodes
+            .map(|node| async move { read_data(session, &format!("{lock}/{}", node.name)).await });
+        let nodes = join_all(nodes)
+            .await
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()?;
+        let left = |(data, stat): &(Data, Stat)| {
+            if queue.holders().len() > count {
+                return Duration::from_millis(data.ttl);
+            }
+            self.remaining(data, stat)
+        };
+        let remaining = nodes.iter().flatten().map(left).max();
+        let (Some(owner), Some((first, stat))) = (queue.owner(), nodes.iter().flatten().next())
+        else {
+            return Ok(None);
+        };
+        let (owner, asker, holds) = match queue.is_shared() {
+            true => (OwnerId::GROUP, shared_asker(&first.asker), 1),
+            false => (owner, first.asker.clone(), queue.holds(owner)),
+        };
+        Ok(Some(Holder {
+            owner,
+            asker,
+            token: token(queue.token.unwrap_or(stat.czxid))?,
+            holds,
+            held_for: self.age(first, stat),
+            remaining: remaining.unwrap_or_default(),
+            revocation: nodes
+                .iter()
+                .flatten()
+                .find_map(|(data, _)| data.revocation.clone()),
+        }))
+    }
+
+    /// How much of a node's lease is left at most.
+    pub(crate) fn remaining(&self, data: &Data, stat: &Stat) -> Duration {
         let ttl = Duration::from_millis(data.ttl);
-        if queue.holders().len() > count {
-            return ttl;
+        match ttl.saturating_sub(self.clock.since(stat.mtime)) {
+            // A waiter whose turn has just come, or a dead process: the node lasts as long as its session, whose last
+            // contact is unknown.
+            Duration::ZERO => ttl,
+            left => left,
         }
-        ttl.saturating_sub(record::since(stat.mtime))
-    };
-    let remaining = nodes.iter().flatten().map(left).max();
-    let (Some(owner), Some((first, stat))) = (queue.owner(), nodes.iter().flatten().next()) else {
-        return Ok(None);
-    };
-    let (owner, asker, holds) = match queue.is_shared() {
-        true => (OwnerId::GROUP, shared_asker(&first.asker), 1),
-        false => (owner, first.asker.clone(), queue.holds(owner)),
-    };
-    Ok(Some(Holder {
-        owner,
-        asker,
-        token: token(queue.token.unwrap_or(stat.czxid))?,
-        holds,
-        held_for: record::since(stat.ctime),
-        remaining: remaining.unwrap_or_default(),
-        revocation: nodes
-            .iter()
-            .flatten()
-            .find_map(|(data, _)| data.revocation.clone()),
-    }))
+    }
+
+    /// How long a node has held its lock, or has waited for it if it still does.
+    pub(crate) fn age(&self, data: &Data, stat: &Stat) -> Duration {
+        let waited = Duration::from_millis(data.waited.unwrap_or(0));
+        self.clock.since(stat.ctime).saturating_sub(waited)
+    }
+
+    fn waiter(&self, node: &Node, data: &Data, stat: &Stat) -> Waiter {
+        Waiter {
+            owner: node.owner,
+            asker: data.asker.clone(),
+            waiting_for: self.age(data, stat),
+        }
+    }
 }
 
 /// Reads the data of a claim's node; `None` when it is gone.
@@ -199,7 +240,7 @@ pub(crate) async fn read_data(
     match session.get_data(path).await {
         Ok((data, stat)) => match serde_json::from_slice(&data) {
             Ok(data) => Ok(Some((data, stat))),
-            Err(_) => Err(foreign(path)),
+            Err(_) => Err(foreign::error(path)),
         },
         Err(Error::NoNode) => Ok(None),
         Err(why) => Err(store_error(why)),
@@ -209,12 +250,4 @@ pub(crate) async fn read_data(
 pub(crate) fn token(zxid: i64) -> Result<FencingToken, StoreError> {
     let token = u64::try_from(zxid).ok().and_then(FencingToken::new);
     token.ok_or_else(|| StoreError::permanent("ZooKeeper has no transaction id for the lock"))
-}
-
-fn waiter(node: &Node, data: &Data, stat: &Stat) -> Waiter {
-    Waiter {
-        owner: node.owner,
-        asker: data.asker.clone(),
-        waiting_for: record::since(stat.ctime),
-    }
 }

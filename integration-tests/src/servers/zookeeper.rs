@@ -228,6 +228,10 @@ impl ZooKeeper {
         let classes = classes.unwrap_or_else(|_| "/usr/share/java/zookeeper.jar".to_owned());
         let config = self.directory(member).join("zoo.cfg");
         let users = self.folder.path().join("users");
+        // The server reads the settings of containers only from system properties.
+        let settings = fs::read_to_string(&config).expect("a configuration");
+        let properties = settings.lines().filter(|line| line.starts_with("znode."));
+        let properties = properties.map(|line| format!("-D{line}"));
         let mut java = Command::new("java");
         java.args([
             "-Xmx96m",
@@ -237,6 +241,7 @@ impl ZooKeeper {
             &format!("{classes}:{FOR_TLS}"),
             &format!("-Djava.security.auth.login.config={}", users.display()),
         ])
+        .args(properties)
         .arg("org.apache.zookeeper.server.quorum.QuorumPeerMain")
         .arg(config)
         .stdout(Stdio::null())

@@ -9,7 +9,7 @@ use integration_tests::{
 use lock_core::{DistributedLock, LostReason};
 use lock_zookeeper::ZooKeeperLock;
 
-use crate::client;
+use crate::{client, patient};
 
 #[tokio::test]
 async fn a_lock_outlives_the_leader() {
@@ -132,6 +132,6 @@ async fn a_claim_that_was_given_up_leaves_nothing() {
         store.release(&given_up).await.is_ok()
     })
     .await;
-    let other = ZooKeeperLock::connect(&ensemble.url()).await.unwrap();
+    let other = patient(&ensemble.url()).await;
     granted(&other, &claim("l")).await;
 }

@@ -2,8 +2,12 @@
 
 #![allow(clippy::unwrap_used)] // in what the tests share, too
 
+mod connections;
 mod failover;
+mod limits;
+mod neighbors;
 mod reach;
+mod views;
 
 use std::sync::{Arc, Mutex};
 
@@ -18,10 +22,11 @@ use integration_tests::{
     taker::Taker,
 };
 use lock_core::{
-    DistributedLock, HoldId, LockClient, Renewal, Severity,
+    DistributedLock, Finding, HoldId, LockClient, Renewal, Severity,
     conformance::{ALL, Subject, run},
 };
 use lock_zookeeper::ZooKeeperLock;
+use zookeeper_client::Client;
 
 /// An ensemble that other tests use as well, with a root node for this test. The conformance suite needs
 /// leases of 15 minutes.
@@ -34,6 +39,14 @@ impl Common {
         let shared = if size == 1 { &ONE } else { &THREE };
         let ensemble = shared.get_or_start(|| ZooKeeper::with(size, &[NO_LIMITS, SASL]));
         Self(ensemble, HoldId::random().to_string())
+    }
+}
+
+impl Common {
+    /// A client of ZooKeeper itself.
+    async fn bare(&self) -> Client {
+        let connector = Client::connector().with_session_timeout(2 * PATIENCE);
+        connector.connect(&self.0.addresses()[0]).await.unwrap()
     }
 }
 
@@ -77,17 +90,34 @@ async fn zookeeper_shares_locks_as_the_model_does() {
     shared_model::compare(&*common.open().await, 10, 4).await;
 }
 
+/// A store with the default settings. A server that has just started on a busy machine may need longer than they allow.
+async fn store(url: &str) -> ZooKeeperLock {
+    connected(async || ZooKeeperLock::connect(url).await).await
+}
+
+/// A store for tests that are not about timeouts.
+async fn patient(url: &str) -> ZooKeeperLock {
+    let builder = ZooKeeperLock::builder(url).unwrap();
+    builder.operation_timeout(PATIENCE).connect().await.unwrap()
+}
+
 async fn client(url: &str) -> LockClient {
-    let store = ZooKeeperLock::connect(url).await.unwrap();
-    LockClient::new(Arc::new(store))
+    LockClient::new(Arc::new(store(url).await))
+}
+
+async fn finding(store: &dyn DistributedLock, subject: &str) -> Finding {
+    let mut findings = store.examine().await.unwrap().into_iter();
+    findings.find(|it| it.subject == subject).unwrap()
 }
 
 /// A lock must outlive the session that was long enough for its first lease.
 #[tokio::test]
 async fn a_longer_lease_gets_a_longer_session() {
     let ensemble = ZooKeeper::of(1);
-    let store = ZooKeeperLock::connect(&ensemble.url()).await.unwrap();
-    let other = ZooKeeperLock::connect(&ensemble.url()).await.unwrap();
+    let (store, other) = (
+        patient(&ensemble.url()).await,
+        patient(&ensemble.url()).await,
+    );
     let short = with_ttl(claim("l"), 1000);
     let token = granted(&store, &short).await.token;
     let long = with_ttl(short, 20_000);
@@ -172,6 +202,7 @@ async fn a_lease_is_no_longer_than_a_session() {
     let why = client.lock("l").ttl(ms(3_600_000)).try_acquire().await;
     let why = why.unwrap_err().to_string();
     assert!(why.contains("at most 3598s"), "{why}");
+    assert!(why.contains("maxSessionTimeout"), "{why}");
 }
 
 #[tokio::test]

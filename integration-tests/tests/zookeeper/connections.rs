@@ -1,0 +1,103 @@
+//! Connections that hang, break or run out.
+
+use std::net::TcpStream;
+
+use integration_tests::{claims::*, proxy::Proxy, servers::zookeeper::ZooKeeper};
+use lock_core::{DistributedLock, Release, Renewal};
+use lock_zookeeper::ZooKeeperLock;
+use tokio::time::sleep;
+
+use crate::{Common, patient};
+
+async fn proxy_to(common: &Common) -> Proxy {
+    Proxy::start(&common.0.addresses()[0]).await.unwrap()
+}
+
+async fn open(common: &Common, members: &str, timeout: u64) -> ZooKeeperLock {
+    let builder = ZooKeeperLock::builder(&format!("zk://{members}")).unwrap();
+    let builder = builder.prefix(&common.1).operation_timeout(ms(timeout));
+    builder.connect().await.unwrap()
+}
+
+/// The client picks members at random, so this takes several stores.
+#[tokio::test]
+async fn a_member_that_hangs_is_passed_over() {
+    let common = Common::of(1);
+    let hanging = proxy_to(&common).await;
+    hanging.faults().blackhole(true);
+    let address = &common.0.addresses()[0];
+    let members = format!("{},{address},{address}", hanging.address());
+    let stores = (0..12).map(async |n| {
+        let store = open(&common, &members, 10_000).await;
+        granted(&store, &with_ttl(claim(&format!("l{n}")), 60_000)).await;
+    });
+    futures_util::future::join_all(stores).await;
+}
+
+/// With a pause that doubles, the client would try after 13 s and then after 26 s.
+#[tokio::test]
+async fn a_lease_is_renewed_after_a_long_outage() {
+    let common = Common::of(1);
+    let proxy = proxy_to(&common).await;
+    let store = open(&common, &proxy.address().to_string(), 10_000).await;
+    let held = with_ttl(claim("l"), 24_000);
+    granted(&store, &held).await;
+    proxy.faults().refuse(true);
+    proxy.reset_all();
+    sleep(ms(14_000)).await;
+    proxy.faults().refuse(false);
+    let renewal = store.renew(&held).await.unwrap();
+    assert!(matches!(renewal, Renewal::Renewed { .. }), "{renewal:?}");
+}
+
+#[tokio::test]
+async fn operations_replace_a_connection_that_a_firewall_forgot() {
+    let common = Common::of(1);
+    let check = async |operation: &str| {
+        let proxy = proxy_to(&common).await;
+        let store = open(&common, &proxy.address().to_string(), 10_000).await;
+        let held = claim(operation);
+        granted(&store, &held).await;
+        proxy.forget_all();
+        match operation {
+            "acquire" => drop(granted(&store, &claim("other")).await),
+            "renew" => assert!(matches!(
+                store.renew(&held).await,
+                Ok(Renewal::Renewed { .. })
+            )),
+            "release" => assert_eq!(
+                store.release(&held).await.unwrap(),
+                Release::Released { holds: 0 }
+            ),
+            "inspect" => assert_eq!(holder(&store, operation).await, Some(held.owner)),
+            _ => assert!(store.force_release(&held.key, None).await.unwrap()),
+        }
+    };
+    let operations = ["acquire", "renew", "release", "inspect", "force"];
+    futures_util::future::join_all(operations.map(|operation| check(operation))).await;
+}
+
+#[tokio::test]
+async fn a_store_needs_few_connections_and_closes_idle_ones() {
+    let server = ZooKeeper::with(1, &["maxClientCnxns=12"]);
+    let proxy = Proxy::start(&server.addresses()[0]).await.unwrap();
+    let store = patient(&format!("zk://{}", proxy.address())).await;
+    let first = claim("first");
+    granted(&store, &first).await;
+    eventually("one connection is open", async || proxy.open() == 1).await;
+    store.release(&first).await.unwrap();
+    let claims = (1..=38).map(|seconds| with_ttl(claim(&format!("l{seconds}")), seconds * 1000));
+    let claims: Vec<_> = claims.collect();
+    for claim in &claims {
+        granted(&store, claim).await;
+    }
+    assert!(proxy.open() <= 7, "{}", proxy.open());
+    for claim in &claims {
+        store.release(claim).await.unwrap();
+    }
+    eventually("one connection is left", async || proxy.open() == 1).await;
+
+    let _others = [(); 12].map(|()| TcpStream::connect(&server.addresses()[0]).unwrap());
+    let error = ZooKeeperLock::connect(&server.url()).await.unwrap_err();
+    assert!(error.to_string().contains("maxClientCnxns"), "{error}");
+}

@@ -1,0 +1,190 @@
+//! The limits of a server: packet size, sequence numbers, session lengths and empty containers.
+
+use std::{collections::HashMap, fs, sync::Arc};
+
+use futures_util::{StreamExt, future::join_all, stream};
+use integration_tests::{claims::*, servers::zookeeper::ZooKeeper};
+use lock_core::{DistributedLock, LockClient, Mode, Severity, SharedAttempt, conformance::Subject};
+use zookeeper_client::{Acls, CreateMode};
+
+use crate::{Common, finding, patient};
+
+/// The end of a session is one transaction with all its paths, which a server must be able to read back.
+#[tokio::test]
+async fn no_session_has_more_paths_than_fit_in_a_packet() {
+    let common = Common::of(1);
+    // A long path above the locks reaches the limit with few of them.
+    let path = format!("/{}{}", common.1, "x".repeat(20_000));
+    let store = patient(&format!("{}{path}", common.0.url())).await;
+    let bare = common.bare().await;
+    let claims: Vec<_> = (0..60)
+        .map(|n| with_ttl(claim(&format!("l{n}")), 120_000))
+        .collect();
+    join_all(claims.iter().map(|claim| granted(&store, claim))).await;
+    let mut bytes = HashMap::<_, usize>::new();
+    for claim in &claims {
+        let lock = format!("{path}/distlock/{}", claim.key);
+        let node = format!("{lock}/{}", bare.list_children(&lock).await.unwrap()[0]);
+        let stat = bare.check_stat(&node).await.unwrap().unwrap();
+        *bytes.entry(stat.ephemeral_owner).or_default() += node.len();
+    }
+    assert!(
+        bytes.values().all(|bytes| *bytes <= 512 * 1024),
+        "{bytes:?}"
+    );
+    assert_eq!(bytes.len(), 3);
+}
+
+/// The server's counter stops at its maximum, so all later nodes have the same number.
+#[tokio::test]
+async fn the_order_holds_after_the_last_sequence_number() {
+    let mut server = ZooKeeper::of(1);
+    server.kill(0);
+    let log = transaction_log(&[
+        ("/distlock", 1),
+        ("/distlock/l", 1),
+        ("/distlock/l/x", i32::MAX),
+    ]);
+    fs::write(server.directory(0).join("version-2/log.1"), log).unwrap();
+    server.launch(0);
+    let store = patient(&server.url()).await;
+    let claims: Vec<_> = (0..12).map(|_| queuing("l")).collect();
+    granted(&store, &claims[0]).await;
+    for (position, waiter) in (1..).zip(&claims[1..]) {
+        assert_eq!(busy(&store, waiter).await.position, Some(position));
+    }
+    let common = Common(Arc::new(server), String::new());
+    let names = common
+        .bare()
+        .await
+        .list_children("/distlock/l")
+        .await
+        .unwrap();
+    assert_eq!(
+        names
+            .iter()
+            .filter(|name| name.ends_with("2147483647"))
+            .count(),
+        12
+    );
+    for pair in claims.windows(2) {
+        store.release(&pair[0]).await.unwrap();
+        assert_eq!(holder(&store, "l").await, Some(pair[1].owner));
+    }
+}
+
+/// A log in the format of the server's `FileTxnLog` that creates nodes, and sets the counter of each one's parent.
+fn transaction_log(nodes: &[(&str, i32)]) -> Vec<u8> {
+    let int = |value: i32| value.to_be_bytes().to_vec();
+    let long = |value: i64| value.to_be_bytes().to_vec();
+    let string = |text: &str| [int(text.len() as i32), text.into()].concat();
+    let mut log = [b"ZKLG".to_vec(), int(2), long(0)].concat();
+    for (zxid, (path, counter)) in (1..).zip(nodes) {
+        // Session, request number, transaction ID, time and the opcode of `create`.
+        let header = [long(1), int(1), long(zxid), long(0), int(1)].concat();
+        let acl = [int(1), int(31), string("world"), string("anyone")].concat();
+        let txn = [
+            header,
+            string(path),
+            string(""),
+            acl,
+            vec![0],
+            int(*counter),
+        ]
+        .concat();
+        let (low, high) = txn.iter().fold((1, 0), |(low, high), byte| {
+            let low = (low + i64::from(*byte)) % 65521;
+            (low, (high + low) % 65521)
+        });
+        let adler32 = high << 16 | low;
+        log.extend([long(adler32), int(txn.len() as i32), txn, b"B".to_vec()].concat());
+    }
+    log
+}
+
+#[tokio::test]
+async fn the_defaults_work_with_other_session_limits() {
+    for (setting, ttl) in [
+        ("tickTime=1000", 18_000),
+        ("minSessionTimeout=30000", 30_000),
+    ] {
+        let server = ZooKeeper::with(1, &[setting]);
+        let locks = LockClient::new(Arc::new(patient(&server.url()).await));
+        let guard = locks.acquire("l").await.unwrap();
+        assert_eq!(guard.ttl(), ms(ttl), "{setting}");
+    }
+}
+
+/// Also, the examination notices a member that is down.
+#[tokio::test]
+async fn the_member_with_the_lowest_limit_decides() {
+    let mut ensemble = ZooKeeper::of(3);
+    let store = patient(&ensemble.url()).await;
+    assert_eq!(store.capabilities().max_ttl.as_duration(), ms(38_000));
+    let member = (ensemble.leader() + 1) % 3;
+    ensemble.kill(member);
+    let members = finding(&store, "members").await;
+    assert_eq!(members.severity, Severity::Warning, "{members}");
+    assert!(
+        members.what.contains(&ensemble.addresses()[member]),
+        "{members}"
+    );
+    let one = patient(&ensemble.url_of(ensemble.leader())).await;
+    assert_eq!(finding(&one, "members").await.severity, Severity::Note);
+
+    let file = ensemble.directory(member).join("zoo.cfg");
+    let config = fs::read_to_string(&file).unwrap() + "maxSessionTimeout=20000\n";
+    fs::write(file, config).unwrap();
+    ensemble.launch(member);
+    assert_eq!(
+        finding(&store, "sessions").await.severity,
+        Severity::Warning
+    );
+    let store = patient(&ensemble.url()).await;
+    assert_eq!(store.capabilities().max_ttl.as_duration(), ms(18_000));
+}
+
+/// The server would leave a container for up to a minute, and removes only so many.
+#[tokio::test]
+async fn unused_locks_are_deleted_unless_an_operator_created_them() {
+    let common = Common::of(1);
+    let (store, bare) = (common.open().await, common.bare().await);
+    let root = format!("/{}", common.1);
+    let persistent = CreateMode::Persistent.with_acls(Acls::anyone_all());
+    bare.mkdir(&format!("{root}/kept"), &persistent)
+        .await
+        .unwrap();
+    granted(&*store, &with_ttl(claim("held"), 120_000)).await;
+    for key in ["kept", "a", "b"] {
+        let claim = claim(key);
+        granted(&*store, &claim).await;
+        store.release(&claim).await.unwrap();
+    }
+    eventually("two locks are left", async || {
+        let mut names = bare.list_children(&root).await.unwrap();
+        names.sort();
+        names == ["held", "kept"]
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn readers_cost_a_few_requests_each() {
+    const READERS: u64 = 200;
+    let server = ZooKeeper::of(1);
+    let stores = join_all((0..4).map(|_| async { patient(&server.url()).await })).await;
+    let before = server.statistic(0, "Received");
+    let readers = stream::iter(0..READERS as usize);
+    let read = readers.for_each_concurrent(None, async |n| {
+        let reader = queuing("l");
+        let attempt = stores[n % 4].try_acquire_shared(&reader, Mode::READ).await;
+        assert!(
+            matches!(attempt, Ok(SharedAttempt::Admitted(_))),
+            "{attempt:?}"
+        );
+    });
+    read.await;
+    let requests = server.statistic(0, "Received") - before;
+    println!("{requests} requests");
+    assert!(requests < 10 * READERS, "{requests}");
+}

@@ -1,0 +1,42 @@
+//! What operators and waiters are told about a holder.
+
+use std::time::Instant;
+
+use integration_tests::claims::*;
+use lock_core::{HoldId, OwnerId, conformance::Subject};
+use tokio::time::sleep;
+use zookeeper_client::{Acls, CreateMode};
+
+use crate::Common;
+
+#[tokio::test]
+async fn the_time_held_excludes_the_wait() {
+    let common = Common::of(1);
+    let store = common.open().await;
+    let (first, next) = (claim("l"), queuing("l"));
+    granted(&*store, &first).await;
+    busy(&*store, &next).await;
+    sleep(ms(1500)).await;
+    store.release(&first).await.unwrap();
+    let before = Instant::now();
+    granted(&*store, &next).await;
+    let info = store.inspect(&next.key).await.unwrap().unwrap();
+    let held_for = info.holder.unwrap().held_for;
+    assert!(held_for < before.elapsed() + ms(1000), "{held_for:?}");
+}
+
+/// With no time left, the next waiter would try again at once, until the dead one's session ends.
+#[tokio::test]
+async fn a_dead_waiter_that_comes_first_has_time_left() {
+    let common = Common::of(1);
+    let (store, dead) = (common.open().await, common.bare().await);
+    let lock = format!("/{}/l", common.1);
+    let persistent = CreateMode::Persistent.with_acls(Acls::anyone_all());
+    dead.mkdir(&lock, &persistent).await.unwrap();
+    let path = format!("{lock}/{}-{}-", OwnerId::random(), HoldId::random());
+    let request = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
+    let data = br#"{"ttl":1000,"host":"h","pid":1,"label":null}"#;
+    dead.create(&path, data, &request).await.unwrap();
+    sleep(ms(1100)).await;
+    assert_eq!(busy(&*store, &queuing("l")).await.remaining, ms(1000));
+}

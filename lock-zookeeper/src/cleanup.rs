@@ -1,0 +1,72 @@
+//! Deletes the nodes of locks that are no longer in use.
+//!
+//! The server removes at most 10,000 empty containers a minute (`znode.container.maxPerMinute`), so a process that
+//! locks more new keys than that must remove its own. Doing so on release would triple the cost of the next acquisition.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use zookeeper_client::Error;
+
+use crate::store::Shared;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// How often a lock may turn out to be in use by other processes before it is left to the server.
+const TRIES: u8 = 5;
+/// Renewals queue behind these requests.
+const MAX_IN_FLIGHT: usize = 64;
+
+/// The paths of the locks that this process has created, with the tries that are left. Other locks may be persistent
+/// nodes of an operator, which clients cannot tell from containers.
+#[derive(Debug, Default)]
+pub(crate) struct CreatedLocks(Mutex<HashMap<String, u8>>);
+
+impl CreatedLocks {
+    pub(crate) fn insert(&self, lock: &str) {
+        self.0.lock().insert(lock.to_owned(), TRIES);
+    }
+}
+
+/// Runs until the store is dropped.
+pub(crate) async fn run(shared: Weak<Shared>) {
+    loop {
+        sleep(INTERVAL).await;
+        let Some(unused) = shared.upgrade().map(|shared| shared.take_unused()) else {
+            return;
+        };
+        for batch in unused.chunks(MAX_IN_FLIGHT) {
+            let Some(shared) = shared.upgrade() else {
+                return;
+            };
+            delete(shared, batch).await;
+        }
+    }
+}
+
+async fn delete(shared: Arc<Shared>, locks: &[(String, u8)]) {
+    let Some(session) = shared.sessions.best_open() else {
+        return;
+    };
+    // The server refuses to delete a node that has children.
+    let deleted = join_all(locks.iter().map(|(lock, _)| session.delete(lock, None))).await;
+    let mut created = shared.created.0.lock();
+    for ((lock, tries), deleted) in locks.iter().zip(deleted) {
+        if *tries > 1 && !matches!(deleted, Ok(()) | Err(Error::NoNode)) {
+            created.entry(lock.clone()).or_insert(tries - 1);
+        }
+    }
+}
+
+impl Shared {
+    fn take_unused(&self) -> Vec<(String, u8)> {
+        let mut created = self.created.0.lock();
+        let unused = created.extract_if(|lock, _| !self.claims.has_others(lock, ""));
+        unused.collect()
+    }
+}

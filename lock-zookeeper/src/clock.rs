@@ -1,0 +1,49 @@
+//! The server's clock, to interpret the timestamps of nodes. No lease depends on it.
+
+use std::{
+    sync::atomic::{AtomicI64, Ordering},
+    time::{Duration, SystemTime},
+};
+
+/// How many milliseconds the server's clock is ahead of this machine's; zero until this process has written a node.
+#[derive(Debug, Default)]
+pub(crate) struct ServerClock(AtomicI64);
+
+impl ServerClock {
+    /// Learns from the timestamp of a write that was sent at the local time `sent`, and has just been answered.
+    pub(crate) fn observe(&self, sent: i64, timestamp: i64) {
+        // The server has read its clock at some time in between, so the offset changes no more than that requires.
+        let (min, max) = (timestamp - now(), timestamp - sent);
+        let offset = self.0.load(Ordering::Relaxed).min(max).max(min);
+        self.0.store(offset, Ordering::Relaxed);
+    }
+
+    /// The time since a timestamp.
+    pub(crate) fn since(&self, timestamp: i64) -> Duration {
+        let millis = now() + self.0.load(Ordering::Relaxed) - timestamp;
+        Duration::from_millis(millis.try_into().unwrap_or(0))
+    }
+}
+
+/// This machine's time, in milliseconds since 1970.
+pub(crate) fn now() -> i64 {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    now.unwrap_or_default().as_millis() as i64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ages_do_not_depend_on_the_local_clock() {
+        const HOUR: i64 = 3_600_000;
+        let clock = ServerClock::default();
+        for offset in [-HOUR, HOUR, 0] {
+            let sent = now();
+            clock.observe(sent, sent + offset);
+            let age = clock.since(sent + offset - 5000).as_millis() as i64;
+            assert!((5000..=5000 + now() - sent).contains(&age), "{age}");
+        }
+    }
+}
