@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use etcd_client::TxnOpResponse;
 use futures_util::future::join;
 use lock_core::{
     Attempt, Busy, Claim, Clock, Grant, Mode, Moment, SharedAttempt, StoreError, SystemClock, Ttl,
@@ -10,7 +11,7 @@ use lock_core::{
 use crate::{
     batcher::Change,
     claims::{LocalClaim, State},
-    error::{Failure, Recovery, contended},
+    error::{Failure, Recovery, contended, unexpected_reply},
     handle::Handle,
     record::{Entry, Name, Value, token},
     statements::{self, TRIES, View},
@@ -38,9 +39,9 @@ impl Handle {
             }
             let mut view = match &known {
                 Some((state, own)) if *state != State::Trying => {
-                    match self.wakeup.first(name.lock()) {
-                        Some(first) if first.created == own.created => View::of_first(first, 0),
-                        _ => self.read_view(&name, Some(own)).await?,
+                    match self.wakeup.proven_first(name.lock(), own) {
+                        Some(first) => View::of_first(first, 0),
+                        None => self.read_view(&name, Some(own)).await?,
                     }
                 }
                 lost => match self.put(claim, &name, ttl, began, lost.as_ref()).await {
@@ -243,7 +244,7 @@ impl Handle {
         view: View,
     ) -> Result<(View, bool), Failure> {
         let join = Change {
-            txn: statements::put_if_missing(own),
+            txn: statements::join(name, own),
             joins: Some(name.lock().to_owned()),
             may_wait: true,
         };
@@ -252,9 +253,13 @@ impl Handle {
             // An earlier copy of the request has put it.
             return Ok((self.read_view(name, Some(own)).await?, done.repeated));
         }
+        let Some(TxnOpResponse::Get(counted)) = done.responses.last() else {
+            return Err(unexpected_reply().into());
+        };
         let own = Entry {
             created: done.revision,
             modified: done.revision,
+            joined_at: Some(counted.count() as u32),
             ..own.clone()
         };
         let view = View {

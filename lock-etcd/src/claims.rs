@@ -45,6 +45,11 @@ impl Claims {
         if let Some(((State::Held, known), _)) = claims.get(id) {
             entry.has_siblings |= known.has_siblings;
         }
+        if let Some(((_, known), _)) = claims.get(id)
+            && known.created == entry.created
+        {
+            entry.joined_at = known.joined_at;
+        }
         claims.insert(id.clone(), ((state, entry), SystemClock.now()));
     }
 

@@ -185,7 +185,8 @@ impl Cluster {
     /// lease ends.
     fn hedge_delay(&self) -> Duration {
         match self.len() {
-            1 => self.operation_timeout,
+            // The same member, on a new connection.
+            1 => self.operation_timeout / 2,
             _ => (self.operation_timeout / 10).min(Duration::from_millis(300)),
         }
     }
@@ -222,6 +223,7 @@ impl Cluster {
                 member: member.clone(),
                 client,
                 keepers: Mutex::default(),
+                answered: Mutex::new(Instant::now()),
             }));
         }
         let (other, all) = (&member.address, self.names());
@@ -280,6 +282,8 @@ pub(crate) struct Link {
     pub(crate) client: Client,
     /// Idle streams for keep-alives.
     pub(crate) keepers: Mutex<Vec<(LeaseKeeper, LeaseKeepAliveStream)>>,
+    /// When it last delivered an answer.
+    answered: Mutex<Instant>,
 }
 
 /// The connections of a handle, one for each member that it has used. They are opened on the runtime
@@ -355,6 +359,21 @@ impl Connection {
         Ok(())
     }
 
+    /// Contacts each known member on a new connection. Returns its address, and its id if it answers and has a leader.
+    pub(crate) async fn probe_members(&self) -> Vec<(Arc<str>, Option<u64>)> {
+        let members = self.cluster.members.lock().all.clone();
+        let probes = members.iter().map(|member| async move {
+            let probe = async {
+                let link = self.cluster.connect(member).await.ok()?;
+                let lease = link.client.lease_client().time_to_live(1, None).await;
+                Some(lease.ok()?.header()?.member_id())
+            };
+            let id = timeout(self.cluster.operation_timeout, probe).await;
+            (member.address.clone(), id.ok().flatten())
+        });
+        join_all(probes).await
+    }
+
     /// Sends a request that may be repeated.
     pub(crate) async fn call<T, F>(&self, request: impl Fn(&Arc<Link>) -> F) -> Result<T, Failure>
     where
@@ -400,7 +419,10 @@ impl Connection {
                 let link = self.open(&member).await?;
                 let answer = request(&link).await.map_err(Failure::from);
                 match &answer {
-                    Ok(_) => self.list_members(&link),
+                    Ok(_) => {
+                        *link.answered.lock() = Instant::now();
+                        self.list_members(&link);
+                    }
                     Err(why)
                         if matches!(why.recovery, Recovery::Reconnect | Recovery::Authenticate) =>
                     {
@@ -425,6 +447,7 @@ impl Connection {
                 Ok(Some(answer)) => answer,
                 // The earlier request goes on: it may still be applied, and answered.
                 _ => {
+                    self.discard_silent();
                     self.cluster.leave(&self.cluster.current());
                     continue;
                 }
@@ -479,6 +502,15 @@ impl Connection {
         if now.is_some_and(|now| Arc::ptr_eq(now, link)) {
             links.remove(&link.member.address);
         }
+    }
+
+    /// Discards the connections without a recent answer: a firewall may have forgotten all of them while they were
+    /// idle. Requests in flight keep theirs.
+    fn discard_silent(&self) {
+        let limit = self.cluster.operation_timeout / 4;
+        let is_silent = |link: &Arc<Link>| link.answered.lock().elapsed() >= limit;
+        let mut links = self.links.lock();
+        links.retain(|_, lazy| !lazy.get().is_some_and(is_silent));
     }
 
     /// Reads the list of members in the background, every few seconds while there are requests.

@@ -1,6 +1,13 @@
 //! A handle on the cluster, and the task that keeps leases alive.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Duration,
+};
 
 use lock_core::{Claim, Clock, LockKey, Mode, StoreError, SystemClock, Ttl, backend::KeyBatcher};
 use parking_lot::Mutex;
@@ -17,7 +24,7 @@ use crate::{
     group::Answer,
     health,
     lease::{Lease, length_for, ttl_of},
-    lease_requests::{grant, keep_alive, revoke, revoke_all},
+    lease_requests::{grant, keep_alive, revoke, revoke_all, time_to_live},
     shared::Shared,
     wakeup::Wakeup,
 };
@@ -39,6 +46,8 @@ pub(crate) struct Handle {
     upkeep: Mutex<Option<(oneshot::Sender<()>, JoinHandle<()>)>>,
     /// The ttls of leases that `list` has asked for.
     lengths: Mutex<HashMap<i64, Duration>>,
+    /// The last lease that was logged as overdue.
+    last_overdue: AtomicI64,
 }
 
 impl Handle {
@@ -65,6 +74,7 @@ impl Handle {
             joining: KeyBatcher::default(),
             upkeep: Mutex::default(),
             lengths: Mutex::default(),
+            last_overdue: AtomicI64::default(),
         })
     }
 
@@ -132,11 +142,14 @@ impl Handle {
         if let Some(left) = ours.filter(|left| !left.is_zero()).or_else(known) {
             return left;
         }
-        let asked = self.connection.call(|link| {
-            let mut client = link.client.lease_client();
-            async move { client.time_to_live(lease, None).await }
-        });
-        let Some(answer) = asked.await.ok().filter(|answer| answer.ttl() >= 0) else {
+        let answer = time_to_live(&self.connection, lease).await.ok();
+        if let Some(answer) = &answer
+            && let Some(finding) = health::overdue(answer.ttl())
+            && self.last_overdue.swap(lease, Ordering::Relaxed) != lease
+        {
+            tracing::warn!(lease, "{finding}");
+        }
+        let Some(answer) = answer.filter(|answer| answer.ttl() >= 0) else {
             return ENDED_REMAINING;
         };
         let whole = Duration::from_secs(ttl_of(answer.granted_ttl() as u64).max(1));

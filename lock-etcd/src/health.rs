@@ -2,7 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use etcd_client::StatusResponse;
+use etcd_client::{AlarmAction, AlarmType, GetOptions, KeyValue, StatusResponse};
+use futures_util::future::try_join_all;
 use lock_core::{
     Capabilities, Durability, Finding, Sharing, StoreError, TokenSource, Ttl,
     backend::version_numbers,
@@ -12,7 +13,9 @@ use tokio::time::timeout;
 use crate::{
     connection::{Connection, Link},
     error::Recovery,
-    lease_requests::{grant, revoke},
+    lease_requests::{grant, revoke, time_to_live},
+    record::Names,
+    statements::get,
 };
 
 pub(crate) async fn examine(connection: &Connection) -> Result<Capabilities, StoreError> {
@@ -34,7 +37,7 @@ pub(crate) async fn examine(connection: &Connection) -> Result<Capabilities, Sto
     // A user may lack the right to ask.
     let limit = connection.cluster().operation_timeout();
     if let Ok(Some(voters)) = timeout(limit, voters(connection)).await
-        && voters >= 3
+        && voters.len() >= 3
     {
         capabilities.durability = Durability::Replicated;
     }
@@ -51,6 +54,7 @@ pub(crate) async fn examine(connection: &Connection) -> Result<Capabilities, Sto
 /// When no member can be reached.
 pub(crate) async fn findings(
     connection: &Connection,
+    names: &Names,
     least: Ttl,
 ) -> Result<Vec<Finding>, StoreError> {
     let status = match connection.call(status_of).await {
@@ -65,8 +69,14 @@ pub(crate) async fn findings(
         Err(_) => None,
     };
     let mut findings = versions(status.as_ref().map(StatusResponse::version));
-    findings.push(members(voters(connection).await));
-    findings.extend(alarms(status.as_ref().map_or(&[], StatusResponse::errors)));
+    let probes = connection.probe_members().await;
+    findings.push(members(voters(connection).await.as_deref(), &probes));
+    let raised = match &status {
+        Some(status) => Some(status.errors().to_vec()),
+        None => alarm_list(connection).await,
+    };
+    findings.extend(alarms(raised.as_deref()));
+    findings.push(leases(connection, names).await?);
     let ttl = format!("no lease is shorter than {:?}", least.as_duration());
     findings.push(Finding::ok("ttl", ttl));
     Ok(findings)
@@ -75,17 +85,24 @@ pub(crate) async fn findings(
 fn versions(version: Option<&str>) -> Vec<Finding> {
     let unknown = || vec!["the server does not tell its version to this user".to_owned()];
     let bugs = version.map_or_else(unknown, known_bugs);
-    if let (Some(version), []) = (version, bugs.as_slice()) {
-        let what = format!("the server is etcd {version}, without known faults of leases");
-        return vec![Finding::ok("version", what)];
-    }
     let warning = |bug| Finding::warning("version", bug, "a lock may be lost, or granted twice");
     bugs.into_iter().map(warning).collect()
 }
 
-fn members(voters: Option<usize>) -> Finding {
+/// `probes` has the address of each known member, with its id if it serves.
+fn members(voters: Option<&[u64]>, probes: &[(Arc<str>, Option<u64>)]) -> Finding {
     let note = |what: &str, meaning| Finding::note("members", what, meaning);
-    match voters {
+    let silent = probes.iter().filter(|(_, id)| id.is_none());
+    let silent: Vec<_> = silent.map(|(address, _)| &**address).collect();
+    let serves = |voter: &&u64| probes.iter().any(|(_, id)| *id == Some(**voter));
+    let serving = voters.unwrap_or_default().iter().filter(serves).count();
+    match voters.map(<[u64]>::len) {
+        // The URL may name a member that has been replaced, or a learner.
+        voters if !silent.is_empty() && voters != Some(serving) => Finding::warning(
+            "members",
+            format!("no voting member answers at {}", silent.join(", ")),
+            "fewer members may fail before the cluster stops; restore them, or correct the URL",
+        ),
         None => note(
             "it is unknown how many members vote",
             "the user may not ask",
@@ -94,6 +111,10 @@ fn members(voters: Option<usize>) -> Finding {
             let meaning = "locks survive its restart, but wait for it, and do not survive its disk";
             note("the cluster has one member", meaning)
         }
+        Some(voters) if serving < voters => note(
+            &format!("{voters} members vote, but only {serving} of them could be checked"),
+            "list all members in the URL, so that clients can fail over to them",
+        ),
         Some(voters) if voters % 2 == 0 => {
             let meaning = "an even number survives no more failures than one member less";
             note(&format!("{voters} members vote"), meaning)
@@ -107,11 +128,12 @@ fn members(voters: Option<usize>) -> Finding {
 }
 
 /// What the member reports: no leader, no space, damaged data.
-fn alarms(errors: &[String]) -> Vec<Finding> {
+fn alarms(errors: Option<&[String]>) -> Vec<Finding> {
     let failure = |error: &String| {
         let meaning = match error {
             e if e.contains("NOSPACE") => {
-                "no lock can be acquired; compact and defragment, raise the quota, disarm the alarm"
+                "no lock can be acquired; compact, defragment each member (move leadership away from it first) or \
+                 raise the quota, then disarm the alarm"
             }
             e if e.contains("CORRUPT") => "nothing is guaranteed; replace the damaged member",
             _ => "locks cannot be acquired until it clears",
@@ -119,18 +141,82 @@ fn alarms(errors: &[String]) -> Vec<Finding> {
         Finding::failure("alarm", format!("the server reports {error}"), meaning)
     };
     match errors {
-        [] => vec![Finding::ok("alarm", "no alarm is raised")],
-        errors => errors.iter().map(failure).collect(),
+        None => vec![Finding::note(
+            "alarm",
+            "it is unknown whether an alarm is raised",
+            "this user may not ask; run `etcdctl alarm list` as root",
+        )],
+        Some([]) => vec![Finding::ok("alarm", "no alarm is raised")],
+        Some(errors) => errors.iter().map(failure).collect(),
     }
 }
 
-async fn voters(connection: &Connection) -> Option<usize> {
+/// The raised alarms. Some versions show them to a user who may not read the status (`v3rpc/maintenance.go`).
+async fn alarm_list(connection: &Connection) -> Option<Vec<String>> {
+    let list = connection.call(|link| {
+        let mut maintenance = link.client.maintenance_client();
+        async move {
+            maintenance
+                .alarm(AlarmAction::Get, AlarmType::None, None)
+                .await
+        }
+    });
+    let list = list.await.ok()?;
+    let alarms = list.alarms().iter();
+    Some(
+        alarms
+            .map(|it| format!("the alarm {}", it.alarm().as_str_name()))
+            .collect(),
+    )
+}
+
+/// Looks for a lock whose lease should have been revoked.
+async fn leases(connection: &Connection, names: &Names) -> Result<Finding, StoreError> {
+    const MAX_KEYS: i64 = 100;
+    let options = GetOptions::new().with_prefix().with_limit(MAX_KEYS);
+    let keys = match get(connection, &names.locks(""), options).await {
+        Ok(keys) => keys,
+        Err(failure) if failure.error.is_transient() => return Err(failure.error),
+        Err(failure) => {
+            let what = "it is unknown whether a lease is overdue";
+            return Ok(Finding::note("leases", what, failure.error.to_string()));
+        }
+    };
+    let leases = keys.kvs().iter().map(KeyValue::lease).filter(|id| *id != 0);
+    let answers = try_join_all(leases.map(|lease| time_to_live(connection, lease))).await?;
+    let shortest = answers.iter().map(|answer| answer.ttl()).min();
+    Ok(match shortest.and_then(overdue) {
+        Some(finding) => finding,
+        None if keys.more() => Finding::note(
+            "leases",
+            format!("{MAX_KEYS} of {} lock requests were checked", keys.count()),
+            "none of those has an overdue lease; the rest is unknown",
+        ),
+        None => Finding::ok("leases", "no lock has an overdue lease"),
+    })
+}
+
+/// A finding for a lease that still exists long after its end. The server reports the seconds left as a negative
+/// number then, and as -1 for a lease that is gone (`leaseTimeToLive` in etcd's `v3_server.go`).
+pub(crate) fn overdue(seconds_left: i64) -> Option<Finding> {
+    const TOLERATED: i64 = 5;
+    (seconds_left < -TOLERATED).then(|| {
+        Finding::warning(
+            "leases",
+            format!("etcd has not revoked a lease that expired {}s ago", -seconds_left),
+            "its lock stays held; with `--auth-token jwt`, every member needs the private key (`priv-key`)",
+        )
+    })
+}
+
+async fn voters(connection: &Connection) -> Option<Vec<u64>> {
     let list = connection.call(|link| {
         let mut cluster = link.client.cluster_client();
         async move { cluster.member_list().await }
     });
     let list = list.await.ok()?;
-    Some(list.members().iter().filter(|m| !m.is_learner()).count())
+    let voters = list.members().iter().filter(|member| !member.is_learner());
+    Some(voters.map(|member| member.id()).collect())
 }
 
 fn status_of(
@@ -143,7 +229,7 @@ fn status_of(
 /// Bugs of etcd that can cost a lock, with the first fixed patch of each minor version that had them;
 /// from its CHANGELOGs and issues.
 #[rustfmt::skip]
-const FAULTS: [(&str, &[(u32, u32)]); 8] = [
+const FAULTS: [(&str, &[(u32, u32)]); 7] = [
     ("may corrupt its data when it is killed", &[(5, 3)]),
     ("may end leases too early when its leader was slow and was replaced (issue 15247)", &[(4, 31), (5, 13)]),
     ("may renew a lease that has ended", &[(4, 38), (5, 23), (6, 5)]),
@@ -151,9 +237,12 @@ const FAULTS: [(&str, &[(u32, u32)]); 8] = [
     ("may crash when a renewal is given up (issue 14110)", &[(5, 7)]),
     ("keeps and releases no locks when it is out of space (issue 14884)", &[(4, 20), (5, 7)]),
     ("may forget a lock in a crash when it has one member (issue 14370)", &[(4, 21), (5, 5)]),
-    ("may end leases when its leader stood still for longer than they last and was replaced", &[(4, NEVER), (5, NEVER)]),
 ];
-const NEVER: u32 = u32::MAX;
+
+/// No version fixes this: `revokeExpiredLeases` and `ensureLeadership` in `etcdserver/server.go` have the same logic
+/// up to 3.7.1.
+const PAUSED_LEADER: &str =
+    "may end leases when its leader stood still for longer than they last and was replaced";
 
 /// The known bugs of a version of the server.
 fn known_bugs(version: &str) -> Vec<String> {
@@ -166,17 +255,31 @@ fn known_bugs(version: &str) -> Vec<String> {
         fixed.filter(|(_, fixed)| patch < *fixed).copied()
     };
     let bugs = FAULTS.iter().filter_map(|(what, lines)| {
-        Some(match has(lines)? {
-            (_, NEVER) => format!("etcd {version} {what}; let the resource check tokens"),
-            (line, fixed) => format!("etcd {version} {what}; use 3.{line}.{fixed} or later"),
-        })
+        let (line, fixed) = has(lines)?;
+        Some(format!(
+            "etcd {version} {what}; use 3.{line}.{fixed} or later"
+        ))
     });
-    bugs.collect()
+    let unfixed = format!("etcd {version} {PAUSED_LEADER}; let the resource check tokens");
+    bugs.chain([unfixed]).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn alarms_that_cannot_be_read_are_not_reported_as_absent() {
+        assert_eq!(alarms(None)[0].severity, lock_core::Severity::Note);
+    }
+
+    #[test]
+    fn a_lease_is_overdue_only_seconds_after_its_end() {
+        assert_eq!(
+            [30, 0, -1, -6].map(|left| overdue(left).is_some()),
+            [false, false, false, true]
+        );
+    }
 
     #[test]
     fn known_bugs_are_reported_by_version() {
@@ -192,11 +295,11 @@ mod tests {
             ("3.5.6", 6),
             ("3.5.13", 3),
             ("3.5.30", 1),
-            ("3.6.1", 2),
-            ("3.6.4", 2),
-            ("3.6.8", 1),
-            ("3.6.9", 0),
-            ("4.0.0", 0),
+            ("3.6.1", 3),
+            ("3.6.4", 3),
+            ("3.6.8", 2),
+            ("3.6.9", 1),
+            ("3.7.1", 1),
         ] {
             let found = known_bugs(version);
             assert_eq!(found.len(), bugs, "{found:?}");

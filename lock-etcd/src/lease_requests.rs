@@ -41,6 +41,17 @@ pub(crate) async fn grant(connection: &Connection, seconds: u64) -> Result<Lease
     Ok(Lease::new(id, seconds, renewed, term))
 }
 
+pub(crate) async fn time_to_live(
+    connection: &Connection,
+    lease: i64,
+) -> Result<etcd_client::LeaseTimeToLiveResponse, Failure> {
+    let asked = connection.call(|link| {
+        let mut client = link.client.lease_client();
+        async move { client.time_to_live(lease, None).await }
+    });
+    asked.await
+}
+
 /// How many leases share a stream of keep-alives. The server answers them one after the other, and a
 /// follower forwards each to the leader.
 const PER_STREAM: usize = 50;

@@ -25,6 +25,8 @@ pub(crate) struct Queue {
     by_owner: BTreeSet<(OwnerId, Position)>,
     /// The revision of the last known change; 0 before the keys were read.
     revision: i64,
+    /// The revision at which the keys were read.
+    read_at: i64,
     /// Events that arrived before the keys were read.
     early: Vec<Event>,
 }
@@ -42,6 +44,18 @@ impl Queue {
         self.keys.values().next()
     }
 
+    /// Whether all keys ahead of `own`, the first key, are known to be gone; `None` if that cannot be told.
+    ///
+    /// A watch may lose events, for example at a compaction (etcd's issue 17529). No key ahead was missed if `own` was
+    /// among the keys that were read, or if the events gave the same count as the server when it was created. A missed
+    /// deletion could make up for a missed key in that count, but then the deleted key would still be the first here.
+    pub(crate) fn is_complete_for(&self, own: &Entry) -> Option<bool> {
+        if own.created <= self.read_at {
+            return Some(true);
+        }
+        Some(self.first()?.joined_at? == own.joined_at?)
+    }
+
     pub(crate) fn read(&mut self, names: &Names, response: &GetResponse) {
         let early = mem::take(self).early;
         // Ignores keys that distlock has not written.
@@ -49,6 +63,7 @@ impl Queue {
             self.insert(entry);
         }
         self.revision = response.header().map_or(0, ResponseHeader::revision);
+        self.read_at = self.revision;
         self.apply(names, &early);
     }
 
@@ -66,7 +81,11 @@ impl Queue {
             self.revision = kv.mod_revision();
             if event.event_type() == EventType::Delete {
                 concerned.extend(self.remove(kv.key()));
-            } else if let Ok(entry) = names.entry(kv) {
+            } else if let Ok(mut entry) = names.entry(kv) {
+                entry.joined_at = match self.keys.get(&position(&entry)) {
+                    Some(known) => known.joined_at,
+                    None => Some(self.keys.len() as u32 + 1),
+                };
                 self.insert(entry);
             }
         }

@@ -108,6 +108,7 @@ impl Names {
             modified: kv.mod_revision(),
             refused: 0,
             has_siblings: false,
+            joined_at: None,
         })
     }
 }
@@ -186,6 +187,9 @@ pub(crate) struct Entry {
     pub(crate) refused: i64,
     /// Whether its owner held the lock by other keys too when this one entered.
     pub(crate) has_siblings: bool,
+    /// How many keys the lock had once this one was created: by the server's count for a key that this process has
+    /// put, and by the events for a key that a watch has reported.
+    pub(crate) joined_at: Option<u32>,
 }
 
 impl Entry {
@@ -199,6 +203,7 @@ impl Entry {
             modified: 0,
             refused: 0,
             has_siblings: false,
+            joined_at: None,
         }
     }
 

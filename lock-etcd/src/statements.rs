@@ -54,13 +54,15 @@ impl View {
         });
         let first = reads.next().ok_or_else(unexpected_reply)?;
         let own = reads.next().map(|own| only(names, own)).transpose()?;
-        let (own, count) = (own.flatten(), first.count() as u32);
+        let (mut own, count) = (own.flatten(), first.count() as u32);
         let ahead = reads.next().map(|ahead| ahead.kvs().len() as u32);
         // A key that was created in this very transaction is the last one.
-        let last = |own: &Entry| (own.created == done.revision).then_some(count);
+        if let Some(own) = &mut own {
+            own.joined_at = (own.created == done.revision).then_some(count);
+        }
         Ok(Self {
             first: only(names, first)?,
-            position: own.as_ref().and_then(|own| ahead.or(last(own))),
+            position: own.as_ref().and_then(|own| ahead.or(own.joined_at)),
             own,
             count,
             term: done.term,
@@ -112,7 +114,17 @@ pub(crate) fn attempt(name: &Name, entry: &Entry, queue: bool) -> Txn {
         .or_else(otherwise)
 }
 
-pub(crate) fn put_if_missing(entry: &Entry) -> Txn {
+/// Puts the claim's key if it is missing, and then counts the keys of the lock, which loads none of them.
+pub(crate) fn join(name: &Name, entry: &Entry) -> Txn {
+    let count = GetOptions::new().with_prefix().with_count_only();
+    let join = [
+        put(entry, Some(entry.lease)),
+        TxnOp::get(name.lock(), Some(count)),
+    ];
+    Txn::new().when([is_missing(entry)]).and_then(join)
+}
+
+fn put_if_missing(entry: &Entry) -> Txn {
     let put = put(entry, Some(entry.lease));
     Txn::new().when([is_missing(entry)]).and_then([put])
 }

@@ -172,7 +172,7 @@ impl DistributedLock for EtcdLock {
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
         self.handle.connection.check_open()?;
         let least = self.handle.shared.capabilities.min_ttl;
-        health::findings(&self.handle.connection, least).await
+        health::findings(&self.handle.connection, &self.handle.shared.names, least).await
     }
 
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {

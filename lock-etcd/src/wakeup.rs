@@ -6,7 +6,9 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use etcd_client::{Error, Event, GetOptions, WatchClient, WatchOptions, WatchStream};
+use etcd_client::{
+    Error, Event, GetOptions, ResponseHeader, WatchClient, WatchOptions, WatchStream,
+};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use lock_core::{Claim, OwnerId, StoreError};
 use parking_lot::Mutex;
@@ -53,6 +55,8 @@ struct State {
     last: i64,
     /// Sends new watches to the task that has the stream.
     watches: Option<UnboundedSender<Watch>>,
+    /// Makes that task start over.
+    missed_events: Arc<Notify>,
 }
 
 /// The number of a watch, and its lock.
@@ -83,6 +87,21 @@ impl Wakeup {
         let state = self.state.lock();
         let queue = state.locks.get(lock)?.queue.borrow();
         queue.first().cloned()
+    }
+
+    /// The key `own` as it is now, if the watch proves that it is the first.
+    pub(crate) fn proven_first(&self, lock: &str, own: &Entry) -> Option<Entry> {
+        let state = self.state.lock();
+        let queue = &state.locks.get(lock)?.queue;
+        let first = queue.borrow().first().cloned();
+        let first = first.filter(|first| first.created == own.created)?;
+        let is_complete = queue.borrow().is_complete_for(own)?;
+        if !is_complete {
+            // Otherwise the waiter would be woken again and again.
+            queue.send_replace(Queue::default());
+            state.missed_events.notify_one();
+        }
+        is_complete.then_some(first)
     }
 
     /// A lock as it is known from its watch, if that has seen the claim's key.
@@ -263,6 +282,7 @@ impl Listener {
         let mut heartbeat = interval(HEARTBEAT);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut missing = 0;
+        let missed_events = self.state.lock().missed_events.clone();
         loop {
             tokio::select! {
                 response = responses.message() => {
@@ -277,17 +297,23 @@ impl Listener {
                     match watched {
                         Some((lock, _)) if response.created() => {
                             let lock = lock.clone();
+                            let start = response.header().map_or(0, ResponseHeader::revision);
                             reads.push(async move {
                                 let all = GetOptions::new().with_prefix();
-                                (get(connection, &lock, all).await, lock)
+                                (get(connection, &lock, all).await, lock, start)
                             });
                         }
                         Some((_, watched)) => watched.apply(&self.names, response.events()),
                         None => {} // a progress notification, or an event of a cancelled watch
                     }
                 }
-                Some((read, lock)) = reads.next() => {
+                () = missed_events.notified() => return Err(incomplete()),
+                Some((read, lock, start)) = reads.next() => {
                     let read = read?;
+                    // A stale read (etcd's issue 20418) would leave a gap before the first event.
+                    if read.header().map_or(0, ResponseHeader::revision) < start {
+                        return Err(incomplete());
+                    }
                     if let Some(watched) = self.state.lock().locks.get(&lock) {
                         watched.queue.send_modify(|queue| queue.read(&self.names, &read));
                     }
@@ -313,6 +339,10 @@ impl Listener {
             }
         }
     }
+}
+
+fn incomplete() -> Failure {
+    StoreError::transient("a watch has missed events").into()
 }
 
 /// Opens a stream with a first watch. Only that shows whether the server accepts the user's token: it

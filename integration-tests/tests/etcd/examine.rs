@@ -20,16 +20,11 @@ async fn a_sound_cluster_has_nothing_but_its_version_against_it() {
     let mut cluster = EtcdCluster::three();
     let store = store(&cluster).await;
     let version = cluster.admin().await.status().await.unwrap();
-    let faults = store.capabilities().warnings;
     for finding in about(&store, "version").await {
         assert!(finding.what.contains(version.version()), "{finding}");
-        let wanted = match faults.is_empty() {
-            true => Severity::Ok,
-            false => Severity::Warning,
-        };
-        assert_eq!(finding.severity, wanted, "{finding}");
+        assert_eq!(finding.severity, Severity::Warning, "{finding}");
     }
-    for subject in ["members", "alarm", "ttl"] {
+    for subject in ["members", "alarm", "leases", "ttl"] {
         let found = about(&store, subject).await;
         assert!(
             found.iter().all(|f| f.severity == Severity::Ok),
@@ -40,7 +35,8 @@ async fn a_sound_cluster_has_nothing_but_its_version_against_it() {
     cluster.kill(0);
     for _ in 0..3 {
         let found = about(&store, "members").await;
-        assert!(found[0].what.contains("3 members vote; 1"), "{found:?}");
+        assert_eq!(found[0].severity, Severity::Warning, "{found:?}");
+        assert!(found[0].what.contains(&cluster.address(0)), "{found:?}");
     }
 }
 

@@ -8,6 +8,7 @@ mod errors;
 mod examine;
 mod leases;
 mod life;
+mod links;
 mod members;
 mod model;
 mod names;

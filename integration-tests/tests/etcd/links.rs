@@ -1,0 +1,124 @@
+//! Connections that lose events, or that a firewall has forgotten.
+
+use std::{io, sync::Arc};
+
+use futures_util::future::join_all;
+use integration_tests::{claims::*, proxy::Proxy, servers::etcd::EtcdCluster};
+use lock_core::{DistributedLock, Release, Renewal};
+use lock_etcd::EtcdLock;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    sync::watch,
+    time::timeout,
+};
+
+async fn open(members: &str) -> EtcdLock {
+    let builder = EtcdLock::builder(&format!("etcd://{members}")).unwrap();
+    builder
+        .operation_timeout(ms(10_000))
+        .connect()
+        .await
+        .unwrap()
+}
+
+/// The watch of `store` misses the key of a rival, so it shows a later waiter as the first.
+#[tokio::test]
+async fn a_watch_that_missed_a_key_grants_nothing() {
+    let cluster = EtcdCluster::one();
+    let (holder, early, rival, late) = (claim("l"), queuing("l"), queuing("l"), queuing("l"));
+    let (relay, mut is_hidden) = hide_once(cluster.address(0), rival.owner.to_string()).await;
+    let (store, other) = (open(&relay).await, open(&cluster.address(0)).await);
+    granted(&other, &holder).await;
+    let refusal = busy(&store, &early).await;
+    let join = async {
+        busy(&other, &rival).await;
+        is_hidden.wait_for(|hidden| *hidden).await.unwrap();
+        busy(&store, &late).await;
+    };
+    tokio::select! {
+        // This keeps the watch open.
+        () = store.wait(&early, &refusal) => panic!("the lock is still held"),
+        joined = timeout(PATIENCE, join) => joined.unwrap(),
+    }
+    store.release(&early).await.unwrap();
+    other.release(&holder).await.unwrap();
+    granted(&other, &rival).await;
+    // It returns unless the stream was opened again meanwhile, which repairs the watch.
+    timeout(ms(2000), store.wait(&late, &refusal)).await.ok();
+    assert_eq!(busy(&store, &late).await.holder.unwrap().owner, rival.owner);
+    other.release(&rival).await.unwrap();
+    timeout(PATIENCE, store.wait(&late, &refusal))
+        .await
+        .unwrap();
+    granted(&store, &late).await;
+}
+
+/// Starts a relay that makes the first reply with `text` unreadable, which has the effect of a lost event. Returns its
+/// address, and whether that has happened.
+async fn hide_once(target: String, text: String) -> (String, watch::Receiver<bool>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let (hidden, is_hidden) = watch::channel(false);
+    let shared = Arc::new((target, text, hidden));
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            let shared = shared.clone();
+            tokio::spawn(async move { relay(client, &shared.0, &shared.1, &shared.2).await });
+        }
+    });
+    (address, is_hidden)
+}
+
+async fn relay(
+    client: TcpStream,
+    target: &str,
+    text: &str,
+    hidden: &watch::Sender<bool>,
+) -> io::Result<()> {
+    let (mut requests, mut to_client) = client.into_split();
+    let (mut replies, mut to_server) = TcpStream::connect(target).await?.into_split();
+    tokio::spawn(async move { tokio::io::copy(&mut requests, &mut to_server).await });
+    let mut reply = Vec::with_capacity(1 << 16);
+    while replies.read_buf(&mut reply).await? > 0 {
+        let mut windows = reply.windows(text.len());
+        if let Some(start) = windows.rposition(|window| window == text.as_bytes())
+            && !hidden.send_replace(true)
+        {
+            reply[start] = b'?';
+        }
+        to_client.write_all(&reply).await?;
+        reply.clear();
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn operations_replace_connections_that_a_firewall_forgot() {
+    let cluster = EtcdCluster::one();
+    let check = async |members: usize, operation: &str| {
+        let proxies = (0..members).map(|_| Proxy::start(cluster.address(0)));
+        let proxies: Vec<_> = join_all(proxies).await.into_iter().flatten().collect();
+        let addresses: Vec<_> = proxies.iter().map(|it| it.address().to_string()).collect();
+        let store = open(&addresses.join(",")).await;
+        let key = format!("{operation}{members}");
+        let held = claim(&key);
+        granted(&store, &held).await;
+        proxies.iter().for_each(Proxy::forget_all);
+        match operation {
+            "acquire" => drop(granted(&store, &claim(&format!("other{members}"))).await),
+            "renew" => assert!(matches!(
+                store.renew(&held).await,
+                Ok(Renewal::Renewed { .. })
+            )),
+            "release" => assert_eq!(
+                store.release(&held).await.unwrap(),
+                Release::Released { holds: 0 }
+            ),
+            _ => assert_eq!(holder(&store, &key).await, Some(held.owner)),
+        }
+    };
+    let operations = ["acquire", "renew", "release", "inspect"];
+    let cases = operations.map(|operation| [check(1, operation), check(5, operation)]);
+    join_all(cases.into_iter().flatten()).await;
+}
