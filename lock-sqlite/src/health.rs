@@ -5,7 +5,10 @@ use sqlx::{Row, query};
 
 use crate::{
     connection::{Connection, File},
-    disk, version,
+    disk,
+    inotify::FileWatch,
+    queue::inotify_failure,
+    version,
 };
 
 /// All findings for an operator.
@@ -31,6 +34,11 @@ pub(crate) async fn findings(file: &File, reader: &Connection) -> Result<Vec<Fin
             format!("the file {path} is on a network file system ({name})"),
             "locks hold between the processes of one machine at best; put it on a local disk",
         ),
+        None if !cfg!(target_os = "linux") => Finding::note(
+            "disk",
+            format!("the file is {path}, on a file system of unknown kind"),
+            "make sure that it is a local disk",
+        ),
         None => Finding::ok("disk", format!("the file is {path}")),
     });
     let sound: String = value(reader, "PRAGMA quick_check(1)").await?;
@@ -55,7 +63,18 @@ pub(crate) async fn findings(file: &File, reader: &Connection) -> Result<Vec<Fin
             "locks can be inspected, but not acquired",
         ),
     });
+    findings.push(notifications(file));
     Ok(findings)
+}
+
+fn notifications(file: &File) -> Finding {
+    match FileWatch::start(&file.path, |_| false) {
+        Ok(_) => Finding::ok("notifications", "inotify can watch the file"),
+        Err(error) => inotify_failure(&error).unwrap_or_else(|| {
+            let meaning = "waiters poll the file every `poll_interval`";
+            Finding::note("notifications", "this system has no inotify", meaning)
+        }),
+    }
 }
 
 async fn value(reader: &Connection, sql: &'static str) -> Result<String, StoreError> {

@@ -4,13 +4,15 @@
 
 use std::{
     collections::HashSet,
+    io,
     path::{Path, PathBuf},
     process,
-    sync::{Arc, Weak},
+    sync::{Arc, Once, Weak},
+    thread,
     time::{Duration, Instant},
 };
 
-use lock_core::{Claim, LockKey, Mode, OwnerId};
+use lock_core::{Claim, Finding, LockKey, Mode, OwnerId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -78,6 +80,9 @@ pub(crate) enum Role {
 
 /// How long a leader may be silent before another one takes over: the application may not poll its future.
 pub(crate) const TAKE_OVER: Duration = Duration::from_millis(400);
+
+/// How long a watch stays after the last waiter, at least.
+const LINGER: Duration = Duration::from_secs(2);
 
 /// How long a commit takes to become visible after its first write, in nearly every case.
 const VISIBLE: Duration = Duration::from_millis(1);
@@ -190,15 +195,28 @@ impl Waiters {
         // Not after a change: while others write all the time, there would be too many events.
         if !changed {
             if state.watch.is_none() {
-                let waiters = Arc::downgrade(self);
-                let on_event =
-                    move |event| waiters.upgrade().map(|all| all.on_event(event)).is_some();
-                state.watch = FileWatch::start(&self.path, on_event).ok();
+                match self.start_watch() {
+                    Ok(watch) => state.watch = Some(watch),
+                    Err(error) => log_polling(&error),
+                }
             }
             state.awaits_write = state.watch.as_ref().is_some_and(FileWatch::await_write);
         }
         // The file may have changed since the check.
         false
+    }
+
+    /// Starts a watch that ends when no waiter has needed it for a while: a user may have only 128 inotify instances by
+    /// default, for all programs.
+    fn start_watch(self: &Arc<Self>) -> io::Result<FileWatch> {
+        let waiters = Arc::downgrade(self);
+        let on_event = move |event| waiters.upgrade().map(|all| all.on_event(event)).is_some();
+        let watch = FileWatch::start(&self.path, on_event)?;
+        let waiters = Arc::downgrade(self);
+        // Not a task, since the runtime of the last waiter may never run again.
+        let timer = thread::Builder::new().name("distlock-linger".into());
+        timer.spawn(move || end_idle_watch(&waiters))?;
+        Ok(watch)
     }
 
     /// Whether a waiter of this process wants to share the lock.
@@ -298,6 +316,42 @@ impl Waiters {
     pub(crate) fn heartbeat_interval(&self) -> Duration {
         self.claim_window.mul_f64(0.3)
     }
+}
+
+/// Ends the watch once nothing has waited during a whole [`LINGER`].
+fn end_idle_watch(waiters: &Weak<Waiters>) {
+    let mut last_waiter = None;
+    while let Some(waiters) = waiters.upgrade() {
+        let mut state = waiters.state.lock();
+        let is_unchanged = last_waiter.replace(state.last_waiter) == Some(state.last_waiter);
+        if is_unchanged && !state.claims.iter().any(|queued| queued.is_waiting) {
+            state.watch = None;
+            (state.awaits_write, state.has_events) = (false, false);
+            return;
+        }
+        drop(state);
+        drop(waiters);
+        thread::sleep(LINGER);
+    }
+}
+
+/// Logs once per process that a watch could not be started, on a system that has them.
+fn log_polling(error: &io::Error) {
+    static LOGGED: Once = Once::new();
+    if let Some(finding) = inotify_failure(error) {
+        LOGGED.call_once(|| tracing::warn!("{finding}"));
+    }
+}
+
+/// A finding for a watch that could not be started; `None` on systems without inotify.
+pub(crate) fn inotify_failure(error: &io::Error) -> Option<Finding> {
+    (error.kind() != io::ErrorKind::Unsupported).then(|| {
+        Finding::warning(
+            "notifications",
+            format!("inotify is unavailable ({error})"),
+            "waiters poll the file instead; raise fs.inotify.max_user_instances and max_user_watches",
+        )
+    })
 }
 
 impl State {

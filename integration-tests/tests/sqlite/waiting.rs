@@ -95,3 +95,30 @@ async fn waiting_costs_next_to_nothing() {
     assert!(waiters.iter().map(|waiter| waiter.owner).eq(order));
     waiting.shutdown().await;
 }
+
+/// A user has few inotify instances, for all programs.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_file_is_watched_only_while_there_are_waiters() {
+    use std::{fs, os::unix::fs::MetadataExt};
+
+    let file = File::new();
+    let store = file.store().await;
+    let watch = format!(" ino:{:x} ", fs::metadata(file.path()).unwrap().ino());
+    let is_watched = || {
+        let descriptors = fs::read_dir("/proc/self/fdinfo").unwrap().flatten();
+        let mut infos = descriptors.flat_map(|entry| fs::read_to_string(entry.path()));
+        infos.any(|info| info.contains("inotify") && info.contains(&watch))
+    };
+    // The second round needs a new watch.
+    for _ in 0..2 {
+        let (holder, waiter) = (claim("k", 600_000), queued("k", 600_000));
+        granted(&store, &holder).await;
+        tokio::join!(acquire(&store, &waiter), async {
+            until("the file is watched", async || is_watched()).await;
+            store.release(&holder).await.unwrap();
+        });
+        store.release(&waiter).await.unwrap();
+        until("the watch has ended", async || !is_watched()).await;
+    }
+}
