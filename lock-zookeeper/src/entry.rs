@@ -2,9 +2,13 @@
 //!
 //! The list is versioned, so only one write of it succeeds at a time. The claims of this process share a write.
 
-use std::sync::Arc;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use lock_core::{Claim, FencingToken, Mode, OwnerId, Result, StoreError};
+use lock_core::{Claim, FencingToken, Mode, OwnerId, Result, StoreError, backend::backoff};
+use tokio::time::sleep;
 use zookeeper_client::{Client, Error, MultiWriteResult};
 
 use crate::{
@@ -20,6 +24,9 @@ use crate::{
 /// administrator's guide, "Unsafe Options"). This leaves room for [`MAX_BATCH`] nodes and their data.
 const MAX_LIST_BYTES: usize = 800_000;
 const MAX_BATCH: usize = 100;
+
+/// The longest pause after another process has changed the list first.
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
 
 /// A lock that was granted to a claim.
 pub(crate) struct Entered {
@@ -73,13 +80,28 @@ async fn enter_batch(
     lock: String,
     batch: Vec<Entering>,
 ) -> Result<Vec<Option<Entered>>, StoreError> {
-    if let [one] = batch.as_slice() {
-        return Ok(vec![enter_one(&lock, one).await?]);
+    if let [one] = batch.as_slice()
+        && let Some(entered) = enter_one(&lock, one).await?
+    {
+        return Ok(vec![Some(entered)]);
     }
     let mut answers = Vec::with_capacity(batch.len());
     for batch in batch.chunks(MAX_BATCH) {
-        // The claims have read the queue at different moments.
-        let queue = read(&session, &lock).await.map_err(store_error)?;
+        answers.extend(enter_admitted(&session, &lock, batch).await?);
+    }
+    Ok(answers)
+}
+
+/// Enters those claims that the queue admits now; they have read it at different moments.
+async fn enter_admitted(
+    session: &Client,
+    lock: &str,
+    batch: &[Entering],
+) -> Result<Vec<Option<Entered>>, StoreError> {
+    let mut conflicts = 0;
+    loop {
+        let begin = Instant::now();
+        let queue = read(session, lock).await.map_err(store_error)?;
         let may_enter = |one: &Entering| {
             let name = one.node.name();
             queue.has(name) && !queue.is_held_by(name) && queue.admits(&one.claim, one.mode)
@@ -87,10 +109,16 @@ async fn enter_batch(
         let may_enter: Vec<_> = batch.iter().map(may_enter).collect();
         let admitted = batch.iter().zip(&may_enter).filter(|(_, may)| **may);
         let admitted: Vec<_> = admitted.map(|(one, _)| one).collect();
-        let mut entered = write(&session, &lock, &queue, &admitted).await?.into_iter();
-        answers.extend(may_enter.iter().map(|may| may.then(|| entered.next())?));
+        let entered = write(session, lock, &queue, &admitted).await?;
+        if entered.len() == admitted.len() {
+            let mut entered = entered.into_iter();
+            let answers = may_enter.iter().map(|may| may.then(|| entered.next())?);
+            return Ok(answers.collect());
+        }
+        // If all losers tried again at once, n processes would need n rounds each.
+        conflicts += 1;
+        sleep(backoff(conflicts, 2 * begin.elapsed(), MAX_BACKOFF)).await;
     }
-    Ok(answers)
 }
 
 /// Adds claims to the holders in one transaction; an exclusive claim must be the only one. The result is empty if the

@@ -2,8 +2,11 @@
 
 use std::{collections::HashMap, fs, sync::Arc};
 
-use futures_util::{StreamExt, future::join_all, stream};
-use integration_tests::{claims::*, servers::zookeeper::ZooKeeper};
+use futures_util::future::join_all;
+use integration_tests::{
+    claims::*,
+    servers::zookeeper::{NO_LIMITS, ZooKeeper},
+};
 use lock_core::{DistributedLock, LockClient, Mode, Severity, SharedAttempt, conformance::Subject};
 use zookeeper_client::{Acls, CreateMode};
 
@@ -168,23 +171,21 @@ async fn unused_locks_are_deleted_unless_an_operator_created_them() {
     .await;
 }
 
+/// The readers of one process share requests. Those of different processes compete for the list of holders.
 #[tokio::test]
 async fn readers_cost_a_few_requests_each() {
-    const READERS: u64 = 200;
-    let server = ZooKeeper::of(1);
-    let stores = join_all((0..4).map(|_| async { patient(&server.url()).await })).await;
-    let before = server.statistic(0, "Received");
-    let readers = stream::iter(0..READERS as usize);
-    let read = readers.for_each_concurrent(None, async |n| {
-        let reader = queuing("l");
-        let attempt = stores[n % 4].try_acquire_shared(&reader, Mode::READ).await;
-        assert!(
-            matches!(attempt, Ok(SharedAttempt::Admitted(_))),
-            "{attempt:?}"
-        );
-    });
-    read.await;
-    let requests = server.statistic(0, "Received") - before;
-    println!("{requests} requests");
-    assert!(requests < 10 * READERS, "{requests}");
+    let server = ZooKeeper::with(1, &[NO_LIMITS]);
+    let url = server.url();
+    let stores = join_all((0..50).map(|_| patient(&url))).await;
+    for (readers, processes, max_each) in [(200, 1, 10), (50, 50, 50)] {
+        let before = server.statistic(0, "Received");
+        let read = (0..readers).map(async |n| {
+            let reader = queuing(&format!("l{processes}"));
+            let attempt = stores[n % processes].try_acquire_shared(&reader, Mode::READ);
+            assert!(matches!(attempt.await.unwrap(), SharedAttempt::Admitted(_)));
+        });
+        join_all(read).await;
+        let each = (server.statistic(0, "Received") - before) / readers as u64;
+        assert!(each < max_each, "{each} in {processes} processes");
+    }
 }
