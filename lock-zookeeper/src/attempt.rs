@@ -125,7 +125,7 @@ impl Shared {
             return Ok(queue);
         }
         // The member may be behind, and show claims as waiting that have just entered.
-        claim_node.session.sync("/").await.map_err(store_error)?;
+        self.sessions.sync(&claim_node.session).await?;
         self.read_queue(&claim_node.session, lock).await
     }
 
@@ -165,10 +165,16 @@ impl Shared {
             None => self.sessions.reserve(lease, &path).await?,
         };
         let session = slot.session.clone();
+        let in_flight = slot.pacer.admit(&session, self.sessions.runtime()).await;
+        if let Some(claim_node) = self.claims.get(id) {
+            // A concurrent attempt of the claim has created it.
+            in_flight.answered();
+            return Ok(OwnNode::Existing(claim_node));
+        }
         let may_have_two_nodes = self.claims.request(id, &slot);
         if may_have_two_nodes {
             // The session may use another member than before.
-            session.sync("/").await.map_err(store_error)?;
+            self.sessions.sync(&session).await?;
             let queue = read(&session, lock).await.map_err(store_error)?;
             for node in queue.nodes_of(claim) {
                 let path = format!("{lock}/{}", node.name);
@@ -206,6 +212,7 @@ impl Shared {
                 (created, others) => break (created.map_err(store_error)?, others),
             }
         };
+        in_flight.answered();
         let (stat, sequence) = created;
         self.clock.observe(sent, stat.ctime);
         let mut claim_node = ClaimNode::new(slot, format!("{path}{sequence}"), data, &stat);

@@ -33,6 +33,7 @@ mod error;
 mod foreign;
 mod group;
 mod health;
+mod pacing;
 mod queue;
 mod record;
 mod session;

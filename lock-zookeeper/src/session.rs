@@ -14,6 +14,7 @@ use crate::{
     config::ZooKeeperLockBuilder,
     ensemble::{Ensemble, Limits},
     error::{repeat_if_disconnected, store_error},
+    pacing::Pacer,
 };
 
 /// The server ends a session in one transaction with the paths of all its nodes (`CloseSessionTxn`). If that exceeds
@@ -43,11 +44,14 @@ pub(crate) struct Sessions {
     pub(crate) longest: Duration,
     open: Arc<Mutex<Vec<Session>>>,
     opening: KeyBatcher<Duration, (), ()>,
+    /// By session id.
+    syncs: Arc<KeyBatcher<i64, (), ()>>,
 }
 
 #[derive(Debug)]
 struct Session {
     client: Client,
+    pacer: Pacer,
     /// The length that was requested. A member may have granted more.
     length: Duration,
     usage: Arc<Mutex<Usage>>,
@@ -65,6 +69,7 @@ struct Usage {
 #[derive(Debug)]
 pub(crate) struct Slot {
     pub(crate) session: Client,
+    pub(crate) pacer: Pacer,
     usage: Arc<Mutex<Usage>>,
     path_bytes: usize,
 }
@@ -91,6 +96,7 @@ impl Sessions {
             longest: limits.longest - tick,
             open,
             opening: KeyBatcher::default(),
+            syncs: Arc::default(),
         })
     }
 
@@ -152,6 +158,7 @@ impl Sessions {
         session.usage.lock().path_bytes += path_bytes;
         Ok(Slot {
             session: session.client.clone(),
+            pacer: session.pacer.clone(),
             usage: session.usage.clone(),
             path_bytes,
         })
@@ -231,10 +238,24 @@ impl Sessions {
     pub(crate) async fn latest(self: &Arc<Self>) -> Result<Client, StoreError> {
         repeat_if_disconnected(|| async {
             let session = self.any().await?;
-            session.sync("/").await.map_err(store_error)?;
+            self.sync(&session).await?;
             Ok(session)
         })
         .await
+    }
+
+    /// Lets the member of a session catch up with the leader. Concurrent calls share the next request that starts.
+    pub(crate) async fn sync(&self, session: &Client) -> Result<(), StoreError> {
+        let (syncs, session) = (self.syncs.clone(), session.clone());
+        let id = session.session_id().0;
+        let sync = move |calls: Vec<()>| {
+            let session = session.clone();
+            async move { session.sync("/").await.map(|()| calls).map_err(store_error) }
+        };
+        // On the sessions' runtime, so that a caller whose own is blocked delays no other.
+        let synced = async move { syncs.send(id, (), sync).await };
+        let synced = self.runtime().spawn(synced).await;
+        synced.unwrap_or_else(|_| Err(StoreError::closed()))
     }
 }
 
@@ -246,6 +267,7 @@ impl Session {
         };
         Self {
             client,
+            pacer: Pacer::default(),
             length,
             usage: Arc::new(Mutex::new(usage)),
             is_spare,

@@ -524,7 +524,7 @@ impl Shared {
         };
         let session = slot.session.clone();
         // It may use another member by now.
-        session.sync("/").await.map_err(store_error)?;
+        self.sessions.sync(&session).await?;
         Ok(session)
     }
 

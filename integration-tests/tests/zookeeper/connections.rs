@@ -2,6 +2,7 @@
 
 use std::net::TcpStream;
 
+use futures_util::{FutureExt, future::join_all};
 use integration_tests::{claims::*, proxy::Proxy, servers::zookeeper::ZooKeeper};
 use lock_core::{DistributedLock, Release, Renewal};
 use lock_zookeeper::ZooKeeperLock;
@@ -31,7 +32,7 @@ async fn a_member_that_hangs_is_passed_over() {
         let store = open(&common, &members, 10_000).await;
         granted(&store, &with_ttl(claim(&format!("l{n}")), 60_000)).await;
     });
-    futures_util::future::join_all(stores).await;
+    join_all(stores).await;
 }
 
 /// With a pause that doubles, the client would try after 13 s and then after 26 s.
@@ -74,7 +75,7 @@ async fn operations_replace_a_connection_that_a_firewall_forgot() {
         }
     };
     let operations = ["acquire", "renew", "release", "inspect", "force"];
-    futures_util::future::join_all(operations.map(|operation| check(operation))).await;
+    join_all(operations.map(|operation| check(operation))).await;
 }
 
 #[tokio::test]
@@ -100,4 +101,20 @@ async fn a_store_needs_few_connections_and_closes_idle_ones() {
     let _others = [(); 12].map(|()| TcpStream::connect(&server.addresses()[0]).unwrap());
     let error = ZooKeeperLock::connect(&server.url()).await.unwrap_err();
     assert!(error.to_string().contains("maxClientCnxns"), "{error}");
+}
+
+/// Otherwise callers that give up faster than the server answers make all later requests time out.
+#[tokio::test]
+async fn canceled_attempts_leave_a_bounded_backlog() {
+    let common = Common::of(1);
+    let proxy = proxy_to(&common).await;
+    let store = open(&common, &proxy.address().to_string(), 30_000).await;
+    let held = claim("l");
+    granted(&store, &held).await;
+    // The proxy runs on this thread, so no reply arrives during the loop.
+    for _ in 0..200 {
+        assert!(store.try_acquire(&queuing("l")).now_or_never().is_none());
+    }
+    let info = store.inspect(&held.key).await.unwrap().unwrap();
+    assert!(info.waiters.len() <= 32, "{}", info.waiters.len());
 }

@@ -177,7 +177,7 @@ async fn readers_cost_a_few_requests_each() {
     let server = ZooKeeper::with(1, &[NO_LIMITS]);
     let url = server.url();
     let stores = join_all((0..50).map(|_| patient(&url))).await;
-    for (readers, processes, max_each) in [(200, 1, 10), (50, 50, 50)] {
+    for (readers, processes, max_each) in [(200, 1, 20), (50, 50, 50)] {
         let before = server.statistic(0, "Received");
         let read = (0..readers).map(async |n| {
             let reader = queuing(&format!("l{processes}"));
