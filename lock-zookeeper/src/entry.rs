@@ -25,7 +25,7 @@ use crate::{
 const MAX_LIST_BYTES: usize = 800_000;
 const MAX_BATCH: usize = 100;
 
-/// The longest pause after another process has changed the list first.
+/// The longest pause after another process has changed the list first, unless the server is slow.
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
 
 /// A lock that was granted to a claim.
@@ -117,7 +117,8 @@ async fn enter_admitted(
         }
         // If all losers tried again at once, n processes would need n rounds each.
         conflicts += 1;
-        sleep(backoff(conflicts, 2 * begin.elapsed(), MAX_BACKOFF)).await;
+        let round = begin.elapsed();
+        sleep(backoff(conflicts, 2 * round, MAX_BACKOFF.max(4 * round))).await;
     }
 }
 

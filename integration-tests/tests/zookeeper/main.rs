@@ -98,7 +98,11 @@ async fn store(url: &str) -> ZooKeeperLock {
 /// A store for tests that are not about timeouts.
 async fn patient(url: &str) -> ZooKeeperLock {
     let builder = ZooKeeperLock::builder(url).unwrap();
-    builder.operation_timeout(PATIENCE).connect().await.unwrap()
+    builder
+        .operation_timeout(4 * PATIENCE)
+        .connect()
+        .await
+        .unwrap()
 }
 
 async fn client(url: &str) -> LockClient {
@@ -118,7 +122,9 @@ async fn a_longer_lease_gets_a_longer_session() {
         patient(&ensemble.url()).await,
         patient(&ensemble.url()).await,
     );
-    let short = with_ttl(claim("l"), 1000);
+    // Opens the longer session, so that the short lease need not last through that.
+    granted(&store, &with_ttl(claim("other"), 20_000)).await;
+    let short = with_ttl(claim("l"), 2000);
     let token = granted(&store, &short).await.token;
     let long = with_ttl(short, 20_000);
     let renewed = store.renew(&long).await.unwrap();
