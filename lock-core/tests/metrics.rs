@@ -182,14 +182,19 @@ async fn failures_and_losses_are_counted_exactly() {
     let theirs = other.acquire("c").await.unwrap();
     assert!(guard.renew(minute).await.is_err());
     assert_eq!(guard.lost().await, LostReason::TakenOver);
-    let short = client.lock("d").max_hold(20 * MS).acquire().await.unwrap();
+    let short = client
+        .lock("d")
+        .max_hold(1500 * MS)
+        .acquire()
+        .await
+        .unwrap();
     assert_eq!(short.lost().await, LostReason::MaxHold);
-    let manual = client.lock("e").ttl(20 * MS).manual_renewal();
+    let manual = client.lock("e").ttl(1500 * MS).manual_renewal();
     let manual = manual.acquire().await.unwrap();
     assert_eq!(manual.lost().await, LostReason::Expired);
     let asked = faults.renew.calls();
     faults.renew.set(Fault::Refuse);
-    let cut_off = client.lock("f").ttl(1000 * MS).acquire().await.unwrap();
+    let cut_off = client.lock("f").ttl(2000 * MS).acquire().await.unwrap();
     assert_eq!(cut_off.lost().await, LostReason::Unreachable);
 
     // Nothing is in flight any more. Lost locks are released when their guards are dropped.

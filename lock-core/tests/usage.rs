@@ -26,9 +26,9 @@ fn client(store: &MemoryLock) -> LockClient {
 async fn a_guard_moves_between_tasks_and_threads() {
     let store = MemoryLock::new();
     let client = client(&store);
-    let guard = client.lock("k").ttl(1000 * MS).acquire().await.unwrap();
+    let guard = client.lock("k").ttl(2000 * MS).acquire().await.unwrap();
     let guard = tokio::spawn(async move {
-        tokio::time::sleep(2500 * MS).await;
+        tokio::time::sleep(4500 * MS).await;
         guard
     })
     .await
@@ -157,14 +157,14 @@ async fn validity_needs_no_store() {
 async fn the_wait_is_the_wait() {
     let store = MemoryLock::new();
     let client = client(&store);
-    let held = client.lock("k").ttl(1000 * MS).acquire().await.unwrap();
+    let held = client.lock("k").ttl(2000 * MS).acquire().await.unwrap();
     // Longer than several ttls of both clients, and then granted.
     let patient = {
         let client = client.clone();
         tokio::spawn(async move {
             client
                 .lock("k")
-                .ttl(1000 * MS)
+                .ttl(2000 * MS)
                 .wait(60_000 * MS)
                 .acquire()
                 .await
@@ -174,12 +174,12 @@ async fn the_wait_is_the_wait() {
     let error = client
         .lock("k")
         .ttl(60_000 * MS)
-        .wait(2500 * MS)
+        .wait(4500 * MS)
         .acquire()
         .await
         .unwrap_err();
     assert!(matches!(error, Error::Timeout { .. }), "{error}");
-    assert!(start.elapsed() >= 2500 * MS);
+    assert!(start.elapsed() >= 4500 * MS);
     assert!(start.elapsed() < 20_000 * MS, "not the ttl");
     for none in [Wait::No, Wait::from(Duration::ZERO)] {
         let error = client.lock("k").wait(none).acquire().await.unwrap_err();

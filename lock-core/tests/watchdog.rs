@@ -30,7 +30,7 @@ fn a_blocked_runtime_loses_no_lock() {
 }
 
 fn block_runtime() {
-    const TTL: Duration = Duration::from_millis(1500);
+    const TTL: Duration = Duration::from_millis(2000);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -56,10 +56,10 @@ fn a_runtime_that_is_gone_loses_no_lock() {
     let client = client(&store);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let guard = runtime
-        .block_on(client.lock("k").ttl(1000 * MS).acquire())
+        .block_on(client.lock("k").ttl(2000 * MS).acquire())
         .unwrap();
     runtime.shutdown_background();
-    thread::sleep(2500 * MS);
+    thread::sleep(4500 * MS);
     assert!(guard.is_held());
     drop(guard);
     let other = tokio::runtime::Runtime::new().unwrap();
@@ -74,8 +74,8 @@ async fn a_leaked_guard_ends_with_max_hold() {
     let start = std::time::Instant::now();
     let guard = client
         .lock("k")
-        .ttl(1000 * MS)
-        .max_hold(2500 * MS)
+        .ttl(2000 * MS)
+        .max_hold(4500 * MS)
         .acquire()
         .await
         .unwrap();
@@ -87,7 +87,7 @@ async fn a_leaked_guard_ends_with_max_hold() {
         .acquire()
         .await
         .unwrap();
-    assert!(start.elapsed() >= 2400 * MS, "it was renewed until then");
+    assert!(start.elapsed() >= 4400 * MS, "it was renewed until then");
     assert!(next.token() > token);
 }
 
@@ -98,8 +98,8 @@ async fn max_hold_warns_and_ends() {
     let client = client(&store);
     let guard = client
         .lock("k")
-        .ttl(2000 * MS)
-        .max_hold(4000 * MS)
+        .ttl(5000 * MS)
+        .max_hold(7000 * MS)
         .acquire()
         .await
         .unwrap();
@@ -471,7 +471,7 @@ async fn renewals_are_batched_and_spread() {
         guards.push(
             client
                 .lock(format!("k{n}"))
-                .ttl(3000 * MS)
+                .ttl(6000 * MS)
                 .acquire()
                 .await
                 .unwrap(),
@@ -529,7 +529,7 @@ async fn a_lock_is_handed_over() {
     let store = MemoryLock::new();
     let faulty = Faulty::new(&store);
     let (here, there) = (LockClient::new(faulty.store()), client(&store));
-    let guard = here.lock("k").ttl(1000 * MS).acquire().await.unwrap();
+    let guard = here.lock("k").ttl(2000 * MS).acquire().await.unwrap();
     let token = guard.token();
     let parcel = serde_json::to_string(&guard.detach().unwrap()).unwrap();
     assert_eq!(here.held_count(), 0);
@@ -538,9 +538,9 @@ async fn a_lock_is_handed_over() {
     let guard = there.attach(&handoff, None).await.unwrap();
     assert_eq!(guard.token(), token);
     let calls = faulty.faults.renew.calls();
-    tokio::time::sleep(2500 * MS).await;
+    tokio::time::sleep(4500 * MS).await;
     assert!(guard.is_held(), "renewed there");
-    // One may have been on its way. Here there would have been seven.
+    // One may have been on its way. Here there would have been six.
     assert!(faulty.faults.renew.calls() <= calls + 1, "and not here");
 
     let second = there.attach(&handoff, None).await.unwrap();

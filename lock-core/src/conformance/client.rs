@@ -85,12 +85,15 @@ pub async fn a_wait_ends_at_its_limit(subject: &dyn Subject) {
         assert!(waited < wait + PATIENCE / 2, "{waited:?} of {wait:?}");
         let told = busy.expect("an answer").holder.expect("a holder");
         assert_eq!(told.owner, guard.owner());
-        let info = waiter
-            .inspect(&key)
-            .await
-            .expect("an answer")
-            .expect("a holder");
-        assert_eq!(info.waiters, []);
+        // A call waits 100 ms for its cancellation. After that, the cancellation goes on in the background.
+        let is_canceled = start.elapsed() < wait + Duration::from_millis(100);
+        until("the queue is empty", || async {
+            let info = waiter.inspect(&key).await.expect("an answer");
+            let waiters = info.expect("a holder").waiters;
+            assert!(waiters.is_empty() || !is_canceled, "{waiters:?}");
+            waiters.is_empty()
+        })
+        .await;
     }
 }
 

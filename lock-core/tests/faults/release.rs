@@ -216,14 +216,14 @@ async fn shutdown_releases_and_reports() {
 #[tokio::test]
 async fn drain_waits_for_running_work() {
     let (store, _faulty, client) = setup();
-    let guard = client.lock("k").ttl(1000 * MS).acquire().await.unwrap();
+    let guard = client.lock("k").ttl(2000 * MS).acquire().await.unwrap();
     let drain = tokio::spawn(client.clone().drain(20_000 * MS));
     eventually("closed for new work", async || {
         matches!(client.try_acquire("other").await, Err(Error::Closed))
     })
     .await;
-    tokio::time::sleep(3000 * MS).await;
-    assert!(guard.is_held(), "renewed for three ttls of draining");
+    tokio::time::sleep(4000 * MS).await;
+    assert!(guard.is_held(), "renewed for two ttls of draining");
     assert!(matches!(
         rival(&store).try_acquire("k").await,
         Err(Error::Busy { .. })

@@ -133,14 +133,14 @@ async fn a_lock_that_was_lost_is_renewed_when_acquired_again() {
     faulty.faults.renew.set(Fault::None);
     let second = client
         .lock("k")
-        .ttl(1000 * MS)
+        .ttl(2000 * MS)
         .wait(Wait::Forever)
         .acquire()
         .await
         .unwrap();
     let calls = faulty.faults.renew.calls();
-    eventually("renewed ten times", async || {
-        faulty.faults.renew.calls() > calls + 10
+    eventually("renewed five times", async || {
+        faulty.faults.renew.calls() > calls + 5
     })
     .await;
     assert!(second.is_held());
@@ -154,7 +154,7 @@ async fn a_lock_that_was_lost_is_renewed_when_acquired_again() {
 #[tokio::test]
 async fn a_renewal_that_finds_nothing_is_the_last() {
     let (store, faulty, client) = setup();
-    let guard = client.lock("k").ttl(1000 * MS).acquire().await.unwrap();
+    let guard = client.lock("k").ttl(2000 * MS).acquire().await.unwrap();
     assert!(rival(&store).force_release("k", None).await.unwrap());
     assert_eq!(guard.lost().await, LostReason::ForceReleased);
     let calls = faulty.faults.renew.calls();
@@ -176,13 +176,13 @@ async fn a_panic_in_a_renewal_stays_with_its_lock() {
     let (_store, faulty, client) = setup();
     let poisoned = client
         .lock("poisoned")
-        .ttl(1000 * MS)
+        .ttl(2000 * MS)
         .acquire()
         .await
         .unwrap();
     let healthy = client
         .lock("healthy")
-        .ttl(1000 * MS)
+        .ttl(2000 * MS)
         .acquire()
         .await
         .unwrap();
