@@ -247,6 +247,8 @@ fn not_written(why: io::Error) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use std::num::NonZeroU32;
+
     use super::*;
 
     #[test]

@@ -18,6 +18,9 @@ use crate::{
     server::{Link, Server},
 };
 
+/// How long a connection that was idle may take to answer before it is replaced.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A connection that is opened on first use, on the runtime that needs it, and replaced when it breaks,
 /// hangs or leads to the wrong server.
 #[derive(Debug)]
@@ -169,18 +172,19 @@ impl Connection {
         let limit = self.server.operation_timeout();
         // A firewall may have dropped an idle connection silently.
         let may_be_dead = self.active.lock().elapsed() >= limit;
-        let idle = may_be_dead.then(|| *self.opened.borrow());
+        let is_open = || self.current.lock().as_ref().map(|open| open.number);
+        let mut idle = may_be_dead.then(is_open).flatten();
         let mut resent = false;
         loop {
+            let limit = idle.map_or(limit, |_| limit.min(IDLE_TIMEOUT));
             let used = AtomicU64::new(0);
             if let Ok(answer) = timeout(limit, self.exchange(command, acks, &used, resent)).await {
                 *self.active.lock() = Instant::now();
                 return answer;
             }
             // The connection may be half-open, so the next command opens a new one.
-            let used = used.into_inner();
-            self.discard(used);
-            if used == 0 || idle != Some(used) {
+            self.discard(used.into_inner());
+            if idle.take().is_none() {
                 return Err(Failure::broken(self.server.no_answer()));
             }
             resent = true;

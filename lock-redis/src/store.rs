@@ -48,6 +48,7 @@ impl Node {
         let (mut capabilities, is_single) = health::examine(&connection).await?;
         if let Some(voter) = connection.server().voter() {
             capabilities.max_ttl = Ttl::new(voter.max_ttl).unwrap_or(Ttl::MAX);
+            capabilities.max_ttl_setting = Some("`redis.max_ttl`");
         }
         let can_notify = health::can_notify(&connection, &options.prefix).await?;
         let scripts = Arc::new(Scripts::new(options.claim_window, options.token_retention));

@@ -141,14 +141,20 @@ pub async fn overload_shuts_out_neither_patient_waiters_nor_holders(subject: &dy
     let owner = elsewhere.owner();
     let hold = |acquire: Acquire| if shares { acquire.shared() } else { acquire };
     let held = hold(owner.lock(&key)).await.expect("a free lock");
+    let has_queued = std::sync::OnceLock::new();
     let rush = async {
+        let mut patience = Duration::from_millis(30);
         loop {
-            let buyers = (0..20).map(|_| timeout(Duration::from_millis(30), client.acquire(&key)));
-            join_all(buyers).await;
+            join_all((0..20).map(|_| timeout(patience, client.acquire(&key)))).await;
+            // On a slow store, a buyer needs longer to reach the queue at all.
+            if has_queued.get().is_none() {
+                patience += patience / 4;
+            }
         }
     };
     let others = async {
         until("buyers wait", || queued(&elsewhere, &key).map(|n| n > 0)).await;
+        has_queued.get_or_init(|| ());
         let again = hold(client.lock(&key).owner(&owner)).wait(PATIENCE).await;
         let again = again.expect("a reentrant acquisition");
         assert_eq!(again.token(), held.token());

@@ -175,13 +175,17 @@ impl DistributedLock for Majority {
         key: &LockKey,
         token: Option<FencingToken>,
     ) -> Result<bool, StoreError> {
-        let seen = self.voters.ask(|_, store| store.inspect(key)).await;
+        let seen = self.views(key).await?;
         let is_held = |seen: &Result<Option<LockInfo>, _>| matches!(seen, Ok(Some(info)) if info.holder.is_some());
         let first = seen.by_store.iter().position(is_held);
-        let answers = self
-            .voters
-            .ask(|_, store| store.force_release(key, token))
-            .await;
+        let tokens = &self.tokens(&seen, token);
+        let answers = self.voters.ask(|index, store| async move {
+            match tokens[index].clone()? {
+                Some(token) => store.force_release(key, Some(token)).await,
+                None => Ok(false),
+            }
+        });
+        let answers = answers.await;
         // Of several operators who do this at the same time, each may be first at another store. The first
         // store that has the lock decides who has ended the grant.
         let by_another = first.is_some_and(|first| matches!(answers.by_store[first], Ok(false)));
@@ -194,9 +198,13 @@ impl DistributedLock for Majority {
         token: Option<FencingToken>,
         reason: &str,
     ) -> Result<bool, StoreError> {
-        let answers = self
-            .voters
-            .ask(|_, store| store.request_release(key, token, reason));
+        let tokens = &self.tokens(&self.views(key).await?, token);
+        let answers = self.voters.ask(|index, store| async move {
+            match tokens[index].clone()? {
+                Some(token) => store.request_release(key, Some(token), reason).await,
+                None => Ok(false),
+            }
+        });
         answers.await.any()
     }
 

@@ -7,8 +7,8 @@ use super::{
     answers::{Answers, no_answer},
 };
 use crate::{
-    Finding, GroupInfo, Holder, LockInfo, LockKey, LockPage, Member, Page, StoreError,
-    StoreErrorKind,
+    FencingToken, Finding, GroupInfo, Holder, LockInfo, LockKey, LockPage, Member, Page,
+    StoreError, StoreErrorKind,
 };
 
 impl Majority {
@@ -39,6 +39,25 @@ impl Majority {
             ..longest.clone()
         };
         (info.holder.is_some() || !info.waiters.is_empty()).then_some(info)
+    }
+
+    /// For each store, the token of the grant that an operator's override is meant for. It is fixed before the
+    /// override is sent, so that a slow store cannot apply it to the next grant.
+    pub(super) fn tokens(
+        &self,
+        views: &Answers<Option<LockInfo>>,
+        given: Option<FencingToken>,
+    ) -> Vec<Result<Option<FencingToken>, StoreError>> {
+        let token = |view: &Option<LockInfo>| Some(view.as_ref()?.holder.as_ref()?.token);
+        let seen = || views.given().filter_map(token);
+        let is_agreed =
+            |one: &_| seen().filter(|other| other == one).count() >= self.voters.majority();
+        let common = given.or_else(|| seen().find(is_agreed));
+        let of_store = |view: &Result<_, StoreError>| match common {
+            Some(_) => Ok(common),
+            None => view.as_ref().map(token).map_err(StoreError::clone),
+        };
+        views.by_store.iter().map(of_store).collect()
     }
 
     /// The members that a majority knows, and the longest queue.
