@@ -267,6 +267,31 @@ async fn split_votes_are_given_back() {
     futures_util::future::join_all(turns).await;
 }
 
+#[tokio::test]
+async fn inspect_is_not_misled_by_a_store_that_missed_a_change() {
+    let (stores, majority) = three();
+    let first = claim();
+    let second = Claim {
+        hold: HoldId::random(),
+        ..first.clone()
+    };
+    acquire(&majority, &first).await;
+    acquire(&majority, &second).await;
+    for store in &stores[1..] {
+        store.release(&second).await.unwrap();
+        store
+            .request_release(&first.key, None, "please")
+            .await
+            .unwrap();
+    }
+    let info = majority.inspect(&first.key).await.unwrap().unwrap();
+    let holder = info.holder.unwrap();
+    assert_eq!(
+        (holder.holds, holder.revocation),
+        (1, Some("please".into()))
+    );
+}
+
 /// An interrupted upgrade leaves a larger token in one store.
 #[tokio::test]
 async fn inspect_reports_the_token_of_the_majority() {

@@ -166,6 +166,10 @@ async fn failures_and_losses_are_counted_exactly() {
 
     faults.acquire.set_for(1, Fault::Forbid);
     assert!(client.acquire("a").await.is_err());
+    common::eventually("the attempt is canceled", async || {
+        faults.release.calls() == 1
+    })
+    .await;
     let guard = client.acquire("a").await.unwrap();
     faults.renew.set_for(1, Fault::Refuse);
     assert!(guard.renew(minute).await.is_err());

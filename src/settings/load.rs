@@ -335,7 +335,7 @@ fn similar(name: &str) -> String {
         known == last || known.contains(&last) || last.contains(&known)
     };
     let distance = |key: &&keys::Key| strsim::damerau_levenshtein(&last_of(key.name), &last);
-    let keys = || KEYS.iter().filter(|_| !last.is_empty());
+    let keys = || KEYS.iter().filter(|_| (1..100).contains(&last.len()));
     let nearest = || keys().min_by_key(distance).filter(|key| distance(key) <= 2);
     match keys().find(shares).or_else(nearest) {
         Some(key) => format!("; did you mean `{}`?", key.name),

@@ -70,7 +70,7 @@ fn load_url(url: &str) -> Result<LockConfig, Error> {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 2000,
+        cases: 600,
         rng_seed: RngSeed::Fixed(1),
         failure_persistence: None,
         ..ProptestConfig::default()

@@ -242,12 +242,17 @@ async fn a_holder_survives_a_rolling_restart_that_loses_all_data() {
     let mut servers = independent();
     let client = client_of(&servers).await;
     let guard = client.lock("l").ttl(ms(60_000)).await.unwrap();
-    for server in &mut servers {
-        server.restart_empty();
-        eventually("the vote is back", async || {
-            guard.renew(ms(60_000)).await.is_ok() && !server.keys("distlock:{l}:claim").is_empty()
+    let all_vote = async |servers: &[RedisServer]| {
+        let has_vote = |server: &RedisServer| !server.keys("distlock:{l}:claim").is_empty();
+        eventually("every server has the lock", async || {
+            guard.renew(ms(60_000)).await.is_ok() && servers.iter().all(has_vote)
         })
         .await;
+    };
+    all_vote(&servers).await;
+    for index in 0..servers.len() {
+        servers[index].restart_empty();
+        all_vote(&servers).await;
     }
     let holder = client.inspect("l").await.unwrap().unwrap().holder.unwrap();
     assert_eq!(holder.token, guard.token());

@@ -151,7 +151,9 @@ impl DistributedLock for Majority {
     }
 
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
-        let answers = self.voters.ask(|_, store| store.remove_member(key, owner));
+        let answers = self
+            .voters
+            .ask_all(|_, store| store.remove_member(key, owner));
         answers.await.any()
     }
 
@@ -179,7 +181,7 @@ impl DistributedLock for Majority {
         let is_held = |seen: &Result<Option<LockInfo>, _>| matches!(seen, Ok(Some(info)) if info.holder.is_some());
         let first = seen.by_store.iter().position(is_held);
         let tokens = &self.tokens(&seen, token);
-        let answers = self.voters.ask(|index, store| async move {
+        let answers = self.voters.ask_all(|index, store| async move {
             match tokens[index].clone()? {
                 Some(token) => store.force_release(key, Some(token)).await,
                 None => Ok(false),
@@ -199,7 +201,7 @@ impl DistributedLock for Majority {
         reason: &str,
     ) -> Result<bool, StoreError> {
         let tokens = &self.tokens(&self.views(key).await?, token);
-        let answers = self.voters.ask(|index, store| async move {
+        let answers = self.voters.ask_all(|index, store| async move {
             match tokens[index].clone()? {
                 Some(token) => store.request_release(key, Some(token), reason).await,
                 None => Ok(false),

@@ -134,7 +134,11 @@ async fn restore(voters: Voters, claim: Claim, mode: Mode, witness: usize, missi
         let store = &voters[index].store;
         store.try_acquire_above(&claim, mode, token).await.ok();
     }
-    if is_gone(witness, &claim, mode).await {
+    // Not only the witness decides: it may be the next to restart.
+    let gone = voters
+        .ask_patiently(|_, store| is_gone(store, &claim, mode))
+        .await;
+    if gone.leaves_no_majority(gone.given().filter(|is_gone| **is_gone).count()) {
         for index in missing {
             verbs::release(&*voters[index].store, &claim, mode)
                 .await
@@ -149,11 +153,18 @@ async fn token_of(store: &dyn DistributedLock, claim: &Claim) -> Option<FencingT
     is_own.then_some(holder.token)
 }
 
-async fn is_gone(store: &dyn DistributedLock, claim: &Claim, mode: Mode) -> bool {
+async fn is_gone(
+    store: &dyn DistributedLock,
+    claim: &Claim,
+    mode: Mode,
+) -> Result<bool, StoreError> {
     if mode.is_exclusive() {
-        return matches!(store.renew(claim).await, Ok(Renewal::Gone { .. }));
+        return Ok(matches!(store.renew(claim).await?, Renewal::Gone { .. }));
     }
     let member = (claim.clone(), mode);
-    let answers = store.renew_shared(slice::from_ref(&member)).await;
-    matches!(answers[..], [Ok(SharedRenewal::Gone { .. })])
+    let answer = store.renew_shared(slice::from_ref(&member)).await.pop();
+    Ok(matches!(
+        answer.ok_or_else(no_answer)??,
+        SharedRenewal::Gone { .. }
+    ))
 }

@@ -35,10 +35,24 @@ impl Majority {
             .or_else(|| held().min_by_key(|one| one.token));
         let longest = known().max_by_key(|info| info.waiters.len())?;
         let info = LockInfo {
-            holder: holder.cloned(),
+            holder: holder.map(|holder| self.by_majority(holder, held().collect())),
             ..longest.clone()
         };
         (info.holder.is_some() || !info.waiters.is_empty()).then_some(info)
+    }
+
+    /// A holder with the hold count and the lease that a majority has: one store may have missed a change.
+    fn by_majority(&self, holder: &Holder, mut copies: Vec<&Holder>) -> Holder {
+        let index = copies.len() - self.voters.majority();
+        copies.sort_by_key(|copy| copy.holds);
+        let holds = copies[index].holds;
+        copies.sort_by_key(|copy| copy.remaining);
+        Holder {
+            holds,
+            remaining: copies[index].remaining,
+            revocation: copies.iter().find_map(|copy| copy.revocation.clone()),
+            ..holder.clone()
+        }
     }
 
     /// For each store, the token of the grant that an operator's override is meant for. It is fixed before the

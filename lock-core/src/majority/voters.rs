@@ -16,7 +16,10 @@ use crate::{DistributedLock, StoreError, backend::timeout};
 /// How much longer a store may take once a majority has answered.
 pub(super) const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How long a store that has missed that timeout is not given another one.
+/// The same for an operator's override.
+const OVERRIDE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a store that has missed its timeout is not given another one.
 const LATE_FOR: Duration = Duration::from_secs(2);
 
 /// How long a store that has failed an attempt does not keep the queue.
@@ -105,7 +108,8 @@ impl Voters {
     where
         F: Future<Output = Result<T, StoreError>>,
     {
-        self.ask_unless(Voter::is_late, request).await
+        let grace = |voter: &Voter| STRAGGLER_TIMEOUT * u32::from(!voter.is_late());
+        self.ask_with(grace, request).await
     }
 
     /// Like [`ask`](Self::ask), but every straggler gets the timeout.
@@ -116,12 +120,23 @@ impl Voters {
     where
         F: Future<Output = Result<T, StoreError>>,
     {
-        self.ask_unless(|_| false, request).await
+        self.ask_with(|_| STRAGGLER_TIMEOUT, request).await
     }
 
-    async fn ask_unless<'a, T, F>(
+    /// For an operator's override, which is not repeated for a store that misses it.
+    pub(super) async fn ask_all<'a, T, F>(
         &'a self,
-        is_late: fn(&Voter) -> bool,
+        request: impl Fn(usize, &'a dyn DistributedLock) -> F,
+    ) -> Answers<T>
+    where
+        F: Future<Output = Result<T, StoreError>>,
+    {
+        self.ask_with(|_| OVERRIDE_TIMEOUT, request).await
+    }
+
+    async fn ask_with<'a, T, F>(
+        &'a self,
+        grace: fn(&Voter) -> Duration,
         request: impl Fn(usize, &'a dyn DistributedLock) -> F,
     ) -> Answers<T>
     where
@@ -139,11 +154,9 @@ impl Voters {
             let next = if answered < self.majority() {
                 in_flight.next().await
             } else {
-                let mut limit = begin.elapsed();
-                let mut voters = self.iter().zip(&answers);
-                if voters.any(|(voter, answer)| answer.is_none() && !is_late(voter)) {
-                    limit += STRAGGLER_TIMEOUT;
-                }
+                let stragglers = self.iter().zip(&answers).filter(|(_, it)| it.is_none());
+                let grace = stragglers.map(|(voter, _)| grace(voter)).max();
+                let limit = begin.elapsed() + grace.unwrap_or_default();
                 timeout(limit, in_flight.next()).await.unwrap_or(None)
             };
             let Some((index, answer)) = next else { break };
