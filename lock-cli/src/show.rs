@@ -88,8 +88,7 @@ pub(crate) fn member(member: &Member, group: &GroupInfo) -> String {
     format!("{}, {has}, for {held}, lease left {left}", member.asker)
 }
 
-/// Summarises the members of a group.
-#[cfg(any(feature = "serve", feature = "watch"))]
+/// Summarizes the members of a group.
 pub(crate) fn members(group: &GroupInfo) -> String {
     let members = &group.members;
     if members.iter().all(|member| member.mode == Mode::READ) {

@@ -93,7 +93,8 @@ fn both_use_one_redlock() {
 #[test]
 #[ignore = "a long proof"]
 fn both_use_one_zookeeper() {
-    let server = ZooKeeper::of(1);
+    // The test leaves a lock with a TTL of ten minutes.
+    let server = ZooKeeper::with(1, &["maxSessionTimeout=3600000"]);
     share_by_prefix(&server.url());
 }
 

@@ -75,7 +75,7 @@ async fn operations_replace_a_connection_that_a_firewall_forgot() {
         }
     };
     let operations = ["acquire", "renew", "release", "inspect", "force"];
-    join_all(operations.map(|operation| check(operation))).await;
+    join_all(operations.map(&check)).await;
 }
 
 #[tokio::test]
