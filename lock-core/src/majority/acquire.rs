@@ -65,6 +65,12 @@ impl Disputes {
         self.detours.lock().get(&claim.hold)?.store
     }
 
+    /// How long a waiter that has the first store's vote pauses. It is in no queue, so nothing would notify it.
+    pub(super) fn pause_of(&self, claim: &Claim) -> Option<Duration> {
+        let since = self.detours.lock().get(&claim.hold)?.short_since?;
+        Some((since.elapsed() * 3).clamp(MIN_PAUSE, STRAGGLER_TIMEOUT))
+    }
+
     pub(super) fn forget(&self, claim: &Claim) {
         self.detours.lock().remove(&claim.hold);
     }
@@ -258,6 +264,9 @@ impl Majority {
         busy: Busy,
         rounds: &mut Rounds,
     ) -> Step {
+        if let Some(detour) = self.disputes.detours.lock().get_mut(&claim.hold) {
+            detour.short_since = None;
+        }
         let known = &busy.holder;
         let holders = self.voters.ask(|index, store| async move {
             if index == first {

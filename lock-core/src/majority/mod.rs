@@ -158,6 +158,9 @@ impl DistributedLock for Majority {
     }
 
     async fn wait(&self, claim: &Claim, busy: &Busy) {
+        if let Some(pause) = self.disputes.pause_of(claim) {
+            return tokio::time::sleep(pause).await;
+        }
         match self.disputes.queue_of(claim).or(self.voters.first()) {
             Some(index) => self.voters[index].store.wait(claim, busy).await,
             None => std::future::pending().await,

@@ -35,24 +35,24 @@ impl Majority {
             .or_else(|| held().min_by_key(|one| one.token));
         let longest = known().max_by_key(|info| info.waiters.len())?;
         let info = LockInfo {
-            holder: holder.map(|holder| self.by_majority(holder, held().collect())),
+            holder: holder.and_then(|holder| {
+                Some(Holder {
+                    holds: self.quorum_value(held().map(|it| it.holds))?,
+                    remaining: self.quorum_value(held().map(|it| it.remaining))?,
+                    revocation: held().find_map(|it| it.revocation.clone()),
+                    ..holder.clone()
+                })
+            }),
             ..longest.clone()
         };
         (info.holder.is_some() || !info.waiters.is_empty()).then_some(info)
     }
 
-    /// A holder with the hold count and the lease that a majority has: one store may have missed a change.
-    fn by_majority(&self, holder: &Holder, mut copies: Vec<&Holder>) -> Holder {
-        let index = copies.len() - self.voters.majority();
-        copies.sort_by_key(|copy| copy.holds);
-        let holds = copies[index].holds;
-        copies.sort_by_key(|copy| copy.remaining);
-        Holder {
-            holds,
-            remaining: copies[index].remaining,
-            revocation: copies.iter().find_map(|copy| copy.revocation.clone()),
-            ..holder.clone()
-        }
+    /// The largest value that a majority of the stores has at least: one store may have missed a change.
+    fn quorum_value<T: Ord>(&self, values: impl Iterator<Item = T>) -> Option<T> {
+        let mut values: Vec<_> = values.collect();
+        values.sort_unstable();
+        values.into_iter().rev().nth(self.voters.majority() - 1)
     }
 
     /// For each store, the token of the grant that an operator's override is meant for. It is fixed before the
@@ -84,11 +84,19 @@ impl Majority {
         let all = || answers.given().flat_map(|group| &group.members);
         let mut members = Vec::<Member>::new();
         for member in all() {
-            let same = all().filter(|other| other.owner == member.owner);
-            if same.count() >= self.voters.majority()
-                && members.iter().all(|m| m.owner != member.owner)
+            let copies = || all().filter(|other| other.owner == member.owner);
+            if members.iter().all(|known| known.owner != member.owner)
+                && let Some(holds) = self.quorum_value(copies().map(|it| it.holds))
+                && let Some(remaining) = self.quorum_value(copies().map(|it| it.remaining))
             {
-                members.push(member.clone());
+                let is_usual = |one: &&Member| {
+                    copies().filter(|it| it.mode == one.mode).count() >= self.voters.majority()
+                };
+                members.push(Member {
+                    holds,
+                    remaining,
+                    ..copies().find(is_usual).unwrap_or(member).clone()
+                });
             }
         }
         let waiters = answers.given().map(|group| &group.waiters);
