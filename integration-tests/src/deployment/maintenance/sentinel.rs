@@ -67,4 +67,19 @@ fn wait_for_replica(watched: &Watched) {
         let info = watched.servers[1 - master].try_command(&["INFO", "replication"]);
         agree && info.is_ok_and(|info| info.contains("master_link_status:up"))
     });
+    // The link is up before the replica has the writes that were made during its sync.
+    let master = watched.master();
+    let offset = |server: usize| {
+        let info = watched.servers[server]
+            .try_command(&["INFO", "replication"])
+            .ok()?;
+        let offset = info
+            .lines()
+            .find_map(|it| it.strip_prefix("master_repl_offset:"));
+        offset?.parse::<u64>().ok()
+    };
+    let written = offset(master);
+    until("the replica has caught up", || {
+        offset(1 - master) >= written
+    });
 }
