@@ -22,23 +22,10 @@
 //! | [`campaign`] | all of it at once, for as long as wanted, from one seed |
 
 pub mod campaign;
-pub mod checker;
-pub mod claims;
-pub mod clock;
-pub mod counters;
+mod checks;
 pub mod deployment;
-pub mod fenced;
-pub mod history;
-pub mod host;
-pub mod model;
-pub mod oracle;
-pub mod outages;
-mod preload;
-pub mod process;
-pub mod program;
-pub mod protected;
-pub mod proxy;
-pub mod sabotage;
+mod faults;
 pub mod servers;
-pub mod shared_model;
-pub mod taker;
+mod support;
+
+pub use self::{checks::*, faults::*, support::*};

@@ -7,50 +7,32 @@
 compile_error!("the distlock program needs Unix, for process groups and signals");
 
 mod args;
-#[cfg(feature = "bench")]
-mod bench;
-mod doctor;
+mod commands;
 mod failure;
-mod global;
-mod group;
-mod job;
-mod keeper;
-mod keyboard;
-mod nested;
 #[cfg(any(feature = "serve", feature = "watch"))]
 mod observe;
+mod output;
 mod run;
-#[cfg(feature = "serve")]
-mod serve;
 mod sharing;
-mod show;
 mod signals;
-mod start;
 mod store;
-mod terminal;
-mod unit_signals;
-mod usage;
-mod verbs;
-mod waiting;
-#[cfg(feature = "watch")]
-mod watch;
 
 use std::{env, process};
 
+use args::global::Global;
 use args::{Args, Command};
 use failure::{Failure, Kind};
-use global::Global;
 use store::Store;
 
 fn main() {
     let mut args = env::args_os().skip(1);
     let code = match args.next().as_ref().and_then(|arg| arg.to_str()) {
-        Some(keeper::NAME) => keeper::main(),
-        Some(start::NAME) => start::main(args),
+        Some(run::keeper::NAME) => run::keeper::main(),
+        Some(run::spawn::NAME) => run::spawn::main(args),
         #[cfg(feature = "bench")]
         Some(lock_bench::WORKER) => lock_bench::serve(lock_bench::ours),
         #[cfg(feature = "bench")]
-        Some(bench::NAME) => bench::main(),
+        Some(commands::bench::NAME) => commands::bench::main(),
         _ => program(),
     };
     process::exit(code)
@@ -58,9 +40,9 @@ fn main() {
 
 /// Returns the exit code.
 fn program() -> i32 {
-    let args = match usage::read() {
+    let args = match args::usage::read() {
         Ok(args) => args,
-        Err(why) => return usage::refuse(why),
+        Err(why) => return args::usage::refuse(why),
     };
     let (json, base) = (args.global.json, args.global.exit_code_base);
     let accepted = args.global.accept.clone();
@@ -77,30 +59,32 @@ fn program() -> i32 {
 fn dispatch(args: Args) -> Result<i32, Failure> {
     let global = args.global;
     match args.command {
-        Command::Completions { shell } => verbs::completions(shell),
-        Command::Man { command } => verbs::man(command.as_deref()),
+        Command::Completions { shell } => commands::locks::completions(shell),
+        Command::Man { command } => commands::locks::man(command.as_deref()),
         Command::Run(run) => {
-            terminal::allow_changes_from_the_background();
+            run::terminal::allow_changes_from_the_background();
             on_store(&global, async |store| run::run(run, store).await)
         }
-        Command::Try(claim) => on_store(&global, async |store| verbs::try_once(claim, store).await),
-        Command::Inspect { key } => {
-            on_store(&global, async |store| verbs::inspect(key, store).await)
-        }
-        Command::List { prefix } => {
-            on_store(&global, async |store| verbs::list(&prefix, store).await)
-        }
+        Command::Try(claim) => on_store(&global, async |store| {
+            commands::locks::try_once(claim, store).await
+        }),
+        Command::Inspect { key } => on_store(&global, async |store| {
+            commands::locks::inspect(key, store).await
+        }),
+        Command::List { prefix } => on_store(&global, async |store| {
+            commands::locks::list(&prefix, store).await
+        }),
         #[cfg(feature = "watch")]
-        Command::Watch { prefix } => {
-            on_store(&global, async |store| watch::watch(prefix, store).await)
-        }
+        Command::Watch { prefix } => on_store(&global, async |store| {
+            commands::watch::watch(prefix, store).await
+        }),
         #[cfg(feature = "serve")]
-        Command::Serve(options) => {
-            on_store(&global, async |store| serve::serve(options, store).await)
-        }
+        Command::Serve(options) => on_store(&global, async |store| {
+            commands::serve::serve(options, store).await
+        }),
         Command::Config => store::config(&global),
         Command::Doctor(options) => on_store(&global, async |store| {
-            let is_fit = doctor::doctor(&options, store).await?;
+            let is_fit = commands::doctor::doctor(&options, store).await?;
             Ok(if is_fit {
                 0
             } else {
@@ -108,27 +92,27 @@ fn dispatch(args: Args) -> Result<i32, Failure> {
             })
         }),
         #[cfg(feature = "bench")]
-        Command::Bench => Err(bench::misplaced()),
+        Command::Bench => Err(commands::bench::misplaced()),
         Command::Release {
             key,
             ask: true,
             reason,
             ..
         } => on_store(&global, async |store| {
-            verbs::request_release(key, &reason, store).await
+            commands::locks::request_release(key, &reason, store).await
         }),
         Command::Release {
             key,
             member: Some(owner),
             ..
         } => on_store(&global, async |store| {
-            verbs::remove_member(key, owner, store).await
+            commands::locks::remove_member(key, owner, store).await
         }),
-        Command::Limit { key, limit, .. } => {
-            on_store(&global, async |store| verbs::limit(key, limit, store).await)
-        }
+        Command::Limit { key, limit, .. } => on_store(&global, async |store| {
+            commands::locks::limit(key, limit, store).await
+        }),
         Command::Release { key, token, .. } => on_store(&global, async |store| {
-            verbs::release(key, token, store).await
+            commands::locks::release(key, token, store).await
         }),
     }
 }

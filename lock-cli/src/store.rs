@@ -5,9 +5,9 @@ use std::{env, path::Path};
 use distlock::{LockClient, LockConfig, SettingInForce, StoreSettings};
 
 use crate::{
+    args::global::Global,
     failure::{Failure, Kind, tell, warn},
-    global::Global,
-    show,
+    output,
 };
 
 /// The default store: a file in this user's state folder.
@@ -126,7 +126,7 @@ impl Store {
 pub(crate) fn config(global: &Global) -> Result<i32, Failure> {
     let store = Store::named(global)?;
     let settings = &store.settings.in_force;
-    show::print(&if global.json {
+    output::print(&if global.json {
         let settings = settings.iter().map(
             |SettingInForce {
                  key, value, origin, ..
@@ -135,7 +135,7 @@ pub(crate) fn config(global: &Global) -> Result<i32, Failure> {
         let settings: Vec<_> = settings.collect();
         serde_json::json!({ "store": store.name(), "settings": settings }).to_string()
     } else {
-        show::settings(&store.name(), settings)
+        output::settings(&store.name(), settings)
     })?;
     Ok(0)
 }

@@ -14,52 +14,20 @@
 
 mod acquire;
 mod admission;
-mod answer;
 #[doc(hidden)]
 pub mod backend;
-mod builder;
-mod capabilities;
-mod claim;
 mod client;
 mod clock;
-mod compete;
 #[cfg(feature = "conformance")]
 pub mod conformance;
-mod decorator;
 mod error;
-mod fallible;
-mod fence;
-mod finding;
 mod guard;
-mod handoff;
-mod held;
-mod id;
-mod info;
-mod key;
-mod lease;
-mod lost;
 mod majority;
 mod memory;
 mod metrics;
-mod millis;
-mod mode;
-mod once;
-mod options;
-mod owner;
-mod pending;
-mod random_ids;
-mod reentry;
-mod run;
-mod several;
-mod sharing;
-mod shutdown;
 pub mod store;
 pub mod testing;
-mod ticket;
-mod token;
-mod ttl;
-mod verbs;
-mod wait;
+mod types;
 mod watchdog;
 
 /// The atomics of `lease.rs`; `tests/lease.rs` replaces them with loom's.
@@ -68,39 +36,39 @@ mod atomic {
 }
 
 pub use acquire::Acquire;
-pub use answer::{Busy, Holder};
-pub use builder::LockClientBuilder;
-pub use capabilities::{Capabilities, Durability, Fairness, Sharing, TokenSource};
-pub use claim::Asker;
+pub use acquire::all::{AcquireAll, GuardSet};
+pub use acquire::once::Outcome;
 pub use client::LockClient;
+pub use client::builder::LockClientBuilder;
+pub use client::owner::Owner;
+pub use client::shutdown::ShutdownReport;
 pub use clock::{Clock, ManualClock, Moment, SystemClock};
 pub use error::{Error, RunError, StoreError, StoreErrorKind};
-pub use fence::{FenceGate, Passage};
-pub use finding::{Finding, Severity};
 pub use guard::LockGuard;
-pub use handoff::Handoff;
-pub use id::{InvalidId, OwnerId};
-pub use info::{GroupInfo, GroupWaiter, LockInfo, LockPage, Member, Page, Waiter};
-pub use key::{InvalidKey, LockKey};
-pub use lost::LostReason;
+pub use guard::fence::{FenceGate, Passage};
+pub use guard::handoff::Handoff;
 pub use majority::Majority;
 pub use memory::MemoryLock;
-pub use mode::Mode;
-pub use once::Outcome;
-pub use owner::Owner;
-pub use several::{AcquireAll, GuardSet};
-pub use shutdown::ShutdownReport;
 #[doc(inline)]
 pub use store::DistributedLock;
+pub use store::answer::{Busy, Holder};
+pub use store::capabilities::{Capabilities, Durability, Fairness, Sharing, TokenSource};
+pub use store::claim::Asker;
+pub use store::finding::{Finding, Severity};
 #[doc(no_inline)]
 pub use store::{
     Attempt, Claim, Grant, HoldId, Membership, Release, Renewal, SharedAttempt, SharedRenewal,
     admitted,
 };
-pub use ticket::{Fenced, Ticket};
-pub use token::FencingToken;
-pub use ttl::{InvalidTtl, Ttl};
-pub use wait::Wait;
+pub use types::id::{InvalidId, OwnerId};
+pub use types::info::{GroupInfo, GroupWaiter, LockInfo, LockPage, Member, Page, Waiter};
+pub use types::key::{InvalidKey, LockKey};
+pub use types::lost::LostReason;
+pub use types::mode::Mode;
+pub use types::ticket::{Fenced, Ticket};
+pub use types::token::FencingToken;
+pub use types::ttl::{InvalidTtl, Ttl};
+pub use types::wait::Wait;
 
 /// A result whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;

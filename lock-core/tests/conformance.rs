@@ -74,9 +74,10 @@ fn a_thousand_acquires_dropped_before_the_attempt_arrives() {
 /// A behaviour that is missing in the list would never run.
 #[test]
 fn every_behaviour_is_in_the_list() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/conformance");
+    let suite = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/conformance");
+    let groups = ["operations", "through_client"].map(|group| fs::read_dir(suite.join(group)));
     let mut written = BTreeSet::new();
-    for file in fs::read_dir(folder).unwrap() {
+    for file in groups.into_iter().flat_map(Result::unwrap) {
         let text = fs::read_to_string(file.unwrap().path()).unwrap();
         for line in text.lines() {
             // A function with more arguments is a part that tests call themselves.

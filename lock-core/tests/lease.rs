@@ -10,7 +10,7 @@ mod atomic {
     pub(crate) use loom::sync::atomic::{AtomicU64, Ordering};
 }
 
-#[path = "../src/lease.rs"]
+#[path = "../src/watchdog/lease.rs"]
 mod lease;
 
 use lease::Lease;

@@ -13,9 +13,9 @@ use tokio::time::timeout;
 use crate::{
     connection::{Connection, Link},
     error::Recovery,
-    lease_requests::{grant, revoke, time_to_live},
+    lease::requests::{grant, revoke, time_to_live},
+    ops::statements::get,
     record::Names,
-    statements::get,
 };
 
 pub(crate) async fn examine(connection: &Connection) -> Result<Capabilities, StoreError> {

@@ -27,36 +27,21 @@
 // docs.rs shows which feature an item needs; that takes a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod attempt;
-mod batcher;
-mod claims;
-mod config;
+mod builder;
 mod connection;
 mod error;
 mod fence;
-mod group;
-mod group_attempt;
 mod handle;
 mod health;
-mod hold;
-mod last_group;
 mod lease;
-mod lease_requests;
-mod mirror;
-mod operator;
-mod reads;
+mod ops;
 mod record;
-mod release;
-mod renewal;
 #[doc(hidden)]
 pub mod settings;
-mod shared;
-mod statements;
 mod store;
-mod view;
-mod wakeup;
+mod wait;
 
-pub use config::EtcdLockBuilder;
+pub use builder::EtcdLockBuilder;
 pub use etcd_client;
 pub use fence::TxnFence;
 pub use store::EtcdLock;

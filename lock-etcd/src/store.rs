@@ -12,8 +12,11 @@ use lock_core::{
 use tokio::time::timeout;
 
 use crate::{
-    claims::ABANDONED_AFTER, config::EtcdLockBuilder, error::unexpected_reply, handle::Handle,
-    health, view,
+    builder::EtcdLockBuilder,
+    error::unexpected_reply,
+    handle::{Handle, claims::ABANDONED_AFTER},
+    health,
+    ops::view,
 };
 
 /// A store that keeps locks in etcd; see the [crate documentation](crate).

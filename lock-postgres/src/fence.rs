@@ -5,7 +5,7 @@ use std::sync::Arc;
 use lock_core::{Error, Fenced, FencingToken, Result, StoreError, Ticket};
 use sqlx::{Encode, PgTransaction, Postgres, Type};
 
-use crate::{error::store_error, guarded};
+use crate::{error::store_error, transaction::catch};
 
 /// A fence for table rows, which rejects writes under a stale ticket.
 ///
@@ -112,14 +112,14 @@ impl RowFence {
                 "the token {number} does not fit in a bigint"
             )))
         })?;
-        // `guarded::run` takes no parameters, so the server first converts the value to a literal.
+        // `catch::run` takes no parameters, so the server first converts the value to a literal.
         let id: String = sqlx::query_scalar("SELECT pg_catalog.quote_nullable($1::text)")
             .bind(id)
             .fetch_one(&mut **transaction)
             .await
             .map_err(|why| failed(store_error(why)))?;
         let owner = uuid::Uuid::from_u128(ticket.owner.as_u128());
-        let newest = guarded::run(transaction, "", &self.pass_sql(&id, token, owner))
+        let newest = catch::run(transaction, "", &self.pass_sql(&id, token, owner))
             .await
             .map_err(failed)?
             .ok_or_else(|| failed(StoreError::permanent("there is no such row")))?;

@@ -14,33 +14,22 @@
 // docs.rs shows which feature an item needs; that takes a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod batcher;
-mod config;
+mod builder;
 mod connection;
 mod error;
 mod fence;
-mod group;
-mod guarded;
 mod health;
-mod heartbeat;
-mod metrics;
-mod primary;
-mod reconnect;
-mod request;
-mod row;
+mod ops;
+mod record;
 mod schema;
 #[doc(hidden)]
 pub mod settings;
-mod single;
 mod store;
 mod sweeper;
-mod task;
-mod topology;
 mod transaction;
 mod url;
-mod view;
-mod wakeup;
+mod wait;
 
-pub use config::{Pooler, PostgresLockBuilder, SchemaMode, SynchronousCommit};
+pub use builder::{Pooler, PostgresLockBuilder, SchemaMode, SynchronousCommit};
 pub use fence::RowFence;
 pub use store::PostgresLock;

@@ -14,19 +14,24 @@ use sqlx::{AssertSqlSafe, PgPool, postgres::PgConnectOptions};
 use tokio::{select, time::sleep};
 
 use crate::{
-    config::{Listen, PostgresLockBuilder, SchemaMode},
-    connection::Connector,
+    builder::{Listen, PostgresLockBuilder, SchemaMode},
+    connection::{
+        Connector,
+        primary::Server,
+        task::{ConnectionTask, Delay},
+    },
     error::store_error,
-    group::GroupRows,
-    health,
-    heartbeat::Background,
-    primary::Server,
-    request::{Answer, Request, Verb},
+    health::{self, topology},
+    ops::{
+        admin::{self, View},
+        request::{Answer, Request, Verb},
+        shared::GroupRows,
+    },
     sweeper::Sweeper,
-    task::{ConnectionTask, Delay},
-    topology,
-    view::{self, View},
-    wakeup::{Waiters, arrives},
+    wait::{
+        heartbeat::Background,
+        listener::{Waiters, arrives},
+    },
 };
 
 /// A store that keeps locks in a Postgres database.
@@ -375,7 +380,7 @@ impl DistributedLock for PostgresLock {
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
         let rows = self.task.view(View::Key(key.clone())).await?;
-        Ok(view::infos(&rows)?.pop())
+        Ok(admin::infos(&rows)?.pop())
     }
 
     async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
@@ -385,7 +390,7 @@ impl DistributedLock for PostgresLock {
             after: page.cursor.unwrap_or_default(),
             limit: limit + 1,
         };
-        let mut locks = view::infos(&self.task.view(view).await?)?;
+        let mut locks = admin::infos(&self.task.view(view).await?)?;
         let next = (locks.len() > limit).then(|| locks.truncate(limit));
         let next = next.and_then(|()| locks.last().map(|last| last.key.as_str().to_owned()));
         Ok(LockPage { locks, next })

@@ -6,9 +6,8 @@ use lock_core::{Asker, Claim, HoldId, LockKey, OwnerId, Ttl};
 use sqlx::{AssertSqlSafe, Row};
 
 use crate::{
-    connection::Session,
-    metrics,
-    request::{Request, Verb},
+    connection::{Session, metrics},
+    ops::request::{Request, Verb},
     schema::Names,
 };
 

@@ -29,37 +29,21 @@
 // docs.rs shows which feature an item needs; that takes a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod acks;
-mod batch;
-mod batcher;
-mod cluster;
-mod config;
+mod builder;
 mod connection;
 mod error;
 mod fence;
-mod group;
 mod health;
-mod link;
-mod lock;
-mod majority;
-mod metrics;
-mod migrating;
-mod reach;
+mod ops;
 mod record;
-mod redlock;
-mod scripts;
-mod sentinel;
-mod server;
 #[doc(hidden)]
 pub mod settings;
-mod slots;
 mod store;
-mod uptime;
+mod topology;
 mod url;
-mod waiters;
-mod wakeup;
+mod wait;
 
-pub use config::RedisLockBuilder;
+pub use builder::RedisLockBuilder;
 pub use fence::ScriptFence;
-pub use lock::RedisLock;
 pub use redis;
+pub use store::RedisLock;

@@ -244,7 +244,7 @@ impl Claimed {
     }
 }
 
-/// Reads `[claim, ms left, position, queued, now, notified]`, the busy reply of acquire.lua.
+/// Reads `[claim, ms left, position, queued, now, notified]`, the busy reply of acquire/fast.lua.
 pub(crate) fn busy(parts: &[Value]) -> Option<Busy> {
     let [claim, left, position, queued, now, _told] = parts else {
         return None;
@@ -259,7 +259,7 @@ pub(crate) fn busy(parts: &[Value]) -> Option<Busy> {
     })
 }
 
-/// Reads the server's time in µs since 1970 from a busy reply of acquire.lua, and whether a release will
+/// Reads the server's time in µs since 1970 from a busy reply of acquire/fast.lua, and whether a release will
 /// notify the waiter.
 pub(crate) fn queued(reply: &Value) -> (Option<u64>, bool) {
     let Value::Array(parts) = reply else {

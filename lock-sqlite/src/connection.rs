@@ -23,7 +23,7 @@ use tokio::{
 
 use crate::{
     error::{explain, is_busy, too_busy},
-    statements::PREPARE,
+    ops::statements::PREPARE,
 };
 
 /// The file, as every connection opens it.

@@ -31,24 +31,18 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod claims;
-mod config;
+mod builder;
 mod connection;
 mod disk;
 mod error;
-mod group;
 mod health;
-#[cfg_attr(not(target_os = "linux"), path = "no_inotify.rs")]
-mod inotify;
-mod queue;
-mod rows;
+mod ops;
+mod record;
 mod schema;
 #[doc(hidden)]
 pub mod settings;
-mod statements;
 mod store;
-mod version;
-mod wakeup;
+mod wait;
 
-pub use config::SqliteLockBuilder;
+pub use builder::SqliteLockBuilder;
 pub use store::SqliteLock;

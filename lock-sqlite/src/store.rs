@@ -27,18 +27,18 @@ use sqlx::{
 
 use crate::{
     SqliteLockBuilder,
-    claims::HandleId,
-    config::Settings,
+    builder::Settings,
     connection::{Connection, File},
     disk,
     error::foreign_value,
-    group::GroupRows,
-    health,
-    queue::{Waiters, waiters_of},
-    rows::{self, Foreign, get},
+    health::{self, version},
+    ops::{shared::GroupRows, statements::*},
+    record::{self, Foreign, get},
     schema,
-    statements::*,
-    version,
+    wait::{
+        claims::HandleId,
+        waiters::{Waiters, waiters_of},
+    },
 };
 
 /// A store that keeps locks in one SQLite file, for the processes of one machine.
@@ -140,7 +140,7 @@ impl SqliteLock {
         };
         self.waiters.left(claim);
         Ok(Some(Grant {
-            token: rows::token(&row).map_err(|why| self.foreign(why))?,
+            token: record::token(&row).map_err(|why| self.foreign(why))?,
             ttl,
             holds: get(&row, "holds").map_err(|why| self.foreign(why))?,
         }))
@@ -183,7 +183,7 @@ impl SqliteLock {
     }
 
     fn busy(&self, row: &SqliteRow, claim: &Claim) -> Result<Option<Busy>, StoreError> {
-        rows::busy(row, claim.owner, &claim.hold.to_string()).map_err(|why| self.foreign(why))
+        record::busy(row, claim.owner, &claim.hold.to_string()).map_err(|why| self.foreign(why))
     }
 
     async fn why_busy(&self, claim: &Claim) -> Result<Option<Busy>, StoreError> {
@@ -251,7 +251,7 @@ impl SqliteLock {
         let rows = self.writer.rows(query(RENEW).bind(asked.clone())).await?;
         let renewed = rows
             .iter()
-            .map(|row| Ok((get::<String>(row, "key")?, rows::revocation(row)?)));
+            .map(|row| Ok((get::<String>(row, "key")?, record::revocation(row)?)));
         let renewed: Result<HashMap<_, _>, _> = renewed.collect();
         let mut renewed = renewed.map_err(|why| self.foreign(why))?;
         let taken_over = if renewed.len() == claims.len() {
@@ -486,7 +486,7 @@ impl DistributedLock for SqliteLock {
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
         let statement = query(INSPECT).bind(key.as_str().to_owned()).bind(1_i64);
         let rows = self.reader.rows(statement).await?;
-        let infos = rows::infos(&rows).map_err(|why| self.foreign(why))?;
+        let infos = record::infos(&rows).map_err(|why| self.foreign(why))?;
         Ok(infos.into_iter().next())
     }
 
@@ -497,7 +497,7 @@ impl DistributedLock for SqliteLock {
             .bind(limit as i64 + 1)
             .bind(page.cursor.unwrap_or_default());
         let rows = self.reader.rows(statement).await?;
-        let mut locks = rows::infos(&rows).map_err(|why| self.foreign(why))?;
+        let mut locks = record::infos(&rows).map_err(|why| self.foreign(why))?;
         let mut next = None;
         if locks.len() > limit {
             locks.truncate(limit);
@@ -543,7 +543,7 @@ impl DistributedLock for SqliteLock {
             .is_ok_and(|owner: OwnerId| owner == OwnerId::GROUP)
         {
             // Members that joined after an earlier request do not follow the row's.
-            let token = rows::token(&row).map_err(|why| self.foreign(why))?;
+            let token = record::token(&row).map_err(|why| self.foreign(why))?;
             self.groups.request_release(key, token, reason).await?;
         }
         Ok(true)

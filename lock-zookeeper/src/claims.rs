@@ -19,7 +19,7 @@ use tokio::{
 };
 use zookeeper_client::{Client, Error, Stat};
 
-use crate::{queue, record::Data, session::Slot};
+use crate::{connection::session::Slot, ops::snapshot, record::Data};
 
 /// The claims of a store, by the paths of their nodes without the sequence numbers.
 #[derive(Debug, Default)]
@@ -334,7 +334,7 @@ async fn end_in_time(claims: Weak<Claims>, id: String, shortened: Arc<Notify>) {
         }
         drop(claims);
         let (lock, name) = claim_node.path.rsplit_once('/').unwrap_or_default();
-        let queue = queue::read(&claim_node.session, lock).await;
+        let queue = snapshot::read(&claim_node.session, lock).await;
         is_its_turn = queue.is_ok_and(|queue| queue.is_turn_of(name));
         drop(timeout(CLAIM_WINDOW, shortened.notified()).await);
     }

@@ -7,11 +7,12 @@ use lock_core::{Capabilities, Durability, Finding, Sharing, StoreError, TokenSou
 use zookeeper_client::{Acl, AuthId, Client, Error, Permission};
 
 use crate::{
-    ensemble::Member,
+    connection::{
+        ensemble::Member,
+        session::{Sessions, USUAL_LEASE},
+    },
     error::store_error,
-    foreign,
-    queue::read,
-    session::{Sessions, USUAL_LEASE},
+    ops::{foreign, snapshot::read},
 };
 
 /// What one member reports about the ensemble and the node of the prefix.

@@ -22,28 +22,17 @@
 //! # Ok(()) }
 //! ```
 
-mod attempt;
+mod builder;
 mod claims;
-mod cleanup;
-mod clock;
-mod config;
-mod ensemble;
-mod entry;
+mod connection;
 mod error;
-mod foreign;
-mod group;
 mod health;
-mod pacing;
-mod queue;
+mod ops;
 mod record;
-mod session;
 #[doc(hidden)]
 pub mod settings;
 mod store;
-#[cfg(feature = "tls")]
-mod tls;
-mod view;
 mod wait;
 
-pub use config::ZooKeeperLockBuilder;
+pub use builder::ZooKeeperLockBuilder;
 pub use store::ZooKeeperLock;

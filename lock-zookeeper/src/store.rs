@@ -20,18 +20,19 @@ use lock_core::{
 use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Error, Permission};
 
 use crate::{
-    attempt::OwnNode,
+    builder::ZooKeeperLockBuilder,
     claims::{ClaimNode, Claims},
-    cleanup::{self, CreatedLocks},
-    clock::ServerClock,
-    config::ZooKeeperLockBuilder,
-    entry::{Entered, Entering, enter_one},
+    connection::{clock::ServerClock, session::Sessions},
     error::{repeat_if_disconnected, store_error},
     health,
-    queue::{Queue, read},
+    ops::{
+        admin::read_data,
+        attempt::OwnNode,
+        cleanup::{self, CreatedLocks},
+        entry::{Entered, Entering, enter_one},
+        snapshot::{Queue, read},
+    },
     record::{Data, Node, claim_path, lock_path, to_bytes},
-    session::Sessions,
-    view::read_data,
 };
 
 /// A store that keeps locks in ZooKeeper; see the [crate documentation](crate).

@@ -8,7 +8,7 @@ use zookeeper_client::{Client, Error};
 
 use crate::{
     claims::{ClaimNode, Versions, WaitFor},
-    queue::Queue,
+    ops::snapshot::Queue,
     record::{claim_path, lock_path, node_id},
     store::Shared,
 };

@@ -4,20 +4,15 @@
 
 mod conflicts;
 mod conformance;
-mod connections;
+mod connection;
 mod counting;
 mod examine;
 mod expiry;
 mod faults;
-mod hosts;
 mod metrics;
 mod model;
-mod pooler;
-mod read_only;
-mod replication;
 mod schema;
 mod single;
 mod support;
 mod sweeping;
-mod tls;
 mod transactions;

@@ -5,21 +5,17 @@
 
 #![allow(clippy::unwrap_used)] // in what the tests share, too
 
-mod cluster;
-mod conformance_run;
+mod conformance;
 mod errors;
 mod examine;
-mod failover;
-mod life;
+mod lifecycle;
 mod model;
+mod permissions;
 mod queue;
-mod redlock;
 mod renewal;
-mod rights;
 mod scale;
-mod sentinel;
 mod server;
-mod shards;
 mod sharing;
 mod support;
 mod tokens;
+mod topology;

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use crate::{
     Asker, Claim, FencingToken, HoldId, Holder, Member, Membership, Mode, Moment, OwnerId, Ttl,
-    mode::admitted_beside,
+    types::mode::admitted_beside,
 };
 
 /// One grant of a lock, with all its members.

@@ -17,7 +17,7 @@ use super::{PATIENCE, Subject};
 use crate::{
     Asker, Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Grant, GroupInfo,
     HoldId, LockClient, LockInfo, LockKey, Membership, Mode, OwnerId, Release, Renewal,
-    SharedRenewal, StoreError, Ttl, verbs,
+    SharedRenewal, StoreError, Ttl, watchdog::dispatch,
 };
 
 /// Longer than any behaviour takes, so that nothing expires by accident.
@@ -116,7 +116,7 @@ impl Actor {
     }
 
     pub(super) async fn tries(&self) -> Attempt {
-        let attempt = verbs::acquire(&*self.store, &self.claim, self.mode).await;
+        let attempt = dispatch::acquire(&*self.store, &self.claim, self.mode).await;
         attempt
             .unwrap_or_else(|error| panic!("{}: the attempt failed: {error}", self.name))
             .into()
@@ -232,7 +232,7 @@ impl Actor {
     }
 
     pub(super) async fn release(&self) -> Release {
-        let release = verbs::release(&*self.store, &self.claim, self.mode).await;
+        let release = dispatch::release(&*self.store, &self.claim, self.mode).await;
         release.unwrap_or_else(|error| panic!("{}: the release failed: {error}", self.name))
     }
 

@@ -56,34 +56,16 @@
 //! |  | shared locks, in stores that have them | [`sharing`], [`upgrade`], [`limits`] |
 
 mod actor;
-pub mod cancel;
-pub mod client;
-pub mod errors;
-pub mod exclusion;
-pub mod guard;
-pub mod holds;
-pub mod lease;
-pub mod lifecycle;
-pub mod limits;
-pub mod matrix;
-pub mod names;
-pub mod operator;
-pub mod overload;
-pub mod ownership;
-pub mod queue;
-pub mod reentry;
-pub mod revocation;
-pub mod several;
-pub mod sharing;
+mod operations;
 mod spy;
-pub mod tokens;
-pub mod upgrade;
+mod through_client;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use futures_util::future::LocalBoxFuture;
 
+pub use self::{operations::*, through_client::*};
 use crate::DistributedLock;
 
 /// How long something that must happen may take on a slow machine.

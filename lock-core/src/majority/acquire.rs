@@ -17,7 +17,7 @@ use crate::{
     Busy, Claim, FencingToken, HoldId, Holder, LockKey, Membership, Mode, SharedAttempt,
     StoreError,
     backend::{CLAIM_WINDOW, backoff, timeout},
-    verbs,
+    watchdog::dispatch,
 };
 
 /// How long the store that keeps the queue may take before the next one is asked.
@@ -175,7 +175,7 @@ impl Majority {
         let mut failure = no_answer();
         for index in order {
             let voter = &self.voters[index];
-            let answer = timeout(FIRST_ANSWER, verbs::acquire(&*voter.store, claim, mode)).await;
+            let answer = timeout(FIRST_ANSWER, dispatch::acquire(&*voter.store, claim, mode)).await;
             voter.set_suspect(!matches!(answer, Ok(Ok(_))));
             match answer {
                 Ok(Ok(attempt)) => {
@@ -306,7 +306,7 @@ impl Majority {
             return Step::Done(Err(disagreement()));
         };
         if claim.queue {
-            let withdrawal = verbs::release(&*self.voters[first].store, claim, mode);
+            let withdrawal = dispatch::release(&*self.voters[first].store, claim, mode);
             // If this fails, the release of the lock removes the request.
             timeout(FIRST_ANSWER, withdrawal).await.ok();
         }

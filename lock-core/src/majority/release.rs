@@ -10,7 +10,7 @@ use super::{
     answers::Answers,
     voters::{STRAGGLER_TIMEOUT, Voter},
 };
-use crate::{Claim, Mode, Release, StoreError, backend::backoff, verbs};
+use crate::{Claim, Mode, Release, StoreError, backend::backoff, watchdog::dispatch};
 
 impl Majority {
     /// Releases a hold, or cancels a request, that has asked for this mode.
@@ -53,13 +53,13 @@ impl Majority {
         first: Option<usize>,
     ) -> Answers<Release> {
         let Some(first) = first.filter(|_| !mode.is_exclusive()) else {
-            let release = |_, store| verbs::release(store, claim, mode);
+            let release = |_, store| dispatch::release(store, claim, mode);
             return self.voters.ask(release).await;
         };
         let others = &self.release_except(claim, mode, first).await.by_store;
         let release = |index: usize, store| async move {
             if index == first {
-                verbs::release(store, claim, mode).await
+                dispatch::release(store, claim, mode).await
             } else {
                 others[index].clone()
             }
@@ -78,7 +78,7 @@ impl Majority {
             if index == skipped {
                 return Ok(Release::NotHeld);
             }
-            verbs::release(store, claim, mode).await
+            dispatch::release(store, claim, mode).await
         };
         self.voters.ask(release).await
     }
@@ -97,7 +97,7 @@ fn repeat_release(voter: &Voter, claim: Claim, mode: Mode) {
         while begin.elapsed() < claim.ttl.as_duration() {
             failures += 1;
             sleep(backoff(failures, STRAGGLER_TIMEOUT, FIRST_ANSWER)).await;
-            let answer = verbs::release(&*store, &claim, mode).await;
+            let answer = dispatch::release(&*store, &claim, mode).await;
             if !answer.is_err_and(|error| error.is_transient()) {
                 return;
             }

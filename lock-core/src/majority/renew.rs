@@ -8,7 +8,8 @@ use super::{
     voters::Voters,
 };
 use crate::{
-    Claim, DistributedLock, FencingToken, Mode, OwnerId, Renewal, SharedRenewal, StoreError, verbs,
+    Claim, DistributedLock, FencingToken, Mode, OwnerId, Renewal, SharedRenewal, StoreError,
+    watchdog::dispatch,
 };
 
 impl Majority {
@@ -140,7 +141,7 @@ async fn restore(voters: Voters, claim: Claim, mode: Mode, witness: usize, missi
         .await;
     if gone.leaves_no_majority(gone.given().filter(|is_gone| **is_gone).count()) {
         for index in missing {
-            verbs::release(&*voters[index].store, &claim, mode)
+            dispatch::release(&*voters[index].store, &claim, mode)
                 .await
                 .ok();
         }

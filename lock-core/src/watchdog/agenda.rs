@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     Claim, Mode, Moment, Release, Renewal, StoreError,
-    held::{Held, LeaseStart},
+    watchdog::held::{Held, LeaseStart},
 };
 
 /// The locks to renew, and the claims to withdraw.

@@ -15,14 +15,14 @@ use shuttle::{
 };
 use tokio::sync::Notify;
 
-use super::{Watchdog, Withdrawal, rounds::rounds};
+use super::{Watchdog, Withdrawal, driver::rounds};
 use crate::{
     Asker, Attempt, Busy, Capabilities, Claim, Clock, DistributedLock, Durability, FencingToken,
     HoldId, LockInfo, LockKey, LockPage, LostReason, Mode, Moment, OwnerId, Page, Release, Renewal,
     StoreError, TokenSource, Ttl,
     admission::{Admission, Limits},
-    held::{GrantInfo, Held, LeaseStart, Terms},
     metrics::Metrics,
+    watchdog::held::{GrantInfo, Held, LeaseStart, Terms},
 };
 
 /// How many orders each test tries.

@@ -5,9 +5,12 @@
 //! an entry in a table, no task and no timer.
 
 mod agenda;
+pub(crate) mod dispatch;
+pub(crate) mod driver;
+pub(crate) mod held;
 #[cfg(test)]
 mod interleavings;
-mod rounds;
+pub(crate) mod lease;
 
 use std::{
     sync::{
@@ -26,8 +29,8 @@ pub(crate) use agenda::Withdrawal;
 use crate::{
     Clock, DistributedLock, LockKey, OwnerId, StoreError,
     admission::Admission,
-    held::{Held, LeaseStart},
     metrics::Metrics,
+    watchdog::held::{Held, LeaseStart},
 };
 
 /// A client's handle on its watchdog; the thread ends some time after it is dropped.
@@ -92,7 +95,7 @@ impl Watchdog {
         }
         let _starting = self.starting.lock();
         if !self.started.load(Ordering::Acquire) {
-            rounds::spawn(self.shared.clone()).map_err(|why| {
+            driver::spawn(self.shared.clone()).map_err(|why| {
                 StoreError::transient("the renewal thread cannot be started").with_source(why)
             })?;
             self.started.store(true, Ordering::Release);

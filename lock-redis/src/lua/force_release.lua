@@ -1,4 +1,4 @@
--- Ends the current grant with all its holds. Follows queue.lua.
+-- Ends the current grant with all its holds. Follows lib/queue.lua.
 --
 -- KEYS  1 claim  2 queue  3 waiters  4 token
 -- ARGV  1 the token of the grant to end; "" for any

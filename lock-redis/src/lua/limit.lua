@@ -1,6 +1,6 @@
--- Sets a limit that replaces those of the claims. Follows group.lua, and is followed by tell.lua.
+-- Sets a limit that replaces those of the claims. Follows lib/group.lua, and is followed by tell.lua.
 --
--- KEYS  as group.lua
+-- KEYS  as lib/group.lua
 -- ARGV  1 the limit; "" for none
 if ARGV[1] == '' then
 	redis.call('DEL', KEYS[7])

@@ -1,4 +1,4 @@
--- Asks the holder to release the lock. Follows queue.lua.
+-- Asks the holder to release the lock. Follows lib/queue.lua.
 --
 -- KEYS  1 claim  2 members  3 leases
 -- ARGV  1 the token of the grant; "" for any  2 the reason

@@ -1,6 +1,6 @@
--- Notifies the waiters that may enter, after one ahead of them has left the queue. Follows group.lua.
+-- Notifies the waiters that may enter, after one ahead of them has left the queue. Follows lib/group.lua.
 --
--- KEYS  as group.lua
+-- KEYS  as lib/group.lua
 local claim, foreign = current()
 if foreign then
 	return foreign

@@ -7,8 +7,8 @@ use futures_util::FutureExt;
 use super::*;
 use crate::{
     Asker, FencingToken, HoldId, LockKey, LostReason, OwnerId, Ttl,
-    held::{GrantInfo, Terms},
     metrics::Metrics,
+    watchdog::held::{GrantInfo, Terms},
 };
 
 const MS: Duration = Duration::from_millis(1);

@@ -1,0 +1,9 @@
+//! Checks of histories and of fenced data.
+
+pub mod checker;
+pub mod fenced;
+pub mod history;
+pub mod model;
+pub mod oracle;
+pub mod protected;
+pub mod shared_model;

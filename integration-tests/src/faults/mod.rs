@@ -1,0 +1,8 @@
+//! Faults to inject: in the network, in clocks and in stores.
+
+pub mod clock;
+pub mod host;
+pub mod outages;
+pub(crate) mod preload;
+pub mod proxy;
+pub mod sabotage;

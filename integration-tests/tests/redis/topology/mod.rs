@@ -1,0 +1,7 @@
+//! Deployments of several servers.
+
+pub(crate) mod cluster;
+pub(crate) mod failover;
+pub(crate) mod redlock;
+pub(crate) mod sentinel;
+pub(crate) mod shards;

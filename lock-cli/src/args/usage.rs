@@ -1,0 +1,174 @@
+//! Reads the command line, and improves clap's errors.
+
+use std::{env, ffi::OsString};
+
+use clap::{
+    CommandFactory, Error, Parser,
+    error::{ContextKind, ContextValue, ErrorKind},
+};
+
+use crate::{
+    args::{
+        self, Args, Command,
+        global::{self, DEFAULT_EXIT_CODE_BASE, EXIT_CODE_BASE},
+    },
+    failure::{Failure, Kind, say},
+    output,
+};
+
+pub(crate) fn read() -> Result<Args, Error> {
+    let args: Vec<_> = env::args_os().collect();
+    Args::try_parse_from(&args).or_else(|why| match why.kind() {
+        ErrorKind::MissingRequiredArgument => named_after_dashes(args).ok_or(why),
+        _ => Err(why),
+    })
+}
+
+/// Reads `run -- -x -- COMMAND`, with the lock `-x`, as `-- -x` works for other commands. For clap, everything
+/// after the first `--` is the command.
+fn named_after_dashes(mut args: Vec<OsString>) -> Option<Args> {
+    let dashes = args.iter().position(|arg| arg == "--")?;
+    let name = args.get(dashes + 1)?.to_str()?;
+    let key = args::key(name).ok().filter(|_| name.starts_with('-'))?;
+    args.splice(dashes..dashes + 2, ["KEY".into()]);
+    let mut args = Args::try_parse_from(args).ok()?;
+    let Command::Run(run) = &mut args.command else {
+        return None;
+    };
+    run.claim.key = key;
+    Some(args)
+}
+
+/// Reports an error of clap with a better hint. Returns the exit code.
+pub(crate) fn refuse(mut why: Error) -> i32 {
+    let args: Vec<_> = env::args_os()
+        .skip(1)
+        .take_while(|arg| arg != "--")
+        .collect();
+    improve(&mut why, &args);
+    let json = args.iter().any(|arg| arg == "--json");
+    tell(&why, json, base_of_unreadable(&args))
+}
+
+/// Reports an error of clap, or prints the help. Returns the exit code.
+pub(crate) fn tell(why: &Error, json: bool, base: u8) -> i32 {
+    if !why.use_stderr() {
+        // The user wants the help or the version.
+        return match output::written(why.print()) {
+            Ok(()) => 0,
+            Err(failure) => {
+                failure.report(false, base);
+                failure.kind().exit_code(base)
+            }
+        };
+    }
+    let text = why.render().to_string();
+    let text = text.strip_prefix("error: ").unwrap_or(&text);
+    if json {
+        let lines = text.lines().take_while(|line| !line.starts_with("Usage:"));
+        let words: Vec<_> = lines.flat_map(str::split_whitespace).collect();
+        Failure::new(Kind::Usage, words.join(" ")).report(true, base);
+    } else {
+        say(format_args!("distlock: {}", text.trim_end()));
+    }
+    Kind::Usage.exit_code(base)
+}
+
+/// Replaces suggestions that would lead to another error.
+fn improve(why: &mut Error, args: &[OsString]) {
+    const OPTIONAL: [&str; 3] = ["bench", "serve", "watch"];
+    if let Some(ContextValue::String(name)) = why.get(ContextKind::InvalidSubcommand)
+        && OPTIONAL.contains(&name.as_str())
+    {
+        let tip = tip(format!("build distlock with `--features {name}` to get it"));
+        why.insert(ContextKind::Suggested, tip);
+        return;
+    }
+    let mut program = Args::command();
+    program.build();
+    let names = args.iter().filter_map(|arg| arg.to_str());
+    let command = names
+        .filter_map(|name| program.find_subcommand(name))
+        .next();
+    let Some(mut command) = command.cloned() else {
+        return;
+    };
+    // clap's own usage shows options as required that a variable has set.
+    let usage = ContextValue::StyledStr(command.render_usage());
+    why.insert(ContextKind::Usage, usage);
+
+    if command.get_name() == "run" {
+        improve_run(why);
+    }
+}
+
+fn tip(text: String) -> ContextValue {
+    ContextValue::StyledStrs(vec![text.into()])
+}
+
+fn improve_run(why: &mut Error) {
+    let after_dashes = |command: &str| {
+        tip(format!(
+            "the command comes after `--`, as in `distlock run KEY -- {command}`"
+        ))
+    };
+    let tip = match (why.kind(), why.get(ContextKind::InvalidArg)) {
+        (ErrorKind::MissingRequiredArgument, _) => after_dashes("COMMAND"),
+        (ErrorKind::UnknownArgument, Some(ContextValue::String(arg))) => {
+            if let Some(hint) = instead_of_flock(arg) {
+                why.remove(ContextKind::SuggestedArg);
+                tip(hint.to_owned())
+            } else if !arg.starts_with('-') {
+                after_dashes(arg)
+            } else if why.get(ContextKind::SuggestedArg).is_some() {
+                ContextValue::None
+            } else {
+                // With clap's suggestion, it would be the command.
+                tip(format!(
+                    "a lock of this name is given as `distlock run -- {arg} -- COMMAND`"
+                ))
+            }
+        }
+        _ => return,
+    };
+    why.insert(ContextKind::Suggested, tip);
+}
+
+/// What to write for an option of flock that distlock does not have.
+fn instead_of_flock(option: &str) -> Option<&'static str> {
+    Some(match option {
+        "-c" | "--command" => "to run a shell command, write `distlock run KEY -- sh -c 'COMMAND'`",
+        "-E" | "--conflict-exit-code" => {
+            "`--accept busy` exits with 0 if the lock is busy, and `--exit-code-base N` with N"
+        }
+        "-u" | "--unlock" => {
+            "`distlock try KEY` leaves a lock held, and `distlock release KEY --token TOKEN` releases it"
+        }
+        "-o" | "--close" | "-F" | "--no-fork" => {
+            "omit it: distlock itself holds and renews the lock while the command runs"
+        }
+        _ => return None,
+    })
+}
+
+/// The exit code base without an option.
+#[cfg(feature = "bench")]
+pub(crate) fn exit_code_base() -> u8 {
+    base_of_unreadable(&[])
+}
+
+/// The exit code base of a command line that clap cannot read.
+fn base_of_unreadable(args: &[OsString]) -> u8 {
+    let args = args.iter().map(|arg| arg.to_string_lossy());
+    let mut after_option = args.skip_while(|arg| !arg.starts_with("--exit-code-base"));
+    let option = after_option
+        .next()
+        .and_then(|arg| match arg.split_once('=') {
+            Some((_, value)) => Some(value.to_owned()),
+            None => after_option.next().map(Into::into),
+        });
+    option
+        .or_else(|| std::env::var(EXIT_CODE_BASE).ok())
+        .and_then(|text| global::exit_code_base(&text).ok())
+        .unwrap_or(DEFAULT_EXIT_CODE_BASE)
+}

@@ -1,0 +1,74 @@
+//! `distlock bench`: measures stores side by side, next to the bare store.
+//!
+//! It has its own command line: unlike the other commands, it takes several stores, and its `--json` names a
+//! file.
+
+use clap::Parser;
+use lock_bench::{Args, Bench, Error, ours};
+
+use crate::{
+    args::usage,
+    failure::{Failure, Kind},
+    output,
+};
+
+/// The name of the command, which must be the first argument.
+pub(crate) const NAME: &str = "bench";
+
+/// Measure stores side by side: distlock, and the bare store on the same client library.
+///
+/// Without a store, it measures the memory store, and an SQLite file in a temporary folder. Do not use a store
+/// that others depend on: the benchmark takes locks there as fast as possible. docs/benchmarks.md explains the
+/// figures.
+#[derive(Debug, Parser)]
+#[command(
+    name = "distlock bench",
+    bin_name = "distlock bench",
+    max_term_width = 100
+)]
+struct Options {
+    #[command(flatten)]
+    bench: Args,
+}
+
+/// Returns the exit code.
+pub(crate) fn main() -> i32 {
+    let base = usage::exit_code_base();
+    let after_name = std::env::args_os().skip(1);
+    let options = match Options::try_parse_from(after_name) {
+        Ok(options) => options,
+        Err(why) => return usage::tell(&why, false, base),
+    };
+    match run(&options.bench) {
+        Ok(()) => 0,
+        Err(failure) => {
+            failure.report(false, base);
+            failure.kind().exit_code(base)
+        }
+    }
+}
+
+fn run(args: &Args) -> Result<(), Failure> {
+    let bench = Bench::new(args, ours, Vec::new).map_err(failure)?;
+    let outcome = bench.run().map_err(failure)?;
+    if !outcome.is_written {
+        output::print(&outcome.report.markdown())?;
+    }
+    Ok(())
+}
+
+fn failure(why: Error) -> Failure {
+    let kind = match why {
+        Error::Usage(_) | Error::Output { .. } => Kind::Usage,
+        _ => Kind::StoreUnavailable,
+    };
+    Failure::new(kind, why.to_string())
+}
+
+/// The error for options before the name of the command.
+pub(crate) fn misplaced() -> Failure {
+    Failure::new(
+        Kind::Usage,
+        "`bench` has its own options, after its name: see `distlock bench --help`",
+    )
+}

@@ -1,0 +1,204 @@
+//! `distlock doctor`: examines whether the store is fit for locks.
+
+use std::time::{Duration, Instant};
+
+use distlock::{Error, Finding, LockClient, LockKey, OwnerId, Severity};
+use serde::Serialize;
+
+use crate::{
+    failure::{Failure, with_causes},
+    output,
+    store::Store,
+};
+
+/// All findings, from the store's settings to a lock that was taken.
+#[derive(Debug, Serialize)]
+pub(crate) struct Report {
+    pub(crate) store: &'static str,
+    /// The worst of the findings.
+    pub(crate) result: Severity,
+    pub(crate) findings: Vec<Finding>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Doctor {
+    /// Also exit with an error on warnings
+    #[arg(long)]
+    strict: bool,
+
+    /// Accept warnings about this subject, such as `persistence` (the report's second column)
+    #[arg(long, value_name = "SUBJECT", value_delimiter = ',')]
+    allow: Vec<String>,
+}
+
+/// Returns whether the store is fit.
+pub(crate) async fn doctor(options: &Doctor, store: &Store) -> Result<bool, Failure> {
+    let client = store.connect().await?;
+    let report = examine(&client).await?;
+    client.shutdown().await;
+    output::print(&if store.json {
+        serde_json::json!(report).to_string()
+    } else {
+        shown(&report)
+    })?;
+    Ok(report.findings.iter().all(|it| options.accept(it)))
+}
+
+impl Doctor {
+    fn accept(&self, finding: &Finding) -> bool {
+        let is_allowed = || self.allow.iter().any(|subject| subject == finding.subject);
+        match finding.severity {
+            Severity::Ok | Severity::Note => true,
+            Severity::Warning => !self.strict || is_allowed(),
+            _ => false,
+        }
+    }
+}
+
+async fn examine(client: &LockClient) -> Result<Report, Failure> {
+    let mut findings = client.examine().await?;
+    let key = own_key()?;
+    findings.push(round_trip(client, &key).await.unwrap_or_else(|why| {
+        Finding::failure(
+            "round trip",
+            with_causes(&why),
+            "locks in this store cannot currently be inspected",
+        )
+    }));
+    findings.push(take_and_release(client, &key).await);
+    Ok(Report {
+        store: client.capabilities().store,
+        result: findings
+            .iter()
+            .map(|f| f.severity)
+            .max()
+            .unwrap_or(Severity::Ok),
+        findings,
+    })
+}
+
+/// A line for each finding, and one below for its meaning.
+fn shown(report: &Report) -> String {
+    let mut table = output::columns();
+    for finding in &report.findings {
+        let severity = severity(finding.severity);
+        table.add_row([severity, finding.subject, &finding.what]);
+        if !finding.meaning.is_empty() {
+            table.add_row(["", "", &format!("=> {}", finding.meaning)]);
+        }
+    }
+    let counted = |severity, what| {
+        let findings = report.findings.iter();
+        let such = findings.filter(|finding| finding.severity == severity);
+        output::count(such.count(), what)
+    };
+    format!(
+        "{}\n\n{}: {}, {}, {}",
+        output::text(&table),
+        report.store,
+        counted(Severity::Failure, "failure"),
+        counted(Severity::Warning, "warning"),
+        counted(Severity::Note, "note")
+    )
+}
+
+fn severity(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Ok => "ok",
+        Severity::Note => "note",
+        Severity::Warning => "WARNING",
+        _ => "FAILURE",
+    }
+}
+
+/// A random name, so that this never blocks anybody.
+fn own_key() -> Result<LockKey, Error> {
+    Ok(LockKey::new(format!(
+        "distlock-doctor-{}",
+        OwnerId::random()
+    ))?)
+}
+
+/// Why the store grants no locks at present; `None` if it does. It tries a lock that nobody else uses.
+pub(crate) async fn refusal(client: &LockClient) -> Option<String> {
+    let taken = async { client.try_acquire(own_key()?).await?.release().await };
+    let why = taken.await.err()?;
+    // Without the name of that lock.
+    Some(match why.store_error() {
+        Some(why) => why.to_string(),
+        None => why.to_string(),
+    })
+}
+
+/// Measures how long a request takes.
+async fn round_trip(client: &LockClient, key: &LockKey) -> Result<Finding, Error> {
+    const REQUESTS: usize = 21;
+    const SLOW: Duration = Duration::from_millis(100);
+    const TOO_SLOW: Duration = Duration::from_secs(1);
+    let mut times = Vec::with_capacity(REQUESTS);
+    for _ in 0..REQUESTS {
+        let sent = Instant::now();
+        client.inspect(key).await?;
+        times.push(sent.elapsed());
+    }
+    times.sort_unstable();
+    let (median, longest) = (times[REQUESTS / 2], times[REQUESTS - 1]);
+    let what =
+        format!("a request takes {median:.1?} (the median of {REQUESTS}), {longest:.1?} at most");
+    Ok(if median >= TOO_SLOW {
+        let meaning = "there is little time to retry a failed renewal; locks may be lost";
+        Finding::warning("round trip", what, meaning)
+    } else if longest >= SLOW {
+        let meaning = "use a TTL of at least several dozen round trips";
+        Finding::note("round trip", what, meaning)
+    } else {
+        Finding::ok("round trip", what)
+    })
+}
+
+async fn take_and_release(client: &LockClient, key: &LockKey) -> Finding {
+    let sent = Instant::now();
+    let taken = async {
+        let guard = client
+            .lock(key)
+            .label("distlock doctor")
+            .try_acquire()
+            .await?;
+        let token = guard.token();
+        guard.release().await.map(|()| token)
+    };
+    match taken.await {
+        Ok(token) => Finding::ok(
+            "lock",
+            format!(
+                "a lock was acquired and released in {:.1?}, with token {token}",
+                sent.elapsed()
+            ),
+        ),
+        Err(why) => Finding::failure(
+            "lock",
+            with_causes(&why),
+            "locks in this store cannot currently be used",
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_can_be_allowed_and_a_failure_cannot() {
+        let options = |strict, allow: &[&str]| Doctor {
+            strict,
+            allow: allow.iter().map(ToString::to_string).collect(),
+        };
+        let warning = Finding::warning("persistence", "it is unknown", "CONFIG is refused");
+        assert!(options(false, &[]).accept(&warning));
+        assert!(!options(true, &["eviction"]).accept(&warning));
+        assert!(options(true, &["eviction", "persistence"]).accept(&warning));
+        let failure =
+            Finding::failure("persistence", "the disk is full", "no lock can be acquired");
+        assert!(!options(false, &["persistence"]).accept(&failure));
+    }
+}

@@ -1,0 +1,251 @@
+//! The commands that send a single request to the store.
+
+use std::{
+    io::{self, Write},
+    num::NonZeroU32,
+};
+
+use clap::CommandFactory;
+use clap_complete::Shell;
+use distlock::{
+    FencingToken, GroupInfo, Holder, LockClient, LockInfo, LockKey, OwnerId, Page, Sharing,
+};
+
+use crate::{
+    args::{Args, Claim, DEFAULT_TTL},
+    failure::{Failure, Kind, warn, with_causes},
+    output,
+    run::nested::OuterLocks,
+    sharing::{self, is_shared},
+    store::Store,
+};
+
+pub(crate) async fn try_once(claim: Claim, store: &Store) -> Result<i32, Failure> {
+    let outer_locks = OuterLocks::from_env()?;
+    let client = store.connect().await?;
+    let taken = take(&client, &claim, &outer_locks, store.json).await;
+    client.shutdown().await;
+    taken.map(|()| 0)
+}
+
+async fn take(
+    client: &LockClient,
+    claim: &Claim,
+    outer_locks: &OuterLocks,
+    json: bool,
+) -> Result<(), Failure> {
+    let owner = match claim.owner {
+        Some(owner) => owner,
+        None => outer_locks.owner_of(&claim.key, client).await?,
+    };
+    let longest = client.capabilities().max_ttl.as_duration();
+    let ttl = claim.ttl.unwrap_or(DEFAULT_TTL.min(longest));
+    let acquire = claim.acquire(client, owner).ttl(ttl);
+    let guard = acquire.manual_renewal().try_acquire().await?;
+    let taken = output::Taken {
+        key: guard.key().clone(),
+        token: guard.token(),
+        owner: guard.owner(),
+        holds: guard.holds(),
+        ttl_ms: guard.ttl().as_millis() as u64,
+    };
+    let printed = output::hand_out(&if json {
+        serde_json::json!(taken).to_string()
+    } else {
+        output::taken(&taken)
+    });
+    if let Err(why) = printed {
+        // Without the token, the user could not release it.
+        guard.release().await?;
+        return Err(why);
+    }
+    guard.detach()?;
+    Ok(())
+}
+
+pub(crate) async fn inspect(key: LockKey, store: &Store) -> Result<i32, Failure> {
+    let client = store.connect().await?;
+    let info = client.inspect(&key).await?.unwrap_or_else(|| LockInfo {
+        key,
+        holder: None,
+        waiters: Vec::new(),
+    });
+    let group = if is_shared(&info) {
+        client.inspect_group(&info.key).await?
+    } else if client.capabilities().sharing == Sharing::Full {
+        // An idle or exclusive lock can have a limit too.
+        client
+            .inspect_group(&info.key)
+            .await
+            .unwrap_or_else(|error| {
+                let cause = with_causes(&error);
+                warn(store.json, format!("the limit is unknown: {cause}"));
+                GroupInfo::default()
+            })
+    } else {
+        GroupInfo::default()
+    };
+    output::print(&if store.json {
+        let mut object = lock_json(&info, group.limit);
+        if is_shared(&info) {
+            object["members"] = serde_json::json!(group.members);
+        }
+        object.to_string()
+    } else {
+        output::lock(&info, &group)
+    })?;
+    Ok(0)
+}
+
+/// A lock as a JSON object, with its limit override if it has one.
+fn lock_json(info: &LockInfo, limit: Option<NonZeroU32>) -> serde_json::Value {
+    let mut object = serde_json::json!(info);
+    if let Some(limit) = limit {
+        object["limit"] = limit.get().into();
+    }
+    object
+}
+
+pub(crate) async fn limit(
+    key: LockKey,
+    limit: Option<NonZeroU32>,
+    store: &Store,
+) -> Result<i32, Failure> {
+    let client = store.connect().await?;
+    client.set_limit(&key, limit.map(NonZeroU32::get)).await?;
+    output::print(&match limit {
+        _ if store.json => serde_json::json!({ "key": key, "limit": limit }).to_string(),
+        Some(limit) => format!("lock {key} has the limit {limit}"),
+        None => format!("lock {key} has no limit override; each client's limit applies"),
+    })?;
+    Ok(0)
+}
+
+pub(crate) async fn remove_member(
+    key: LockKey,
+    owner: OwnerId,
+    store: &Store,
+) -> Result<i32, Failure> {
+    let client = store.connect().await?;
+    if !client.remove_member(&key, owner).await? {
+        let why = Failure::new(Kind::NotHeld, format!("lock {key} is not held by {owner}"));
+        return Err(why.about(&key, None));
+    }
+    output::print(&if store.json {
+        serde_json::json!({ "released": key, "member": owner }).to_string()
+    } else {
+        format!("lock {key} is released by {owner}")
+    })?;
+    Ok(0)
+}
+
+pub(crate) async fn list(prefix: &str, store: &Store) -> Result<i32, Failure> {
+    let client = store.connect().await?;
+    let mut locks = Vec::new();
+    let mut page = Page::default();
+    loop {
+        let answer = client.list(prefix, page.clone()).await?;
+        locks.extend(answer.locks);
+        match answer.next {
+            Some(cursor) => page.cursor = Some(cursor),
+            None => break,
+        }
+    }
+    locks.sort_by(|a, b| a.key.cmp(&b.key));
+    let groups = sharing::groups(&client, &locks, usize::MAX).await;
+    let limit = |info: &LockInfo| groups.get(&info.key)?.limit;
+    output::print(&if store.json {
+        let objects = locks.iter().map(|info| lock_json(info, limit(info)));
+        serde_json::Value::from_iter(objects).to_string()
+    } else {
+        output::locks(&locks, &groups)
+    })?;
+    Ok(0)
+}
+
+pub(crate) async fn release(
+    key: LockKey,
+    token: Option<FencingToken>,
+    store: &Store,
+) -> Result<i32, Failure> {
+    let client = store.connect().await?;
+    if token.is_some()
+        && let Some(info) = client.inspect(&key).await?.filter(is_shared)
+    {
+        return Err(not_released(&key, token, info.holder));
+    }
+    if client.force_release(&key, token).await? {
+        output::print(&if store.json {
+            serde_json::json!({ "released": key }).to_string()
+        } else {
+            format!("lock {key} is released")
+        })?;
+        return Ok(0);
+    }
+    let holder = client.inspect(&key).await?.and_then(|info| info.holder);
+    Err(not_released(&key, token, holder))
+}
+
+/// Explains why `release` left the lock as it is.
+fn not_released(key: &LockKey, token: Option<FencingToken>, holder: Option<Holder>) -> Failure {
+    let (kind, message) = match (&holder, token) {
+        (Some(holder), Some(token)) if holder.token != token => (
+            Kind::OtherToken,
+            format!(
+                "lock {key} is not released: it is held with token {}, not {token}, by {}",
+                holder.token, holder.asker
+            ),
+        ),
+        (Some(holder), Some(_)) if holder.owner == OwnerId::GROUP => (
+            Kind::Usage,
+            format!(
+                "lock {key} is shared and all its holders have this token; release one with \
+                 `--member OWNER` (`try` and `inspect` print the owner), or all with `--force`"
+            ),
+        ),
+        _ => (Kind::NotHeld, format!("lock {key} is not held")),
+    };
+    Failure::new(kind, message).about(key, holder)
+}
+
+pub(crate) async fn request_release(
+    key: LockKey,
+    reason: &str,
+    store: &Store,
+) -> Result<i32, Failure> {
+    let client = store.connect().await?;
+    if !client.request_release(&key, reason).await? {
+        let why = Failure::new(Kind::NotHeld, format!("lock {key} is not held"));
+        return Err(why.about(&key, None));
+    }
+    output::print(&if store.json {
+        serde_json::json!({ "asked": key }).to_string()
+    } else {
+        format!("sent a release request to the holder of lock {key}")
+    })?;
+    Ok(0)
+}
+
+/// The manual page of distlock, or of one of its commands.
+pub(crate) fn man(command: Option<&str>) -> Result<i32, Failure> {
+    let mut program = Args::command();
+    program.build();
+    let page = match command {
+        None => program,
+        Some(name) => program
+            .find_subcommand(name)
+            .cloned()
+            .ok_or_else(|| Failure::new(Kind::Usage, format!("unknown command {name}")))?,
+    };
+    output::written(clap_mangen::Man::new(page).render(&mut io::stdout()))?;
+    Ok(0)
+}
+
+/// The completion script for a shell.
+pub(crate) fn completions(shell: Shell) -> Result<i32, Failure> {
+    // Not directly to stdout: `generate` panics if writing fails.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Args::command(), "distlock", &mut script);
+    output::written(io::stdout().write_all(&script))?;
+    Ok(0)
+}

@@ -1,0 +1,10 @@
+//! The subcommands other than `run`.
+
+#[cfg(feature = "bench")]
+pub(crate) mod bench;
+pub(crate) mod doctor;
+pub(crate) mod locks;
+#[cfg(feature = "serve")]
+pub(crate) mod serve;
+#[cfg(feature = "watch")]
+pub(crate) mod watch;

@@ -1,0 +1,218 @@
+//! `distlock run`.
+
+pub(crate) mod job;
+pub(crate) mod keeper;
+pub(crate) mod keyboard;
+pub(crate) mod nested;
+pub(crate) mod process_group;
+pub(crate) mod progress;
+pub(crate) mod spawn;
+pub(crate) mod systemd;
+pub(crate) mod terminal;
+
+use std::{
+    io, mem,
+    time::{Duration, Instant},
+};
+
+use distlock::{Error, LockClient, LockGuard, Wait};
+use tokio::time::sleep;
+
+use crate::{
+    args::Run,
+    failure::{Failure, Kind, not_executed, warn, with_causes},
+    output,
+    run::{
+        job::{Ended, Job, Policy},
+        keyboard::Keyboard,
+        nested::OuterLocks,
+        process_group::Group,
+        spawn::Start,
+    },
+    signals::Signals,
+    store::{self, Store},
+};
+
+/// Returns the exit code of the command.
+pub(crate) async fn run(args: Run, store: &Store) -> Result<i32, Failure> {
+    let signals = Signals::forwarded().map_err(cannot_start)?;
+    let mut keyboard = Keyboard::watch().map_err(cannot_start)?;
+    let code = acquire_and_run(args, store, signals, &mut keyboard).await;
+    keyboard.propagate(code.as_ref().ok().copied());
+    code
+}
+
+async fn acquire_and_run(
+    args: Run,
+    store: &Store,
+    mut signals: Signals,
+    keyboard: &mut Keyboard,
+) -> Result<i32, Failure> {
+    let outer_locks = OuterLocks::from_env()?;
+    let key = &args.claim.key;
+    let ttl = args.claim.ttl.unwrap_or(store.settings.config.ttl);
+    let policy = Policy::new(&args, ttl, store.json);
+    if let (Some(min), Some(max)) = (args.min_hold, args.max_hold)
+        && min > policy.longest_hold().unwrap_or(max)
+    {
+        let [min, max] = [min, max].map(output::rounded);
+        let message = format!("--min-hold is {min}; it must be at most --max-hold, which is {max}");
+        return Err(Failure::new(Kind::Usage, message));
+    }
+    let wait = match args.wait {
+        Some(wait) => wait,
+        None if args.no_wait => Wait::No,
+        None => Wait::Forever,
+    };
+
+    // Started before the lock is acquired, so that it takes no time under the lock.
+    let group = Group::start().map_err(cannot_start)?;
+
+    let (client, wait) = tokio::select! {
+        connected = connect(store, wait) => connected?,
+        signal = signals.next_to_end() => return Ok(128 + signal),
+    };
+    let owner = match args.claim.owner {
+        Some(owner) => owner,
+        None => tokio::select! {
+            owner = outer_locks.owner_of(key, &client) => owner?,
+            signal = signals.next_to_end() => return Ok(128 + signal),
+        },
+    };
+    let mut acquire = args.claim.acquire(&client, owner).ttl(ttl).wait(wait);
+    if let Some(limit) = policy.longest_hold() {
+        acquire = acquire.max_hold(limit);
+    }
+    if let Some(time) = args.min_hold {
+        acquire = acquire.min_hold(time);
+    }
+    let guard = tokio::select! {
+        guard = acquire.acquire() => guard.map(Ok),
+        signal = signals.next_to_end() => Ok(Err(signal)),
+        never = progress::show(&client, key, owner, store.json) => match never {},
+    };
+    let code = match guard {
+        Ok(Ok(guard)) => {
+            run_under(
+                guard,
+                group,
+                outer_locks,
+                policy,
+                &args,
+                &mut signals,
+                keyboard,
+            )
+            .await
+        }
+        Ok(Err(signal)) => Ok(128 + signal),
+        Err(why) => Err(why.into()),
+    };
+    // Withdraws an unfinished attempt before this process ends.
+    client.shutdown().await;
+    code
+}
+
+/// How long a run without `--wait` waits for its store: long enough for a server that starts at the same
+/// time, and with an end for a wrong address.
+const STORE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Connects to the store, and waits for it like for a busy lock if it cannot be reached yet. Returns also the
+/// rest of the wait.
+async fn connect(store: &Store, wait: Wait) -> Result<(LockClient, Wait), Failure> {
+    let started = Instant::now();
+    let limit = match wait {
+        Wait::No => Duration::ZERO,
+        Wait::AtMost(limit) => limit,
+        Wait::Forever => STORE_TIMEOUT,
+    };
+    let mut pause = Duration::from_millis(50);
+    let mut is_told = wait == Wait::No;
+    loop {
+        let connected = store.connect().await;
+        let left = limit.saturating_sub(started.elapsed());
+        let why = match connected {
+            Ok(client) => {
+                let wait = match wait {
+                    // At least a moment, to take the lock if it is free.
+                    Wait::AtMost(_) => Wait::AtMost(left.max(Duration::from_millis(1))),
+                    wait => wait,
+                };
+                return Ok((client, wait));
+            }
+            Err(why) if why.kind() != Kind::StoreUnavailable || left.is_zero() => return Err(why),
+            Err(why) => why,
+        };
+        if !mem::replace(&mut is_told, true) {
+            warn(
+                store.json,
+                format!("{}; waiting for the store", why.message()),
+            );
+        }
+        sleep(pause.min(left)).await;
+        pause = (2 * pause).min(Duration::from_secs(1));
+    }
+}
+
+async fn run_under(
+    guard: LockGuard,
+    mut group: Group,
+    outer_locks: OuterLocks,
+    policy: Policy,
+    args: &Run,
+    signals: &mut Signals,
+    keyboard: &mut Keyboard,
+) -> Result<i32, Failure> {
+    group.ready().map_err(cannot_start)?;
+    let mut environment = outer_locks.environment(guard.key(), guard.token(), guard.owner());
+    environment.extend(store::absolute_url_variable());
+    let start = Start {
+        command: &args.command,
+        environment,
+        takes_terminal: terminal::is_to_be_given(),
+        json: policy.json,
+    };
+    let job = Job::start(&guard, group, start, policy);
+    let ended = match job {
+        Ok(job) => job.run(signals).await,
+        Err(why) => Ended {
+            code: not_executed(&args.command[0], &why, policy.json),
+            lost: None,
+            is_warned: false,
+            is_over: true,
+            was_interrupted: false,
+        },
+    };
+    keyboard.command_interrupted = ended.was_interrupted;
+    release(guard, ended, policy).await
+}
+
+/// Releases the lock, unless processes of the command may still run.
+async fn release(guard: LockGuard, ended: Ended, policy: Policy) -> Result<i32, Failure> {
+    let key = guard.key().clone();
+    let released = if ended.is_over {
+        guard.release().await
+    } else {
+        guard.detach().map(drop)
+    };
+    if let Some(lost) = ended.lost {
+        return Err(Failure::new(Kind::Lost, lost).about(&key, None));
+    }
+    match released {
+        Ok(()) if ended.is_over => {}
+        Ok(()) => warn(
+            policy.json,
+            format!("a process cannot be killed; lock {key} stays held until its lease expires"),
+        ),
+        Err(why @ Error::Lost { .. }) if policy.kills() => return Err(why.into()),
+        Err(Error::Lost { .. }) if ended.is_warned => {}
+        Err(why) => warn(policy.json, with_causes(&why)),
+    }
+    Ok(ended.code)
+}
+
+fn cannot_start(why: io::Error) -> Failure {
+    Failure::new(
+        Kind::Internal,
+        format!("cannot start a process group: {why}"),
+    )
+}

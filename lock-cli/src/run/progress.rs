@@ -1,0 +1,181 @@
+//! The messages of `distlock run` while it waits: a live one on a terminal, and rare ones in a log.
+
+use std::{
+    convert::Infallible,
+    fs,
+    io::{self, IsTerminal},
+    mem,
+    time::Duration,
+};
+
+use distlock::{Asker, LockClient, LockInfo, LockKey, OwnerId};
+use indicatif::{ProgressBar, ProgressStyle};
+use tokio::time::sleep;
+
+use crate::{
+    commands::doctor::refusal,
+    failure::{note, warn, with_causes},
+    output::rounded,
+};
+
+/// Without a terminal, a short wait is silent, so that cron sends no mail.
+const SILENT: Duration = Duration::from_secs(5);
+/// How often the reason of the wait is checked then.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Shows the reason of the wait until it is dropped. Warns if the wait may never end, since the holder waits
+/// for this process.
+pub(crate) async fn show(
+    client: &LockClient,
+    key: &LockKey,
+    owner: OwnerId,
+    json: bool,
+) -> Infallible {
+    const UNNOTICED: Duration = Duration::from_millis(300);
+    sleep(UNNOTICED).await;
+    if let Ok(Some(LockInfo {
+        holder: Some(holder),
+        ..
+    })) = client.inspect(key).await
+        && is_parent(&holder.asker)
+    {
+        let asker = &holder.asker;
+        let what = format!(
+            "lock {key} is held by {asker}, under which this command runs, so the wait may never \
+             end; pass on DISTLOCK_KEY, DISTLOCK_TOKEN and DISTLOCK_OWNER to make the call reentrant"
+        );
+        warn(json, what);
+    }
+    if !json && io::stderr().is_terminal() {
+        let spinner = Spinner::new();
+        loop {
+            let (Reason::Busy(message) | Reason::Refused(message)) =
+                reason(client, key, owner).await;
+            spinner.0.set_message(message);
+            for _ in 0..10 {
+                spinner.0.tick();
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+    sleep(SILENT - UNNOTICED).await;
+    let mut told = None;
+    loop {
+        let reason = reason(client, key, owner).await;
+        let kind = mem::discriminant(&reason);
+        if told.replace(kind) != Some(kind) {
+            let (Reason::Busy(message) | Reason::Refused(message)) = reason;
+            note(json, "waiting", message);
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// The reason of the wait, as a text.
+enum Reason {
+    Busy(String),
+    /// The store grants no locks.
+    Refused(String),
+}
+
+async fn reason(client: &LockClient, key: &LockKey, owner: OwnerId) -> Reason {
+    let info = match client.inspect(key).await {
+        Ok(info) => info,
+        Err(why) => {
+            return Reason::Refused(format!("waiting for lock {key}: {}", with_causes(&why)));
+        }
+    };
+    let waiters = info.iter().flat_map(|info| &info.waiters);
+    let is_queued = waiters.into_iter().any(|waiter| waiter.owner == owner);
+    // A waiter that is not in the queue may have been refused, for example by a server that is out of memory
+    // but can be read. `acquire` reports that only at the end of the wait.
+    let refusal = if is_queued {
+        None
+    } else {
+        refusal(client).await
+    };
+    match refusal {
+        Some(why) => Reason::Refused(format!(
+            "waiting for lock {key}: the store is not granting locks: {why}"
+        )),
+        None => Reason::Busy(describe(key, owner, info)),
+    }
+}
+
+/// Whether a process is an ancestor of this one; `false` without /proc.
+fn is_parent(asker: &Asker) -> bool {
+    let is_here = Asker::this_process(None).is_ok_and(|this| this.host() == asker.host());
+    let mut pid = std::process::id();
+    while is_here && pid > 1 {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+        // After the name in brackets, which may contain anything, come the state and the parent.
+        let rest = stat.rsplit(") ").next().unwrap_or_default();
+        pid = rest
+            .split(' ')
+            .nth(1)
+            .and_then(|pid| pid.parse().ok())
+            .unwrap_or(0);
+        if pid == asker.pid() {
+            return true;
+        }
+    }
+    false
+}
+
+fn describe(key: &LockKey, owner: OwnerId, info: Option<LockInfo>) -> String {
+    let Some(info) = info else {
+        return format!("waiting for lock {key}");
+    };
+    let holder = info.holder.map_or(String::new(), |holder| {
+        format!(
+            ", held by {} for {}",
+            holder.asker,
+            rounded(holder.held_for)
+        )
+    });
+    let mut waiters = info.waiters.iter();
+    let ahead = waiters.position(|waiter| waiter.owner == owner);
+    let queue = match ahead {
+        Some(ahead @ 1..) => format!(", {ahead} ahead in the queue"),
+        _ => String::new(),
+    };
+    format!("waiting for lock {key}{holder}{queue}")
+}
+
+/// A spinner that disappears when it is dropped.
+struct Spinner(ProgressBar);
+
+impl Spinner {
+    fn new() -> Self {
+        let style = ProgressStyle::with_template("{spinner} {wide_msg}");
+        let bar = ProgressBar::new_spinner();
+        Self(match style {
+            Ok(style) => bar.with_style(style),
+            Err(_) => bar,
+        })
+    }
+}
+
+impl Drop for Spinner {
+    fn drop(&mut self) {
+        self.0.finish_and_clear();
+    }
+}
+
+#[cfg(all(test, any(feature = "serve", feature = "watch")))]
+mod tests {
+    use super::*;
+    use crate::observe::tests::lock;
+
+    /// Process numbers are unique on one machine only.
+    #[test]
+    fn the_queue_position_is_that_of_the_owner() {
+        let mut info = lock("k", 7, Duration::from_secs(9));
+        info.waiters.extend(lock("k", 8, Duration::ZERO).waiters);
+        let owner = info.waiters[1].owner;
+        let text = describe(&info.key.clone(), owner, Some(info.clone()));
+        assert!(text.ends_with(", 1 ahead in the queue"), "{text}");
+        let text = describe(&info.key.clone(), info.waiters[0].owner, Some(info));
+        assert!(text.ends_with("for 3s"), "{text}");
+    }
+}

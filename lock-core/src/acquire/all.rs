@@ -1,0 +1,317 @@
+//! Acquiring several locks under one guard.
+
+use std::{collections::BTreeMap, fmt, pin::Pin, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+
+use crate::{
+    Error, LockClient, LockGuard, LockKey, LostReason, Mode, OwnerId, Result, RunError, Wait,
+    acquire::{
+        options::AcquireOptions,
+        run::{Guards, any_lost, conclude, first_lost, spawned, supervise},
+    },
+    backend::timeout,
+};
+
+/// A builder for acquiring several locks, returned by [`LockClient::lock_all`].
+///
+/// Await it or call [`acquire`](Self::acquire) to start. The locks are acquired one at a time in
+/// key order, which prevents deadlocks between clients. Code that acquires some of the same locks
+/// individually must use that order too.
+#[derive(Debug)]
+#[must_use = "nothing is acquired before `.await`, `acquire`, `try_acquire` or `run`"]
+pub struct AcquireAll {
+    client: LockClient,
+    /// The mode of each lock, or why a key is invalid.
+    keys: Result<BTreeMap<LockKey, Mode>>,
+    options: AcquireOptions,
+}
+
+impl LockClient {
+    /// Prepares an exclusive acquisition of several locks: either all are acquired, or none.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use lock_core::{LockClient, MemoryLock};
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let guards = locks.lock_all(["account/2", "account/1"]).read("rates").await?;
+    /// assert!(guards.is_held());
+    /// guards.release().await?;
+    /// # Ok::<(), lock_core::Error>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn lock_all<K>(&self, keys: impl IntoIterator<Item = K>) -> AcquireAll
+    where
+        K: TryInto<LockKey>,
+        Error: From<K::Error>,
+    {
+        let keys = keys.into_iter();
+        let keys = keys.map(|key| Ok((key.try_into()?, Mode::Exclusive)));
+        AcquireAll {
+            keys: keys.collect(),
+            options: AcquireOptions::of(&self.inner),
+            client: self.clone(),
+        }
+    }
+}
+
+impl AcquireAll {
+    /// Adds a shared (read) lock. A key that is also requested exclusively stays exclusive.
+    pub fn read<K>(mut self, key: K) -> Self
+    where
+        K: TryInto<LockKey>,
+        Error: From<K::Error>,
+    {
+        if let Ok(keys) = &mut self.keys {
+            match key.try_into() {
+                Ok(key) => drop(keys.entry(key).or_insert(Mode::READ)),
+                Err(why) => self.keys = Err(why.into()),
+            }
+        }
+        self
+    }
+
+    /// Sets the TTL of each lease; see [`Acquire::ttl`](crate::Acquire::ttl).
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.options.ttl = ttl;
+        self
+    }
+
+    /// Sets the total time to wait for all the locks, as a [`Duration`] or a [`Wait`].
+    pub fn wait(mut self, wait: impl Into<Wait>) -> Self {
+        self.options.wait = wait.into();
+        self
+    }
+
+    /// Limits how long each lock can be held; see [`Acquire::max_hold`](crate::Acquire::max_hold).
+    pub fn max_hold(mut self, limit: Duration) -> Self {
+        self.options.max_hold = Some(limit);
+        self
+    }
+
+    /// Keeps each lock held for at least `time`; see
+    /// [`Acquire::min_hold`](crate::Acquire::min_hold).
+    ///
+    /// This applies only if all the locks are acquired.
+    pub fn min_hold(mut self, time: Duration) -> Self {
+        self.options.min_hold = Some(time);
+        self
+    }
+
+    /// Overrides the client's label for operators who inspect these locks.
+    pub fn label(mut self, label: impl Into<String>) -> Self {
+        self.options.label = Some(label.into());
+        self
+    }
+
+    /// Acquires the locks on behalf of `owner`, which may already hold some of them; see
+    /// [`Acquire::owner`](crate::Acquire::owner).
+    pub fn owner(mut self, owner: impl Into<OwnerId>) -> Self {
+        self.options.owner = Some(owner.into());
+        self
+    }
+
+    /// Turns off automatic renewal. Call [`LockGuard::renew`] on each guard instead.
+    pub fn manual_renewal(mut self) -> Self {
+        self.options.manual = true;
+        self
+    }
+
+    /// Acquires the locks, waiting for those that are busy.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error from [`Acquire::acquire`](crate::Acquire::acquire) for the first lock that
+    /// cannot be acquired, or [`Error::Lost`] if a lock is lost while waiting for a later one. The
+    /// locks already acquired are released.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. Dropping the future releases the acquired locks in the
+    /// background.
+    pub async fn acquire(self) -> Result<GuardSet> {
+        let inner = &self.client.inner;
+        let start = |(key, mode)| self.options.start(inner, key, mode);
+        let all: Vec<_> = self.keys?.into_iter().map(start).collect::<Result<_>>()?;
+        // Wait for admission to congested locks before acquiring any. Otherwise every arrival would
+        // acquire and release the locks that come before a congested one.
+        let mut passes = Vec::with_capacity(all.len());
+        for one in &all {
+            passes.push(one.pass_if_congested().await?);
+        }
+        let count = all.len();
+        let mut set = GuardSet(Vec::with_capacity(count));
+        for (one, pass) in all.into_iter().zip(passes) {
+            let one = one.resume();
+            let failure = match one.acquire(pass).await {
+                Ok(mut guard) => {
+                    guard.keeps_min_hold = false;
+                    set.0.push(guard);
+                    let is_complete = set.0.len() == count;
+                    is_complete.then(|| set.lost_error()).flatten()
+                }
+                Err(error) => Some(error),
+            };
+            if let Some(error) = failure {
+                // So that a retry does not find the caller's own locks in its way.
+                let limit = one.limit(inner.clock.now());
+                timeout(limit, set.release()).await.ok();
+                return Err(error);
+            }
+        }
+        for guard in &mut set.0 {
+            guard.keeps_min_hold = true;
+        }
+        Ok(set)
+    }
+
+    /// Acquires the locks if all of them are available, without waiting.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`acquire`](Self::acquire) with [`Wait::No`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`acquire`](Self::acquire).
+    pub async fn try_acquire(self) -> Result<GuardSet> {
+        self.wait(Wait::No).acquire().await
+    }
+
+    /// Acquires the locks, runs `work` and releases them. Cancels the work if any lock is lost.
+    ///
+    /// # Errors
+    ///
+    /// * [`RunError::NotAcquired`] with the error from [`acquire`](Self::acquire).
+    /// * [`RunError::Lost`] if a lock was lost at any point before its release.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future cancels the work and releases the locks in the background.
+    pub async fn run<T>(self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<T, RunError<T>> {
+        let set = self.acquire().await.map_err(RunError::NotAcquired)?;
+        let done = set.run(work(&set)).await?;
+        conclude(done, set.release().await)
+    }
+
+    /// Like [`run`](Self::run), but finishes the work even if this future is dropped; see
+    /// [`Acquire::run_spawned`](crate::Acquire::run_spawned).
+    ///
+    /// # Errors
+    ///
+    /// Same as [`run`](Self::run).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the work panics. The locks are released.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future while it waits for the locks cancels the request. Dropping it later only
+    /// discards the result.
+    pub async fn run_spawned<F>(
+        self,
+        work: impl FnOnce(Arc<GuardSet>) -> F + Send + 'static,
+    ) -> Result<F::Output, RunError<F::Output>>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        spawned(self.acquire().await, work).await
+    }
+}
+
+/// Awaiting an acquisition is the same as [`AcquireAll::acquire`].
+impl IntoFuture for AcquireAll {
+    type Output = Result<GuardSet>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.acquire())
+    }
+}
+
+/// A set of held locks, which are released when it is dropped.
+///
+/// See [`LockClient::lock_all`] for an example.
+pub struct GuardSet(Vec<LockGuard>);
+
+impl GuardSet {
+    /// Returns the guard for `key`, or `None` if it is not in the set.
+    pub fn get(&self, key: &str) -> Option<&LockGuard> {
+        self.0.iter().find(|guard| guard.key().as_str() == key)
+    }
+
+    /// Returns an iterator over the guards, in key order.
+    pub fn iter(&self) -> impl Iterator<Item = &LockGuard> {
+        self.0.iter()
+    }
+
+    /// Returns whether every lock is still held; see [`LockGuard::is_held`].
+    pub fn is_held(&self) -> bool {
+        self.0.iter().all(LockGuard::is_held)
+    }
+
+    /// Waits until any of the locks is lost, and returns its key and the reason.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn lost(&self) -> (&LockKey, LostReason) {
+        any_lost(&self.0).await
+    }
+
+    /// Runs `work`, and cancels it if any lock is lost; see [`LockGuard::run`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RunError::Lost`] if a lock is lost, with the work's result if it finished anyway.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops the work.
+    pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, RunError<T>> {
+        supervise(&self.0, work).await
+    }
+
+    /// Releases all the locks.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error from [`LockGuard::release`] for the first lock that was lost, or else for
+    /// the first that could not be released. The others are still released.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the locks are released in the background.
+    pub async fn release(self) -> Result<()> {
+        let released = join_all(self.0.into_iter().map(LockGuard::release)).await;
+        let errors = released.into_iter().filter_map(Result::err);
+        let worst = errors.min_by_key(|error| !matches!(error, Error::Lost { .. }));
+        worst.map_or(Ok(()), Err)
+    }
+
+    fn lost_error(&self) -> Option<Error> {
+        let (key, reason) = first_lost(&self.0)?;
+        let key = key.clone();
+        Some(Error::Lost { key, reason })
+    }
+}
+
+impl Guards for GuardSet {
+    fn as_slice(&self) -> &[LockGuard] {
+        &self.0
+    }
+
+    fn release_all(self) -> impl Future<Output = Result<()>> + Send {
+        self.release()
+    }
+}
+
+impl fmt::Debug for GuardSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(&self.0).finish()
+    }
+}

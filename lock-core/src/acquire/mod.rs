@@ -1,0 +1,361 @@
+//! The options of an acquisition.
+
+pub(crate) mod all;
+pub(crate) mod fallible;
+pub(crate) mod once;
+pub(crate) mod options;
+pub(crate) mod pending;
+pub(crate) mod retry;
+pub(crate) mod run;
+
+use std::{num::NonZeroU32, pin::Pin, sync::Arc, time::Duration};
+
+use crate::{
+    Error, LockClient, LockGuard, LockKey, Mode, OwnerId, Result, RunError, Wait,
+    acquire::{
+        options::AcquireOptions,
+        run::{conclude, spawned},
+    },
+};
+
+/// A builder for one lock acquisition, returned by [`LockClient::lock`].
+///
+/// Options that you do not set default to the client's. To start the acquisition, await the builder
+/// or call one of these methods:
+///
+/// * [`acquire`](Self::acquire) and [`try_acquire`](Self::try_acquire) return a guard.
+/// * [`run`](Self::run) and [`run_fallible`](Self::run_fallible) hold the lock while a closure
+///   runs.
+/// * [`run_spawned`](Self::run_spawned) finishes the work even if the caller is dropped.
+/// * [`with`](Self::with) and [`with_spawned`](Self::with_spawned) do the same, and fail with a
+///   plain [`Error`].
+/// * [`run_once`](Self::run_once) skips the work if the lock is busy.
+///
+/// # Examples
+///
+/// ## Setting options
+///
+/// ```
+/// # use std::{sync::Arc, time::Duration};
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// let guard = locks
+///     .lock("orders/42")
+///     .ttl(Duration::from_secs(10)) // expires 10 s after a crash at the latest
+///     .wait(Duration::from_secs(2)) // then fails with `Error::Timeout`
+///     .max_hold(Duration::from_secs(60)) // stops renewing if the holder is stuck
+///     .label("checkout") // shown by `inspect`
+///     .acquire()
+///     .await?;
+/// guard.release().await?;
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// ## Sharing a lock
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// // Any number of readers, but no writer.
+/// let _first = locks.lock("prices").shared().await?;
+/// let _second = locks.lock("prices").shared().await?;
+/// assert!(locks.lock("prices").try_acquire().await.is_err());
+///
+/// // A semaphore with three permits.
+/// let _large = locks.lock("workers").limit(3).permits(2).await?;
+/// assert!(locks.lock("workers").limit(3).permits(2).try_acquire().await.is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug)]
+#[must_use = "nothing is acquired before `.await`, `acquire`, `try_acquire` or `run`"]
+pub struct Acquire {
+    client: LockClient,
+    key: Result<LockKey>,
+    permits: u32,
+    /// How many permits there are, if the lock is shared.
+    limit: Option<u32>,
+    pub(crate) options: AcquireOptions,
+}
+
+impl Acquire {
+    pub(crate) fn new(client: LockClient, key: Result<LockKey>) -> Self {
+        Self {
+            key,
+            permits: 1,
+            limit: None,
+            options: AcquireOptions::of(&client.inner),
+            client,
+        }
+    }
+
+    /// Requests a shared (read) lock instead of an exclusive one.
+    ///
+    /// Any number of readers can hold the lock at once, and a writer waits until all of them have
+    /// released it. See [Sharing a lock](Self#sharing-a-lock) for an example.
+    pub fn shared(self) -> Self {
+        self.limit(u32::MAX)
+    }
+
+    /// Uses the lock as a semaphore with `limit` permits, which must be at least 1.
+    ///
+    /// See [Sharing a lock](Self#sharing-a-lock) for an example.
+    pub fn limit(mut self, limit: u32) -> Self {
+        self.limit = Some(limit);
+        self
+    }
+
+    /// Sets how many permits of a semaphore to acquire. The default and minimum is 1.
+    ///
+    /// Any other value requires a [`limit`](Self::limit). The permits are capped by that limit, even
+    /// if [`set_limit`](LockClient::set_limit) has set a larger one, and then by the override.
+    /// See [Sharing a lock](Self#sharing-a-lock) for an example.
+    pub fn permits(mut self, permits: u32) -> Self {
+        self.permits = permits;
+        self
+    }
+
+    /// Sets the TTL of the lease.
+    ///
+    /// It must be greater than zero and at most the store's
+    /// [`max_ttl`](crate::Capabilities::max_ttl). See [Setting options](Self#setting-options) for
+    /// an example.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.options.ttl = ttl;
+        self
+    }
+
+    /// Sets how long to wait if the lock is busy, as a [`Duration`] or a [`Wait`].
+    ///
+    /// See [Setting options](Self#setting-options) for an example.
+    pub fn wait(mut self, wait: impl Into<Wait>) -> Self {
+        self.options.wait = wait.into();
+        self
+    }
+
+    /// Limits the total time that the lock can be held, regardless of renewals.
+    ///
+    /// When the limit elapses, the guard is lost with
+    /// [`LostReason::MaxHold`](crate::LostReason::MaxHold). It must be greater than zero. See
+    /// [Setting options](Self#setting-options) for an example.
+    pub fn max_hold(mut self, limit: Duration) -> Self {
+        self.options.max_hold = Some(limit);
+        self
+    }
+
+    /// Keeps the lock held for at least `time` after the grant.
+    ///
+    /// If the guard is released or dropped earlier, the watchdog releases the lock when the time
+    /// has elapsed. If the process exits, the lock stays held until then or for one TTL after the
+    /// last renewal, whichever is later. It can still be force-released. For a reentrant lock, the
+    /// value of the first acquisition applies.
+    ///
+    /// The time must be greater than zero and at most [`max_hold`](Self::max_hold). The first lease
+    /// covers it, so it must not exceed the store's [`max_ttl`](crate::Capabilities::max_ttl)
+    /// either. See [`run_once`](Self::run_once) for an example.
+    pub fn min_hold(mut self, time: Duration) -> Self {
+        self.options.min_hold = Some(time);
+        self
+    }
+
+    /// Overrides the client's [label](crate::LockClientBuilder::label) for operators who inspect
+    /// this lock.
+    ///
+    /// See [Setting options](Self#setting-options) for an example.
+    pub fn label(mut self, label: impl Into<String>) -> Self {
+        self.options.label = Some(label.into());
+        self
+    }
+
+    /// Acquires the lock on behalf of `owner`, which makes the acquisition reentrant.
+    ///
+    /// The owner may already hold the lock, in this process or another. By default, every
+    /// acquisition has a new owner. See [`Owner`](crate::Owner) for an example.
+    pub fn owner(mut self, owner: impl Into<OwnerId>) -> Self {
+        self.options.owner = Some(owner.into());
+        self
+    }
+
+    /// Turns off automatic renewal, so that the lease expires unless you renew it.
+    ///
+    /// See [`LockGuard::renew`] for an example.
+    pub fn manual_renewal(mut self) -> Self {
+        self.options.manual = true;
+        self
+    }
+
+    /// Acquires the lock, waiting if it is busy.
+    ///
+    /// The call returns at most 100 ms after the wait elapses. A wait below 1 s still gets one full
+    /// attempt, which can take up to the client's operation timeout. See
+    /// [Setting options](Self#setting-options) for an example.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::InvalidKey`] or [`Error::InvalidConfig`] if the key or an option is invalid.
+    ///   Nothing was sent.
+    /// * [`Error::Busy`] if the lock is busy and the call does not wait, or the client's
+    ///   [`max_waiters`](crate::LockClientBuilder::max_waiters) is reached.
+    /// * [`Error::Timeout`] if the wait elapses.
+    /// * [`Error::TooManyHolds`], [`Error::Lost`] or [`Error::Deadlock`] if the owner already holds
+    ///   the lock and cannot acquire it again.
+    /// * [`Error::Store`] immediately for a permanent failure, or when the wait elapses for a
+    ///   transient one. The client cancels the request in the background for as long as it might
+    ///   still be granted.
+    /// * [`Error::Closed`] if the client is draining or shut down.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. Dropping the future cancels the request in the background, and
+    /// releases a grant that arrives late.
+    pub async fn acquire(self) -> Result<LockGuard> {
+        let mode = self.mode()?;
+        let acquisition = self.options.start(&self.client.inner, self.key?, mode)?;
+        acquisition.acquire(None).await
+    }
+
+    fn mode(&self) -> Result<Mode> {
+        let refused = |what: &str| Err(Error::InvalidConfig { what: what.into() });
+        let Some(limit) = self.limit else {
+            return match self.permits {
+                1 => Ok(Mode::Exclusive),
+                _ => refused("permits are set, but no limit: only a semaphore has permits"),
+            };
+        };
+        match (NonZeroU32::new(self.permits), NonZeroU32::new(limit)) {
+            (Some(permits), Some(limit)) => Ok(Mode::shared(permits, limit)),
+            (None, _) => refused("permits is zero; it must be larger"),
+            (_, None) => refused("limit is zero; it must be larger"),
+        }
+    }
+
+    /// Acquires the lock if it is available, without waiting.
+    ///
+    /// This never overtakes a waiter. See [Sharing a lock](Self#sharing-a-lock) for an example.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`acquire`](Self::acquire) with [`Wait::No`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`acquire`](Self::acquire).
+    pub async fn try_acquire(self) -> Result<LockGuard> {
+        self.wait(Wait::No).acquire().await
+    }
+
+    /// Acquires the lock, runs `work` and releases the lock. Cancels the work if the lock is lost.
+    ///
+    /// Commit database transactions inside `work`, so that the next holder sees their changes.
+    /// Write `work` as an async closure, `async |guard| { .. }`: the compiler rejects
+    /// `|guard| async { .. }` as "not general enough".
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::{sync::Arc, time::Duration};
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let export = locks.lock("export").wait(Duration::from_secs(5));
+    /// match export.run(async |guard| format!("export-{}.csv", guard.token())).await {
+    ///     Ok(file) => println!("wrote {file}"),
+    ///     Err(RunError::Lost { reason, .. }) => eprintln!("the export may be incomplete: {reason}"),
+    ///     Err(error) => eprintln!("the export did not start: {error}"),
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// * [`RunError::NotAcquired`] with the error from [`acquire`](Self::acquire).
+    /// * [`RunError::Lost`] if the lock was lost at any point before its release.
+    ///
+    /// If the work finishes and the store does not confirm the release, the call succeeds and the
+    /// client retries the release in the background.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future cancels the work and releases the lock in the background, even if a
+    /// commit is still in flight. If the caller may be dropped, use
+    /// [`run_spawned`](Self::run_spawned).
+    pub async fn run<T>(self, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T, RunError<T>> {
+        let guard = self.acquire().await.map_err(RunError::NotAcquired)?;
+        let done = guard.run(work(&guard)).await?;
+        conclude(done, guard.release().await)
+    }
+
+    /// Like [`run`](Self::run), but once the lock is acquired, finishes the work even if this
+    /// future is dropped.
+    ///
+    /// Use it in web handlers, which are dropped when the client disconnects. The work runs in a
+    /// tokio task, so it must own its data. Losing the lock still cancels it. The lock is released
+    /// when the work finishes or, if the work keeps a clone of the guard, when that clone is
+    /// dropped.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::{Arc, atomic::{AtomicU32, Ordering::SeqCst}};
+    /// # use lock_core::{LockClient, MemoryLock};
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let stock = Arc::new(AtomicU32::new(3));
+    /// let sale = locks.lock("stock").run_spawned(|_guard| async move {
+    ///     let left = stock.load(SeqCst) - 1;
+    ///     stock.store(left, SeqCst);
+    ///     left
+    /// });
+    /// assert_eq!(sale.await?, 2);
+    /// # Ok::<(), lock_core::Error>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Same as [`run`](Self::run).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the work panics. The lock is released.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future while it waits for the lock cancels the request. Dropping it later only
+    /// discards the result.
+    pub async fn run_spawned<F>(
+        self,
+        work: impl FnOnce(Arc<LockGuard>) -> F + Send + 'static,
+    ) -> Result<F::Output, RunError<F::Output>>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        spawned(self.acquire().await, work).await
+    }
+}
+
+/// Awaiting an acquisition is the same as [`Acquire::acquire`].
+///
+/// ```
+/// # use std::{sync::Arc, time::Duration};
+/// # use lock_core::{LockClient, MemoryLock};
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// let guard = locks.lock("orders/42").wait(Duration::from_secs(2)).await?;
+/// guard.release().await?;
+/// # Ok::<(), lock_core::Error>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+impl IntoFuture for Acquire {
+    type Output = Result<LockGuard>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.acquire())
+    }
+}

@@ -1,0 +1,166 @@
+//! A claim between its first request and its grant.
+
+use std::{sync::Arc, time::Duration};
+
+use crate::{
+    Claim, HoldId, Mode, Moment, SharedAttempt, StoreError, StoreErrorKind,
+    admission::Pass,
+    client::Inner,
+    watchdog::{Withdrawal, dispatch},
+};
+
+/// A claim without a guard. Dropping it takes back what the store may have of it.
+#[derive(Debug)]
+pub(crate) struct Pending<'a> {
+    inner: &'a Arc<Inner>,
+    claim: Claim,
+    mode: Mode,
+    state: State,
+    attempts: u32,
+    /// Whether an attempt that was given up may still be applied.
+    attempt_in_flight: bool,
+    /// How long the last attempt was allowed to take.
+    last_limit: Duration,
+    /// `None` for a claim that does not wait.
+    pass: Option<Pass<'a>>,
+}
+
+/// What the store has of a claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// Nothing that this has to take back.
+    Over,
+    /// Unclear: an attempt was not answered.
+    Unknown,
+    /// At most a hold or a queued claim.
+    Known,
+}
+
+impl<'a> Pending<'a> {
+    pub(crate) fn new(
+        inner: &'a Arc<Inner>,
+        claim: Claim,
+        mode: Mode,
+        pass: Option<Pass<'a>>,
+    ) -> Self {
+        Self {
+            inner,
+            claim,
+            mode,
+            state: State::Over,
+            attempts: 0,
+            attempt_in_flight: false,
+            last_limit: Duration::ZERO,
+            pass,
+        }
+    }
+
+    pub(crate) fn claim(&self) -> &Claim {
+        &self.claim
+    }
+
+    pub(crate) fn pass(&self) -> Option<&Pass<'a>> {
+        self.pass.as_ref()
+    }
+
+    pub(crate) fn last_limit(&self) -> Duration {
+        self.last_limit
+    }
+
+    pub(crate) fn attempts(&self) -> u32 {
+        self.attempts
+    }
+
+    /// Whether an attempt that was given up may still be applied.
+    pub(crate) fn has_attempt_in_flight(&self) -> bool {
+        self.attempt_in_flight
+    }
+
+    pub(crate) async fn attempt(&mut self, limit: Duration) -> Result<SharedAttempt, StoreError> {
+        let before = self.state;
+        self.attempts += 1;
+        self.last_limit = limit;
+        self.state = State::Unknown;
+        let answer = self
+            .inner
+            .send_within(
+                limit,
+                dispatch::acquire(&*self.inner.store, &self.claim, self.mode),
+                || (),
+            )
+            .await;
+        if let (Ok(SharedAttempt::Busy(busy)), Some(pass)) = (&answer, &mut self.pass) {
+            pass.refused(busy);
+        }
+        match &answer {
+            Ok(SharedAttempt::Admitted(_)) => self.state = State::Known,
+            Ok(SharedAttempt::Busy(_)) if self.claim.queue => self.state = State::Known,
+            Ok(SharedAttempt::Busy(_)) => self.state = State::Over,
+            Err(why) if why.is_transient() => self.attempt_in_flight = true,
+            // The store may have failed after it applied the attempt, for example while replicating it.
+            Err(why) if why.kind() == StoreErrorKind::Permanent => self.state = State::Known,
+            Err(_) => self.state = before,
+        }
+        answer
+    }
+
+    /// Takes the claim back in the background, and continues with a new one.
+    pub(crate) fn start_over(&mut self) {
+        self.withdraw();
+        self.settle();
+        self.claim.hold = HoldId::random();
+    }
+
+    /// Withdraws the claim now if one release within `limit` is enough. Otherwise the watchdog does it, on
+    /// drop.
+    pub(crate) async fn give_up(&mut self, limit: Duration) {
+        self.pass = None;
+        if self.state == State::Known && !self.attempt_in_flight && !limit.is_zero() {
+            let release = dispatch::release(&*self.inner.store, &self.claim, self.mode);
+            if self.inner.send_within(limit, release, || ()).await.is_ok() {
+                self.state = State::Over;
+            }
+        }
+    }
+
+    /// A guard is responsible for the claim from now on, also for an attempt in flight.
+    pub(crate) fn granted(&mut self, now: Moment) {
+        if let Some(pass) = self.pass.take() {
+            pass.granted(now);
+        }
+        self.settle();
+    }
+
+    fn settle(&mut self) {
+        self.state = State::Over;
+        self.attempt_in_flight = false;
+    }
+
+    fn withdraw(&self) {
+        if self.state == State::Over && !self.attempt_in_flight {
+            return;
+        }
+        let now = self.inner.clock.now();
+        let claim = self.claim.clone();
+        let withdrawal = if self.attempt_in_flight || self.state == State::Unknown {
+            Withdrawal::uncertain(claim, now, self.inner.options.operation_timeout)
+        } else if self.state == State::Known {
+            let end = now + claim.ttl.as_duration();
+            Withdrawal::certain(claim, now, end)
+        } else {
+            return;
+        };
+        let withdrawal = withdrawal.in_mode(self.mode);
+        self.inner.watchdog.withdraw(if self.claim.queue {
+            withdrawal.of_waiter()
+        } else {
+            withdrawal
+        });
+    }
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        self.withdraw();
+    }
+}

@@ -1,0 +1,260 @@
+//! Semaphores, in every store that has them: never more permits than the limit, and nobody is
+//! overtaken.
+
+use std::{
+    num::NonZeroU32,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Instant,
+};
+
+use tokio::{task::JoinSet, time::timeout};
+
+use crate::conformance::{
+    PATIENCE, Subject,
+    actor::{Actor, SHORT, assert_not_early, client, key},
+    sharing::can,
+};
+use crate::{Error, LockKey, Mode};
+
+fn number(number: u32) -> NonZeroU32 {
+    NonZeroU32::new(number).expect("a number above 0")
+}
+
+fn permits(permits: u32, limit: u32) -> Mode {
+    Mode::shared(number(permits), number(limit))
+}
+
+/// A new owner that asks for `wants` permits.
+async fn user(subject: &dyn Subject, key: &LockKey, wants: u32, limit: u32) -> Actor {
+    let user = Actor::open(subject, key, "user").await;
+    user.sharing(permits(wants, limit))
+}
+
+/// Users get in as long as their permits fit, and a writer when the last has left. Clause 1.
+pub async fn permits_stay_within_the_limit(subject: &dyn Subject) {
+    if !can(subject, permits(1, 3)).await {
+        return;
+    }
+    let key = key("permits");
+    let two = user(subject, &key, 2, 3).await;
+    let [one, another] = [
+        user(subject, &key, 1, 3).await,
+        user(subject, &key, 1, 3).await,
+    ];
+    two.enters().await;
+    one.enters().await;
+    another.is_refused().await;
+    assert_eq!(one.leaves().await, 0);
+    another.enters().await;
+    let group = another.sees_group().await;
+    let modes: Vec<_> = group.members.iter().map(|member| member.mode).collect();
+    assert_eq!(modes, [permits(2, 3), permits(1, 3)]);
+    two.leaves().await;
+    one.enters().await;
+    let writer = Actor::open(subject, &key, "writer").await;
+    writer.is_refused().await;
+    one.leaves().await;
+    another.leaves().await;
+    writer.enters().await;
+}
+
+/// A waiter for many permits gets them before later waiters for few. Clause 8.
+pub async fn who_asks_for_much_is_not_passed_over(subject: &dyn Subject) {
+    if !can(subject, permits(1, 3)).await {
+        return;
+    }
+    let key = key("much");
+    let [first, second] = [
+        user(subject, &key, 2, 4).await,
+        user(subject, &key, 2, 4).await,
+    ];
+    let much = user(subject, &key, 3, 4).await.queueing();
+    let few = user(subject, &key, 1, 4).await.queueing();
+    first.enters().await;
+    second.enters().await;
+    much.queues_at(1).await;
+    few.queues_at(2).await;
+    first.leaves().await;
+    few.queues_at(2).await;
+    let waiting = tokio::spawn({
+        let (much, few) = (much.clone(), few.clone());
+        async move {
+            tokio::join!(
+                much.waits_with(PATIENCE * 10),
+                few.waits_with(PATIENCE * 10)
+            )
+        }
+    });
+    second.leaves().await;
+    let both = timeout(PATIENCE, waiting).await.expect("they are woken");
+    let (much, few) = both.expect("no panic");
+    assert_eq!(much.token, few.token, "both fit");
+}
+
+/// A claim for more permits than there are gets all of them.
+pub async fn more_than_there_is_means_all(subject: &dyn Subject) {
+    if !can(subject, permits(1, 3)).await {
+        return;
+    }
+    let key = key("all-of-them");
+    let greedy = user(subject, &key, 20, 3).await;
+    let one = user(subject, &key, 1, 3).await;
+    greedy.enters().await;
+    one.is_refused().await;
+    greedy.leaves().await;
+    one.enters().await;
+    greedy.is_refused().await;
+}
+
+/// While a deployment changes a limit, old claims go by the old one and new ones by the new.
+pub async fn each_claim_is_judged_by_its_own_limit(subject: &dyn Subject) {
+    if !can(subject, permits(1, 3)).await {
+        return;
+    }
+    let key = key("two-limits");
+    let old = [
+        user(subject, &key, 1, 1).await,
+        user(subject, &key, 1, 1).await,
+    ];
+    let new = [
+        user(subject, &key, 1, 2).await,
+        user(subject, &key, 1, 2).await,
+    ];
+    old[0].enters().await;
+    old[1].is_refused().await;
+    new[0].enters().await;
+    new[1].is_refused().await;
+    old[0].leaves().await;
+    old[1].is_refused().await;
+    new[1].enters().await;
+}
+
+/// A limit that an operator sets applies to all claims: a larger one lets in waiters, a smaller one
+/// ends no hold.
+pub async fn a_limit_replaces_those_of_the_claims(subject: &dyn Subject) {
+    if !can(subject, permits(1, 3)).await {
+        return;
+    }
+    let key = key("set-limit");
+    let [first, second] = [
+        user(subject, &key, 1, 1).await,
+        user(subject, &key, 1, 1).await,
+    ];
+    let second = second.queueing();
+    let set = async |limit| {
+        let set = first.store.set_limit(&key, limit);
+        set.await.expect("the limit is set");
+        assert_eq!(first.sees_group().await.limit, limit);
+    };
+    set(Some(number(1))).await;
+    assert_eq!(first.looks().await, None, "a limit alone is no lock in use");
+    first.enters().await;
+    second.queues_at(1).await;
+    let waiting = tokio::spawn({
+        let second = second.clone();
+        async move { second.waits_with(PATIENCE * 10).await }
+    });
+    set(Some(number(2))).await;
+    let woken = timeout(PATIENCE, waiting).await.expect("it is woken");
+    woken.expect("no panic");
+    set(Some(number(1))).await;
+    first.renews().await;
+    second.renews().await;
+    second.leaves().await;
+    second.queues_at(1).await;
+    second.release().await;
+    set(None).await;
+    let wide = user(subject, &key, 1, 2).await;
+    wide.enters().await;
+}
+
+/// Holders count with their permits only: being over their own limit keeps out no claim with a larger one.
+pub async fn the_limits_of_holders_block_no_claim(subject: &dyn Subject) {
+    if !can(subject, permits(1, 3)).await {
+        return;
+    }
+    let key = key("over-own-limit");
+    let wide = user(subject, &key, 1, 3).await;
+    let set = async |limit| wide.store.set_limit(&key, limit).await.expect("a limit");
+    set(Some(number(2))).await;
+    let narrow = [(); 2].map(|()| wide.rival("narrow").sharing(permits(1, 1)));
+    for holder in &narrow {
+        holder.enters().await;
+    }
+    set(None).await;
+    wide.rival("full").sharing(permits(1, 2)).is_refused().await;
+    wide.enters().await;
+    let next = user(subject, &key, 1, 3).await.queueing();
+    next.queues_at(1).await;
+    let waiting = tokio::spawn(async move { next.waits_with(PATIENCE * 10).await });
+    wide.leaves().await;
+    let woken = timeout(PATIENCE, waiting).await.expect("it is woken");
+    woken.expect("no panic");
+}
+
+/// A request takes at most as many permits as its own limit, also under a larger limit for all, and its guard
+/// says how many.
+pub async fn permits_are_capped_by_the_limit_of_their_request(subject: &dyn Subject) {
+    if !can(subject, permits(1, 3)).await {
+        return;
+    }
+    let key = key("capped");
+    let client = client(subject).await;
+    client.set_limit(&key, Some(5)).await.expect("a limit");
+    let take = || client.semaphore(&key, 2).permits(5).try_acquire();
+    for guard in &[take().await, take().await] {
+        assert_eq!(guard.as_ref().expect("it fits").mode(), permits(2, 2));
+        assert!(matches!(take().await, Err(Error::Busy { .. })));
+    }
+}
+
+/// The permits of a user that crashed are free when its lease ends, and not before. Clause 5.
+pub async fn a_crashed_user_gives_its_permits_back(subject: &dyn Subject) {
+    if !can(subject, permits(1, 3)).await {
+        return;
+    }
+    let key = key("crashed-user");
+    let stays = user(subject, &key, 1, 3).await;
+    let crashes = user(subject, &key, 2, 3).await.with_ttl(SHORT);
+    let next = user(subject, &key, 2, 3).await.queueing();
+    stays.enters().await;
+    let sent = Instant::now();
+    let ttl = crashes.enters().await.ttl;
+    next.waits().await;
+    assert_not_early(sent, ttl);
+    stays.renews().await;
+}
+
+/// Many users of one semaphore, across several clients, never have more permits than the limit, and all
+/// are served. Clauses 1 and 8.
+pub async fn many_users_stay_within_the_limit(subject: &dyn Subject) {
+    const LIMIT: u32 = 5;
+    if !can(subject, permits(1, 3)).await {
+        return;
+    }
+    let key = key("many-users");
+    let in_use = Arc::new(AtomicU32::new(0));
+    let mut tasks = JoinSet::new();
+    for _ in 0..3 {
+        let client = client(subject).await;
+        for _ in 0..5 {
+            let (client, key, in_use) = (client.clone(), key.clone(), in_use.clone());
+            tasks.spawn(async move {
+                for _ in 0..8 {
+                    let permits = fastrand::u32(1..=3);
+                    let acquire = client.semaphore(&key, LIMIT).permits(permits);
+                    let guard = acquire.wait(PATIENCE).acquire().await.expect("permits");
+                    let now = in_use.fetch_add(permits, Ordering::SeqCst) + permits;
+                    assert!(now <= LIMIT, "{now} permits in use");
+                    tokio::task::yield_now().await;
+                    in_use.fetch_sub(permits, Ordering::SeqCst);
+                    guard.release().await.expect("it was held");
+                }
+            });
+        }
+    }
+    tasks.join_all().await;
+}

@@ -1,0 +1,15 @@
+//! Behaviors of a store's operations, tested without a client.
+
+pub mod errors;
+pub mod exclusion;
+pub mod holds;
+pub mod lease;
+pub mod limits;
+pub mod names;
+pub mod operator;
+pub mod ownership;
+pub mod queue;
+pub mod revocation;
+pub mod sharing;
+pub mod tokens;
+pub mod upgrade;

@@ -1,0 +1,517 @@
+//! Readers and writers, in every store that has them: they wait in one queue, and each has a lease of its
+//! own.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicI32, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use futures_util::future::join_all;
+use tokio::{task::JoinSet, time::timeout};
+
+use crate::conformance::{
+    PATIENCE, Subject,
+    actor::{Actor, LONG, SHORT, Stalls, WATCHED, assert_not_early, client, key, until},
+    spy::Spy,
+};
+use crate::{Error, Handoff, LockClient, LockKey, Mode, OwnerId, Renewal, Sharing, StoreErrorKind};
+
+/// Whether the store has the mode that a behaviour needs.
+pub(in crate::conformance) async fn can(subject: &dyn Subject, mode: Mode) -> bool {
+    let store = subject.open().await;
+    store.capabilities().sharing.allows(mode)
+}
+
+/// A new owner with a handle of its own, which wants to read.
+pub(in crate::conformance) async fn reader(
+    subject: &dyn Subject,
+    key: &LockKey,
+    name: &'static str,
+) -> Actor {
+    Actor::open(subject, key, name).await.sharing(Mode::READ)
+}
+
+/// Readers hold a lock together, across all handles, and no writer gets in before the last has left.
+/// Clause 1.
+pub async fn readers_hold_a_lock_together(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("readers");
+    let writer = Actor::open(subject, &key, "writer").await;
+    let before = writer.enters().await.token;
+    reader(subject, &key, "too early").await.is_refused().await;
+    writer.leaves().await;
+    let readers = join_all((0..4).map(|_| reader(subject, &key, "reader"))).await;
+    let mut tokens = Vec::new();
+    for reader in &readers {
+        tokens.push(reader.enters().await.token);
+        assert_eq!(writer.is_refused().await.queued, 0);
+    }
+    assert!(tokens.iter().all(|token| *token == tokens[0]), "{tokens:?}");
+    assert!(tokens[0] > before);
+    let seen = writer.sees().await.holder.expect("a holder");
+    assert_eq!((seen.owner, seen.token), (OwnerId::GROUP, tokens[0]));
+    let members = writer.sees_group().await.members;
+    let owners: Vec<_> = members.iter().map(|member| member.owner).collect();
+    let expected: Vec<_> = readers.iter().map(|reader| reader.claim.owner).collect();
+    assert_eq!(owners, expected, "in the order of their arrival");
+    assert!(members.iter().all(|member| member.mode == Mode::READ));
+    assert_eq!(members[0].asker.label(), Some("reader"));
+    for reader in readers {
+        writer.is_refused().await;
+        assert_eq!(reader.leaves().await, 0);
+    }
+    assert_eq!(writer.looks().await, None);
+    assert!(writer.enters().await.token > tokens[0]);
+}
+
+/// All members have the ticket of the first, also when that one has left. Clause 4.
+pub async fn a_group_has_one_ticket(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("ticket");
+    let [first, second] = [
+        reader(subject, &key, "first").await,
+        reader(subject, &key, "second").await,
+    ];
+    first.enters().await;
+    second.enters().await;
+    let ticket = first.is_member().await;
+    assert_eq!((ticket.founder, ticket.holds), (first.claim.owner, 1));
+    first.leaves().await;
+    let later = second.is_member().await;
+    assert_eq!((later.token, later.founder), (ticket.token, ticket.founder));
+    // The same hold again is the same membership.
+    assert_eq!(second.enters().await.holds, 1);
+    second.leaves().await;
+    // The next group has one of its own.
+    second.enters().await;
+    let next = second.is_member().await;
+    assert!(next.token > ticket.token);
+    assert_eq!(next.founder, second.claim.owner);
+}
+
+/// A reader that wakes up late, after others have joined and the founder has left, gets the group's ticket
+/// and keeps it. Clause 4.
+pub async fn a_late_reader_gets_the_ticket_of_its_group(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("late-ticket");
+    let founder = reader(subject, &key, "founder").await;
+    let writer = Actor::open(subject, &key, "writer").await.queueing();
+    let late = reader(subject, &key, "late").await.queueing();
+    let quick = reader(subject, &key, "quick").await;
+    let expected = (founder.enters().await.token, founder.claim.owner);
+    writer.queues_at(1).await;
+    late.queues_at(2).await;
+    writer.release().await;
+    quick.enters().await;
+    founder.leaves().await;
+    assert_eq!(late.waits().await.token, expected.0);
+    for member in [&quick, &late] {
+        let membership = member.is_member().await;
+        assert_eq!((membership.token, membership.founder), expected);
+        member.leaves().await;
+    }
+}
+
+/// When a waiting writer gives up, the store notifies the readers behind it. Clause 9.
+pub async fn readers_behind_a_canceled_writer_are_notified(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("canceled-writer");
+    let holder = reader(subject, &key, "holder").await;
+    let writer = Actor::open(subject, &key, "writer").await.queueing();
+    let behind = reader(subject, &key, "behind").await.queueing();
+    let token = holder.enters().await.token;
+    writer.queues_at(1).await;
+    behind.queues_at(2).await;
+    // Uses up the hints that a store gives while it starts to listen. One that polls never stops.
+    let mut busy = behind.is_refused().await;
+    for _ in 0..3 {
+        let hint = behind.store.wait(&behind.claim, &busy);
+        if timeout(Duration::from_secs(1), hint).await.is_err() {
+            break;
+        }
+        busy = behind.is_refused().await;
+    }
+    writer.release().await;
+    let hint = behind.store.wait(&behind.claim, &busy);
+    timeout(PATIENCE, hint).await.expect("it is notified");
+    assert_eq!(behind.waits().await.token, token);
+}
+
+/// An abandoned write hold ends with its own lease, although its owner keeps renewing a read hold.
+/// Clause 5.
+pub async fn an_abandoned_write_hold_of_a_reader_expires(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("abandoned-write");
+    let read = reader(subject, &key, "read").await;
+    let write = read.second_hold("write").elsewhere(subject).await;
+    let write = write.with_ttl(SHORT);
+    let other = reader(subject, &key, "other").await.queueing();
+    read.enters().await;
+    let sent = Instant::now();
+    let ttl = write.enters().await.ttl;
+    read.renews().await;
+    other.waits().await;
+    assert_not_early(sent, ttl);
+    assert!(matches!(write.renew().await, Renewal::Gone { .. }));
+    assert_eq!(read.is_member().await.holds, 1);
+}
+
+/// A writer renews and releases its hold although its owner has begun to read in another process. Clause 3.
+pub async fn a_writer_keeps_its_hold_beside_its_own_reader(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("read-in-write");
+    let write = Actor::open(subject, &key, "write").await;
+    let [here, there] = [
+        write.elsewhere(subject).await,
+        write.elsewhere(subject).await,
+    ];
+    let read = write.second_hold("read").elsewhere(subject).await;
+    write.enters().await;
+    read.sharing(Mode::READ).enters().await;
+    here.renews().await;
+    assert_eq!(there.leaves().await, 1);
+    reader(subject, &key, "other").await.enters().await;
+}
+
+/// A renewal extends the lease of a write hold whose owner also reads, and never shortens it. Clause 5.
+pub async fn a_renewed_write_hold_of_a_reader_stays(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("renewed-write");
+    let read = reader(subject, &key, "read").await;
+    let write = read.second_hold("write");
+    let other = reader(subject, &key, "other").await;
+    read.enters().await;
+    write.clone().with_ttl(WATCHED).enters().await;
+    write.renews().await;
+    write.clone().with_ttl(SHORT).renews().await;
+    // A lease on another key shows when the shorter leases are over.
+    let clock = Actor::open(subject, &self::key("clock"), "clock").await;
+    clock.clone().with_ttl(WATCHED).enters().await;
+    until("the shorter leases end", async || {
+        clock.looks().await.is_none()
+    })
+    .await;
+    other.is_refused().await;
+    assert_eq!(write.leaves().await, 1);
+    other.enters().await;
+}
+
+/// A writer that waits gets its turn, however many readers come after it. Clause 8.
+pub async fn no_reader_overtakes_a_writer(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("writer-first");
+    let early = reader(subject, &key, "early").await;
+    let writer = Actor::open(subject, &key, "writer").await.queueing();
+    let passer_by = reader(subject, &key, "passer-by").await;
+    let late = reader(subject, &key, "late").await.queueing();
+    early.enters().await;
+    writer.queues_at(1).await;
+    assert_eq!(passer_by.is_refused().await.queued, 1);
+    late.queues_at(2).await;
+    let waiting = tokio::spawn({
+        let (writer, late) = (writer.clone(), late.clone());
+        async move { tokio::join!(writer.waits_and_leaves(), late.waits()) }
+    });
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert_eq!(writer.sees().await.waiters.len(), 2);
+    passer_by.is_refused().await;
+    early.leaves().await;
+    let (write, read) = waiting.await.expect("both get the lock");
+    assert!(read.token > write.token);
+    late.leaves().await;
+}
+
+/// When a writer leaves, all readers up to the next writer get in at once. Clauses 8 and 9.
+pub async fn readers_behind_a_writer_enter_together(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("together");
+    let writer = Actor::open(subject, &key, "writer").await;
+    writer.enters().await;
+    let mut waiting = JoinSet::new();
+    for place in 1..=5 {
+        let reader = reader(subject, &key, "reader").await.queueing();
+        reader.queues_at(place).await;
+        // Only the store can wake them in time.
+        waiting.spawn(async move { reader.waits_with(PATIENCE * 10).await });
+    }
+    let next = Actor::open(subject, &key, "next").await.queueing();
+    next.queues_at(6).await;
+    writer.leaves().await;
+    // None of them leaves: they are in together.
+    let tokens = timeout(PATIENCE, waiting.join_all()).await;
+    let tokens = tokens.expect("the store wakes all readers");
+    assert!(tokens.iter().all(|grant| grant.token == tokens[0].token));
+    assert_eq!(next.sees_group().await.members.len(), 5);
+    next.queues_at(1).await;
+}
+
+/// The lease of a crashed reader ends, although the others renew theirs. Clauses 5 and 7.
+pub async fn each_reader_has_its_own_lease(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("own-lease");
+    let stays = reader(subject, &key, "stays").await;
+    let crashes = reader(subject, &key, "crashes").await.with_ttl(SHORT);
+    stays.enters().await;
+    let sent = Instant::now();
+    let ttl = crashes.enters().await.ttl;
+    until("the lease of the one that crashed ends", async || {
+        stays.renews().await;
+        stays.sees_group().await.members.len() == 1
+    })
+    .await;
+    assert_not_early(sent, ttl);
+    assert!(matches!(crashes.renew().await, Renewal::Gone { .. }));
+    stays.renews().await;
+    assert_eq!(stays.leaves().await, 0);
+    assert_eq!(stays.looks().await, None);
+}
+
+/// An owner that reads may enter once more while a writer waits: otherwise each would wait for the other.
+/// Clause 3.
+pub async fn a_member_enters_again_while_a_writer_waits(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("member-again");
+    let first = reader(subject, &key, "first").await;
+    let second = first.second_hold("second").sharing(Mode::READ);
+    let writer = Actor::open(subject, &key, "writer").await.queueing();
+    first.enters().await;
+    writer.queues_at(1).await;
+    assert_eq!(second.enters().await.holds, 2);
+    assert_eq!(first.leaves().await, 1);
+    writer.queues_at(1).await;
+    assert_eq!(second.leaves().await, 0);
+    writer.waits().await;
+}
+
+/// A writer that died while it waited keeps readers out for a short while only, though the lock is
+/// never free. Clause 8.
+pub async fn a_dead_writer_does_not_keep_readers_out(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("dead-writer");
+    let first = reader(subject, &key, "first").await;
+    let dead = Actor::open(subject, &key, "dead").await.queueing();
+    let second = reader(subject, &key, "second").await.queueing();
+    first.enters().await;
+    dead.with_ttl(SHORT).queues_and_dies().await;
+    let grant = second.waits().await;
+    assert_eq!(grant.token, first.is_member().await.token);
+}
+
+/// An operator ends a whole group, or one member of it.
+pub async fn a_group_ends_as_a_whole_or_one_by_one(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("operator");
+    let [first, second] = [
+        reader(subject, &key, "first").await,
+        reader(subject, &key, "second").await,
+    ];
+    first.enters().await;
+    let token = second.enters().await.token;
+    let remove = first.store.remove_member(&key, first.claim.owner);
+    assert!(remove.await.expect("an answer"));
+    let again = first.store.remove_member(&key, first.claim.owner);
+    assert!(!again.await.expect("an answer"), "it is gone");
+    assert!(matches!(first.renew().await, Renewal::Gone { .. }));
+    second.renews().await;
+    assert!(second.force(Some(token)).await);
+    assert!(matches!(second.renew().await, Renewal::Gone { .. }));
+    assert_eq!(second.looks().await, None);
+}
+
+/// A request to release reaches every member, and the next group begins without.
+pub async fn a_group_is_asked_to_release(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("asked-group");
+    let [first, second] = [
+        reader(subject, &key, "first").await,
+        reader(subject, &key, "second").await,
+    ];
+    first.enters().await;
+    second.enters().await;
+    assert_eq!(first.is_asked().await, None);
+    assert!(first.asks(None, "a new price list").await);
+    for member in [&first, &second] {
+        assert_eq!(member.is_asked().await.as_deref(), Some("a new price list"));
+        member.leaves().await;
+    }
+    first.enters().await;
+    assert_eq!(first.is_asked().await, None);
+}
+
+/// A release request reaches the owners that are members at that time, with their later holds. Owners that
+/// join afterwards see only a later request.
+pub async fn later_members_are_not_asked(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("asked-members");
+    let first = reader(subject, &key, "first").await;
+    let again = first.second_hold("again").sharing(Mode::READ);
+    let second = reader(subject, &key, "second").await;
+    let third = reader(subject, &key, "third").await;
+    let shown = async || third.sees().await.holder.expect("a holder").revocation;
+    first.enters().await;
+    assert!(third.asks(None, "one").await);
+    second.enters().await;
+    again.enters().await;
+    assert_eq!(second.is_asked().await, None);
+    assert_eq!(again.is_asked().await.as_deref(), Some("one"));
+    assert_eq!(shown().await.as_deref(), Some("one"));
+
+    assert!(third.asks(None, "two").await);
+    third.enters().await;
+    assert_eq!(first.is_asked().await.as_deref(), Some("one"));
+    assert_eq!(second.is_asked().await.as_deref(), Some("two"));
+    assert_eq!(third.is_asked().await, None);
+    first.leaves().await;
+    again.leaves().await;
+    assert_eq!(second.is_asked().await.as_deref(), Some("two"));
+    assert_eq!(shown().await.as_deref(), Some("two"));
+
+    second.leaves().await;
+    assert_eq!(shown().await, None);
+    first.enters().await;
+    for member in [&first, &third] {
+        assert_eq!(member.is_asked().await, None);
+    }
+    assert!(third.asks(None, "three").await);
+    for member in [&first, &third] {
+        assert_eq!(member.is_asked().await.as_deref(), Some("three"));
+    }
+}
+
+/// Clients that read and write at random never see a writer beside anybody else. Clauses 1 and 8.
+pub async fn readers_and_writers_never_meet(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("never-meet");
+    let inside = Arc::new(AtomicI32::new(0));
+    let mut tasks = JoinSet::new();
+    for _ in 0..3 {
+        let client = client(subject).await;
+        for _ in 0..4 {
+            let (client, key, inside) = (client.clone(), key.clone(), inside.clone());
+            tasks.spawn(async move {
+                for _ in 0..10 {
+                    let writes = fastrand::u8(..4) == 0;
+                    // A writer counts for more than all readers together.
+                    let (mine, most) = if writes { (100, 100) } else { (1, 99) };
+                    let acquire = if writes {
+                        client.write(&key)
+                    } else {
+                        client.read(&key)
+                    };
+                    let guard = acquire.wait(PATIENCE).acquire().await.expect("the lock");
+                    let now = inside.fetch_add(mine, Ordering::SeqCst) + mine;
+                    assert!(now <= most, "{now} with a writer: {writes}");
+                    tokio::task::yield_now().await;
+                    inside.fetch_sub(mine, Ordering::SeqCst);
+                    guard.release().await.expect("it was held");
+                }
+            });
+        }
+    }
+    tasks.join_all().await;
+}
+
+/// The watchdog keeps a reader's lease, and a writer gets in when it is released. Clauses 5 and 6.
+pub async fn a_reader_is_renewed(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("renewed-reader");
+    let stalls = Stalls::watch();
+    let client = client(subject).await;
+    let guard = client.read(&key).ttl(WATCHED).acquire().await;
+    let guard = guard.expect("the lock");
+    let writer = Actor::open(subject, &key, "writer").await;
+    tokio::time::sleep(guard.ttl() * 3 / 2).await;
+    if stalls.longest() < guard.ttl() / 2 {
+        assert!(guard.is_held());
+        writer.is_refused().await;
+        guard.release().await.expect("it was held");
+    }
+    writer.keeps_trying().await;
+}
+
+/// A reader's lock moves to another process like any other; a handoff without a mode is that of
+/// version 0.1. Clause 7.
+pub async fn a_reader_is_handed_over(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("reader-moves");
+    let [here, there] = [client(subject).await, client(subject).await];
+    let [other, guard] = [here.read(&key), here.read(&key)].map(|read| read.ttl(LONG).acquire());
+    let other = other.await.expect("the lock");
+    let guard = guard.await.expect("the lock");
+    let ticket = guard.ticket();
+    assert_eq!(ticket, other.ticket());
+    let handoff: Handoff = guard.detach().expect("a single hold");
+    let taken = there.attach(&handoff, None).await.expect("it is held");
+    assert_eq!((taken.mode(), taken.ticket()), (Mode::READ, ticket));
+    other.release().await.expect("it was held");
+    let writer = Actor::open(subject, &key, "writer").await;
+    writer.is_refused().await;
+    taken.release().await.expect("it was held");
+    writer.enters().await;
+}
+
+/// What a store cannot do is refused before anything is sent. Clause 13.
+pub async fn what_a_store_cannot_share_is_not_sent(subject: &dyn Subject) {
+    let key = key("not-shared");
+    let spy = Spy::on(subject.open().await);
+    let sharing = spy.store().capabilities().sharing;
+    let client = LockClient::new(spy.store());
+    let attempts = [client.read(&key), client.semaphore(&key, 3)];
+    for (attempt, can) in attempts
+        .into_iter()
+        .zip([sharing != Sharing::None, sharing == Sharing::Full])
+    {
+        let before = spy.seen.requests();
+        match attempt.try_acquire().await {
+            Ok(guard) => {
+                assert!(can, "{guard:?}");
+                guard.release().await.expect("it was held");
+            }
+            Err(Error::Store { source, .. }) => {
+                assert!(!can, "{source}");
+                assert_eq!(source.kind(), StoreErrorKind::NotSupported);
+                assert_eq!(spy.seen.requests(), before);
+            }
+            Err(other) => panic!("{other}"),
+        }
+    }
+}

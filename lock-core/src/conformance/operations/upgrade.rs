@@ -1,0 +1,187 @@
+//! Readers that become writers, and writers that become readers, in every store that has both.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::conformance::{
+    PATIENCE, Subject,
+    actor::{Actor, LONG, client, key, until},
+    sharing::{can, reader},
+};
+use crate::{Error, LockClient, LockGuard, LockKey, Mode};
+
+async fn reads(client: &LockClient, key: &LockKey) -> LockGuard {
+    let read = client.read(key).ttl(LONG).wait(PATIENCE);
+    read.acquire().await.expect("the lock")
+}
+
+/// A reader alone becomes a writer with a larger token, and a reader again with the same.
+/// Clauses 1 and 4.
+pub async fn a_reader_becomes_a_writer_and_a_reader_again(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("up-and-down");
+    let client = client(subject).await;
+    let other = reader(subject, &key, "other").await;
+    let mut guard = reads(&client, &key).await;
+    for _ in 0..2 {
+        let before = guard.ticket();
+        other.enters().await;
+        other.leaves().await;
+        guard.upgrade().await.expect("nobody else is there");
+        assert!(guard.mode().is_exclusive());
+        assert!(guard.token() > before.token);
+        assert_eq!(guard.ticket().owner, guard.owner());
+        other.is_refused().await;
+        guard.upgrade().await.expect("it is a writer already");
+        let written = guard.ticket();
+        guard.downgrade().await.expect("a reader again");
+        assert_eq!((guard.mode(), guard.ticket()), (Mode::READ, written));
+        assert_eq!(other.enters().await.token, guard.token());
+        other.leaves().await;
+    }
+    guard.release().await.expect("it was held");
+    assert_eq!(other.looks().await, None);
+}
+
+/// An upgrade is granted when the last of the others has left, and nobody joins them meanwhile.
+/// Clauses 1 and 8.
+pub async fn an_upgrade_waits_for_the_other_readers(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("upgrade-waits");
+    let client = client(subject).await;
+    let others = [
+        reader(subject, &key, "other").await,
+        reader(subject, &key, "another").await,
+    ];
+    let late = reader(subject, &key, "late").await;
+    let mut guard = reads(&client, &key).await;
+    for other in &others {
+        other.enters().await;
+    }
+    let refused = guard.try_upgrade().await;
+    assert!(matches!(refused, Err(Error::Busy { .. })), "{refused:?}");
+    assert!(guard.is_held() && !guard.mode().is_exclusive());
+    let upgrading = tokio::spawn(async move {
+        guard.upgrade().await.expect("its turn");
+        guard
+    });
+    until("the upgrade queues", async || {
+        !late.sees().await.waiters.is_empty()
+    })
+    .await;
+    for other in &others {
+        late.is_refused().await;
+        assert!(!upgrading.is_finished());
+        other.leaves().await;
+    }
+    let guard = timeout(PATIENCE, upgrading).await.expect("it is woken");
+    let guard = guard.expect("no panic");
+    late.is_refused().await;
+    guard.release().await.expect("it was held");
+    late.enters().await;
+}
+
+/// Two readers that upgrade would wait for each other: one gets an error at once, and is still a reader.
+pub async fn of_two_upgrades_one_succeeds(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("two-upgrades");
+    let clients = [client(subject).await, client(subject).await];
+    let viewer = Actor::open(subject, &key, "viewer").await;
+    let mut first = reads(&clients[0], &key).await;
+    let mut second = reads(&clients[1], &key).await;
+    let upgrading = tokio::spawn(async move {
+        first.upgrade().await.expect("the other one leaves");
+        first
+    });
+    until("the upgrade queues", async || {
+        !viewer.sees().await.waiters.is_empty()
+    })
+    .await;
+    for refused in [second.upgrade().await, second.try_upgrade().await] {
+        assert!(
+            matches!(refused, Err(Error::Deadlock { .. })),
+            "{refused:?}"
+        );
+        assert!(second.is_held() && second.mode() == Mode::READ);
+    }
+    assert!(!upgrading.is_finished());
+    assert_eq!(viewer.sees().await.waiters.len(), 1, "it is withdrawn");
+    second.release().await.expect("it was held");
+    let first = timeout(PATIENCE, upgrading).await.expect("it is woken");
+    assert!(first.expect("no panic").mode().is_exclusive());
+}
+
+/// The same for a writer that waits, also when the reader's owner comes from another process.
+pub async fn an_upgrade_behind_a_writer_is_refused_at_once(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("behind-a-writer");
+    let clients = [client(subject).await, client(subject).await];
+    let writer = Actor::open(subject, &key, "writer").await.queueing();
+    let mut guard = reads(&clients[0], &key).await;
+    writer.queues_at(1).await;
+    let elsewhere = clients[1].owner_from(guard.owner());
+    let entering = elsewhere.lock(&key).wait(PATIENCE * 10).acquire();
+    for refused in [guard.upgrade().await, entering.await.map(drop)] {
+        assert!(
+            matches!(refused, Err(Error::Deadlock { .. })),
+            "{refused:?}"
+        );
+    }
+    guard.release().await.expect("it was held");
+    writer.waits().await;
+}
+
+/// An upgrade that is dropped leaves the reader as it was, and lets others in. Clause 12.
+pub async fn a_cancelled_upgrade_leaves_a_reader(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("cancelled-upgrade");
+    let client = client(subject).await;
+    let other = reader(subject, &key, "other").await;
+    let late = reader(subject, &key, "late").await.queueing();
+    let mut guard = reads(&client, &key).await;
+    other.enters().await;
+    let cancelled = timeout(Duration::from_millis(200), guard.upgrade()).await;
+    assert!(cancelled.is_err(), "{cancelled:?}");
+    late.waits().await;
+    assert!(guard.is_held() && guard.mode() == Mode::READ);
+    assert_eq!(other.sees_group().await.members.len(), 3);
+    guard.release().await.expect("it was held");
+}
+
+/// A writer that becomes a reader lets in the waiting readers, but no writer before them. Clause 8.
+pub async fn a_downgrade_lets_readers_in_and_no_writer(subject: &dyn Subject) {
+    if !can(subject, Mode::READ).await {
+        return;
+    }
+    let key = key("downgrade");
+    let client = client(subject).await;
+    let writes = client.write(&key).ttl(LONG).acquire();
+    let mut guard = writes.await.expect("the lock");
+    let waiting = reader(subject, &key, "reader").await.queueing();
+    let writer = Actor::open(subject, &key, "writer").await.queueing();
+    waiting.queues_at(1).await;
+    writer.queues_at(2).await;
+    let entering = tokio::spawn({
+        let waiting = waiting.clone();
+        async move { waiting.waits_with(PATIENCE * 10).await }
+    });
+    guard.downgrade().await.expect("a reader");
+    let grant = timeout(PATIENCE, entering).await.expect("it is woken");
+    assert_eq!(grant.expect("no panic").token, guard.token());
+    writer.queues_at(1).await;
+    waiting.leaves().await;
+    writer.queues_at(1).await;
+    guard.release().await.expect("it was held");
+    writer.waits().await;
+}

@@ -1,0 +1,10 @@
+//! Behaviors of a client and its guards on top of the store.
+
+pub mod cancel;
+pub mod client;
+pub mod guard;
+pub mod lifecycle;
+pub mod matrix;
+pub mod overload;
+pub mod reentry;
+pub mod several;

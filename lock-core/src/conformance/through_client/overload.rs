@@ -1,0 +1,251 @@
+//! Clauses 8, 11 and 12 under load: store traffic follows grants, and no lock or future stalls another.
+//!
+//! These behaviors count requests; none measures time.
+
+use std::{pin::Pin, time::Duration};
+
+use futures_util::{FutureExt, future::join_all, poll};
+use tokio::time::timeout;
+
+use crate::conformance::{
+    PATIENCE, Subject,
+    actor::{LONG, client, key, until},
+    spy::Spy,
+};
+use crate::{Acquire, Error, LockClient, LockGuard, LockKey, Mode, Result, Sharing, Wait};
+
+type Waiter = Pin<Box<dyn Future<Output = Result<LockGuard>> + Send>>;
+
+/// Starts an acquisition and polls it once.
+async fn start(acquire: Acquire) -> Waiter {
+    let mut waiter = acquire.into_future();
+    assert!(poll!(&mut waiter).is_pending(), "the lock is held");
+    waiter
+}
+
+/// Starts acquisitions in order, and lets them run as tasks.
+async fn start_all<T: Send + 'static>(
+    calls: impl Iterator<Item: Future<Output = T> + Send + 'static>,
+) -> Vec<tokio::task::JoinHandle<T>> {
+    let mut tasks = Vec::new();
+    for call in calls {
+        let mut call = Box::pin(call);
+        tasks.push(match poll!(&mut call) {
+            std::task::Poll::Ready(done) => tokio::spawn(async { done }),
+            std::task::Poll::Pending => tokio::spawn(call),
+        });
+    }
+    tasks
+}
+
+async fn queued(client: &LockClient, key: &LockKey) -> usize {
+    let info = client.inspect(key).await.expect("an inspection");
+    info.map_or(0, |info| info.waiters.len())
+}
+
+/// The ways to ask for `key` that the store supports. All of them wait behind an exclusive holder.
+fn ways(client: &LockClient, key: &LockKey) -> Vec<Box<dyn Fn() -> Acquire>> {
+    let with = |way: fn(&LockClient, &LockKey) -> Acquire| {
+        let (client, key) = (client.clone(), key.clone());
+        Box::new(move || way(&client, &key)) as Box<dyn Fn() -> Acquire>
+    };
+    let mut ways = vec![
+        with(|it, key| it.lock(key)),
+        with(|it, key| it.owner().lock(key)),
+    ];
+    if client.capabilities().sharing == Sharing::Full {
+        ways.push(with(|it, key| it.semaphore(key, 2)));
+    }
+    ways
+}
+
+/// Clause 8: of thousands of waiters that give up, few reach the store, and none is left in its queue.
+pub async fn waiters_that_give_up_cost_few_requests(subject: &dyn Subject) {
+    const WAITERS: usize = 2000;
+    let (holder, key) = (client(subject).await, key("few-requests"));
+    let _held = holder.acquire(&key).await.expect("a free lock");
+    let spy = Spy::on(subject.open().await);
+    let client = LockClient::new(spy.store());
+    for way in ways(&client, &key) {
+        let before = spy.seen.attempts();
+        // It keeps the lock's state in the client, as continuing arrivals do.
+        let first = start(way()).await;
+        for _ in 0..WAITERS {
+            drop(start(way()).await);
+        }
+        let timed_out = (0..WAITERS).map(|_| way().wait(Duration::from_millis(50)).acquire());
+        for result in join_all(start_all(timed_out).await).await {
+            let error = result.expect("no panic").expect_err("the lock is held");
+            assert!(error.is_retryable(), "{error}");
+        }
+        let attempts = spy.seen.attempts() - before;
+        assert!(attempts < WAITERS / 5, "{attempts} attempts");
+        drop(first);
+        until("the queue is empty", || {
+            queued(&holder, &key).map(|n| n == 0)
+        })
+        .await;
+    }
+}
+
+/// Clause 8: a set waits for a congested lock before it acquires the free ones.
+pub async fn sets_that_give_up_cost_few_requests(subject: &dyn Subject) {
+    const SETS: usize = 1000;
+    let (holder, key) = (client(subject).await, key("few-requests/z"));
+    let _held = holder.acquire(&key).await.expect("a free lock");
+    let spy = Spy::on(subject.open().await);
+    let client = LockClient::new(spy.store());
+    let _burst = start_all((0..100).map(|_| client.lock(&key).acquire())).await;
+    let before = spy.seen.attempts();
+    for _ in 0..SETS {
+        let keys = [
+            crate::conformance::actor::key("few-requests/a"),
+            key.clone(),
+        ];
+        let mut set = Box::pin(client.lock_all(keys).acquire());
+        assert!(poll!(&mut set).is_pending());
+    }
+    let attempts = spy.seen.attempts() - before;
+    assert!(attempts < SETS / 5, "{attempts} attempts");
+    client.shutdown().await;
+}
+
+/// Clause 8: a large burst of patient waiters reaches the store's queue, and is served in order from the
+/// first paced waiter on. A grant takes a few requests, however long the queue is.
+pub async fn a_paced_burst_keeps_its_order(subject: &dyn Subject) {
+    const WAITERS: usize = 100;
+    let (holder, key) = (client(subject).await, key("paced"));
+    let held = holder.acquire(&key).await.expect("a free lock");
+    let spy = Spy::on(subject.open().await);
+    let client = LockClient::new(spy.store());
+    let take_turn = |_| {
+        let acquire = client.lock(&key).wait(Wait::Forever);
+        acquire.run(async |guard| guard.token())
+    };
+    let waiters = start_all((0..WAITERS).map(take_turn)).await;
+    until("all wait", || queued(&holder, &key).map(|n| n == WAITERS)).await;
+    let before = spy.seen.requests();
+    held.release().await.expect("a release");
+    let done = timeout(PATIENCE * 2, join_all(waiters)).await;
+    let done = done.expect("all are served").into_iter();
+    let tokens: Vec<_> = done
+        .map(|it| it.expect("no panic").expect("a turn"))
+        .collect();
+    let (burst, paced) = tokens.split_at(64);
+    assert!(burst.iter().max() < paced.first() && paced.is_sorted());
+    let requests = spy.seen.requests() - before;
+    assert!(requests < WAITERS * 8, "{requests} requests");
+}
+
+/// Clause 8: in overload a patient waiter gets its turn, and a holder reenters from another client.
+pub async fn overload_shuts_out_neither_patient_waiters_nor_holders(subject: &dyn Subject) {
+    let (elsewhere, client, key) = (client(subject).await, client(subject).await, key("rush"));
+    let shares = client.capabilities().sharing.allows(Mode::READ);
+    let owner = elsewhere.owner();
+    let hold = |acquire: Acquire| if shares { acquire.shared() } else { acquire };
+    let held = hold(owner.lock(&key)).await.expect("a free lock");
+    let has_queued = std::sync::OnceLock::new();
+    let rush = async {
+        let mut patience = Duration::from_millis(30);
+        loop {
+            join_all((0..20).map(|_| timeout(patience, client.acquire(&key)))).await;
+            // On a slow store, a buyer needs longer to reach the queue at all.
+            if has_queued.get().is_none() {
+                patience += patience / 4;
+            }
+        }
+    };
+    let others = async {
+        until("buyers wait", || queued(&elsewhere, &key).map(|n| n > 0)).await;
+        has_queued.get_or_init(|| ());
+        let again = hold(client.lock(&key).owner(&owner)).wait(PATIENCE).await;
+        let again = again.expect("a reentrant acquisition");
+        assert_eq!(again.token(), held.token());
+        let patient = tokio::spawn(client.lock(&key).wait(PATIENCE).acquire());
+        drop((again, held));
+        drop(patient.await.expect("no panic").expect("a turn"));
+    };
+    tokio::select! {
+        () = rush => {}
+        () = others => {}
+    }
+}
+
+/// Clause 8: with `strict_fifo` every waiter reaches the store, and `max_waiters` refuses the rest at once.
+pub async fn strict_fifo_queues_all_waiters_up_to_their_limit(subject: &dyn Subject) {
+    const LIMIT: usize = 70;
+    let (holder, key) = (client(subject).await, key("strict"));
+    let _held = holder.acquire(&key).await.expect("a free lock");
+    let spy = Spy::on(subject.open().await);
+    let client = LockClient::builder(spy.store()).wait(Wait::Forever);
+    let client = client.strict_fifo(true).max_waiters(LIMIT as u32);
+    let client = client.build().expect("valid options");
+    let mut waiters = Vec::new();
+    for _ in 0..LIMIT {
+        drop(start(client.lock(&key)).await);
+        waiters.push(start(client.lock(&key)).await);
+    }
+    assert_eq!(spy.seen.attempts(), 2 * LIMIT);
+    let refused = client.acquire(&key).now_or_never();
+    assert!(
+        matches!(refused, Some(Err(Error::Busy { .. }))),
+        "{refused:?}"
+    );
+    assert_eq!(spy.seen.attempts(), 2 * LIMIT);
+    drop(waiters);
+    until("the queue is empty", || {
+        queued(&holder, &key).map(|n| n == 0)
+    })
+    .await;
+}
+
+/// Clauses 11 and 12: an acquisition that is no longer polled, at whatever step, delays no other lock.
+pub async fn a_future_that_is_not_polled_stalls_no_other_lock(subject: &dyn Subject) {
+    let client = client(subject).await;
+    let shares = client.capabilities().sharing.allows(Mode::READ);
+    let lock = |shared: bool| {
+        let acquire = client.lock(key("unpolled")).wait(Wait::No);
+        if shared { acquire.shared() } else { acquire }
+    };
+    let mut parked = Vec::new();
+    for shared in [false, shares] {
+        for polls in 1..6 {
+            let mut future = lock(shared).into_future().fuse();
+            for _ in 0..polls {
+                if poll!(&mut future).is_pending() && polls > 1 {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+            }
+            parked.push(future);
+            for other in [false, shares] {
+                let guard = lock(other).await.expect("another lock");
+                guard.release().await.expect("its release");
+            }
+        }
+    }
+}
+
+/// Clause 11: hundreds of readers enter one lock at once, renew it and leave it.
+pub async fn a_large_group_enters_renews_and_leaves(subject: &dyn Subject) {
+    const READERS: usize = 200;
+    let (client, key) = (client(subject).await, key("large-group"));
+    let capabilities = client.capabilities();
+    if !capabilities.sharing.allows(Mode::READ) {
+        return;
+    }
+    let ttl = LONG.min(capabilities.max_ttl.as_duration());
+    let read = |_| client.read(&key).ttl(ttl).wait(PATIENCE).acquire();
+    let readers = join_all((0..READERS).map(read)).await.into_iter();
+    let readers: Vec<_> = readers.map(|it| it.expect("a reader enters")).collect();
+    let group = client.inspect_group(&key).await.expect("an inspection");
+    assert_eq!(group.members.len(), READERS);
+    let claims = readers.iter().map(|it| (it.held().claim(), Mode::READ));
+    for renewal in client.store().renew_shared(&Vec::from_iter(claims)).await {
+        let renewal = renewal.expect("a renewal");
+        assert!(matches!(renewal, crate::SharedRenewal::Renewed(_)));
+    }
+    for released in join_all(readers.into_iter().map(LockGuard::release)).await {
+        released.expect("a release");
+    }
+    assert_eq!(client.inspect(&key).await.expect("an inspection"), None);
+}

@@ -1,0 +1,167 @@
+//! Transferring a lock to another process.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Claim, Error, FencingToken, LockClient, LockGuard, LockKey, LostReason, Membership, Mode,
+    Moment, OwnerId, Renewal, Result, SharedRenewal, StoreError,
+    client::{Inner, shutdown::Phase},
+    watchdog::held::{GrantInfo, LeaseStart, Terms},
+};
+
+/// A serializable lock in transit from one process to another.
+///
+/// [`LockGuard::detach`] creates it, and [`LockClient::attach`] turns it back into a guard. Any
+/// process that has it can renew and release the lock; it contains no other secret. Deserialization
+/// validates its fields.
+///
+/// # Examples
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// let guard = locks.acquire("deploy").await?;
+/// let token = guard.token();
+/// let message = serde_json::to_string(&guard.detach()?)?;
+///
+/// // In another process, before the lease expires:
+/// let handoff: Handoff = serde_json::from_str(&message)?;
+/// let guard = locks.attach(&handoff, None).await?;
+/// assert_eq!(guard.token(), token);
+/// guard.release().await?;
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handoff {
+    pub(crate) claim: Claim,
+    pub(crate) token: FencingToken,
+    #[serde(default, skip_serializing_if = "is_exclusive")]
+    pub(crate) mode: Mode,
+    /// The permits that an upgraded guard returns to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) downgrade_to: Option<Mode>,
+}
+
+fn is_exclusive(mode: &Mode) -> bool {
+    mode.is_exclusive()
+}
+
+impl Handoff {
+    /// Returns the lock's key.
+    pub fn key(&self) -> &LockKey {
+        &self.claim.key
+    }
+
+    /// Returns the fencing token of the grant.
+    pub fn token(&self) -> FencingToken {
+        self.token
+    }
+}
+
+impl LockClient {
+    /// Takes over a [detached](LockGuard::detach) lock and starts renewing it.
+    ///
+    /// `max_hold` limits the hold from this call on; with `None` there is no limit. See [`Handoff`]
+    /// for an example.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::Lost`] if the lock is no longer held, or an exclusive lock is held with another
+    ///   token.
+    /// * [`Error::Store`] if the store fails.
+    /// * [`Error::Closed`] if the client is draining or shut down.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the lease may have been renewed, and you can attach again.
+    pub async fn attach(&self, handoff: &Handoff, max_hold: Option<Duration>) -> Result<LockGuard> {
+        let inner = &self.inner;
+        inner.check_open(Phase::Draining)?;
+        let claim = &handoff.claim;
+        let failed = |why| Error::store("attach", &claim.key, why);
+        inner.watchdog.start().map_err(failed)?;
+
+        let started = inner.clock.now();
+        let membership = match handoff.renew_and_check(inner).await.map_err(failed)? {
+            SharedRenewal::Renewed(membership) => membership,
+            SharedRenewal::Gone { taken_over } => {
+                let key = claim.key.clone();
+                let reason = if taken_over {
+                    LostReason::TakenOver
+                } else {
+                    LostReason::Expired
+                };
+                return Err(Error::Lost { key, reason });
+            }
+        };
+        let granted = LeaseStart {
+            sent: started,
+            ttl: membership.ttl,
+        };
+        let terms = Terms {
+            grant_info: GrantInfo {
+                mode: handoff.mode,
+                token: membership.token,
+                founder: membership.founder,
+            },
+            others: membership.holds.saturating_sub(1),
+            ttl: claim.ttl,
+            max_hold,
+            not_after: Moment::NEVER,
+            min_hold_end: started,
+            manual: false,
+            renew_every: inner.options.renew_every,
+            reentrant: false,
+            attempt_in_flight: false,
+            holding: inner.metrics.of(&claim.key).holding(started),
+        };
+        let held = inner.register(claim.clone(), granted, terms, Phase::Draining)?;
+        held.set_release_request(membership.revocation);
+        let waited = inner.clock.now().since(started);
+        let mut guard = LockGuard::new(inner.clone(), held, inner.options.wait, waited, 2);
+        if let Some(mode) = handoff.downgrade_to.filter(|mode| !mode.is_exclusive()) {
+            guard.shared = mode;
+        }
+        Ok(guard)
+    }
+}
+
+impl Handoff {
+    /// Renews the hold, and checks that it is the one that was detached.
+    async fn renew_and_check(&self, inner: &Inner) -> Result<SharedRenewal, StoreError> {
+        let (claim, store) = (&self.claim, &inner.store);
+        if !self.mode.is_exclusive() {
+            let claims = [(claim.clone(), self.mode)];
+            let renewal = async { store.renew_shared(&claims).await.remove(0) };
+            return inner.send(renewal).await;
+        }
+        let (ttl, revocation) = match inner.send(store.renew(claim)).await? {
+            Renewal::Renewed { ttl, revocation } => (ttl, revocation),
+            Renewal::Gone { taken_over } => return Ok(SharedRenewal::Gone { taken_over }),
+        };
+        let info = inner.send(store.inspect(&claim.key)).await?;
+        let holder = info.and_then(|info| info.holder);
+        let holds = match holder.filter(|holder| holder.token == self.token) {
+            Some(holder) if holder.owner == claim.owner => Some(holder.holds),
+            // An owner that also has a shared hold may be stored as a group.
+            Some(holder) if holder.owner == OwnerId::GROUP => {
+                let members = inner.send(store.inspect_group(&claim.key)).await?.members;
+                let own = members.iter().find(|member| member.owner == claim.owner);
+                own.map(|member| member.holds)
+            }
+            _ => None,
+        };
+        Ok(match holds {
+            Some(holds) => SharedRenewal::Renewed(Membership {
+                revocation,
+                ..Membership::new(ttl, holds, self.token, claim.owner)
+            }),
+            None => SharedRenewal::Gone { taken_over: true },
+        })
+    }
+}

@@ -1,0 +1,581 @@
+//! The guard of a lock.
+
+pub(crate) mod fence;
+pub(crate) mod handoff;
+
+use std::{
+    fmt,
+    future::Future,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use crate::{
+    Error, FencingToken, Handoff, LockKey, LostReason, Mode, Moment, OwnerId, Release, Result,
+    RunError, StoreError, Wait,
+    acquire::run::{Guards, supervise},
+    client::Inner,
+    types::ttl,
+    watchdog::{Withdrawal, held::Held},
+};
+
+/// A held lock, which is released when the guard is dropped.
+///
+/// The client renews the lease in the background. Unlike a local mutex, the lock can be lost while
+/// the guard exists, for example if the store is unreachable for a whole TTL. Use
+/// [`run`](Self::run) or [`lost`](Self::lost) to stop working when that happens, and send the
+/// [`ticket`](Self::ticket) with every write so that the resource can reject stale ones.
+///
+/// # Dropping
+///
+/// Dropping the guard releases the lock in the background, whereas [`release`](Self::release) waits
+/// for the result. You can drop a guard on any thread, inside or outside a runtime.
+///
+/// Dropping the last clone of a client, or a guard that outlives it, blocks for up to 1 s until
+/// pending releases are sent, so a program can safely return from `main`. If destructors do not run
+/// (`std::process::exit`, an abort, a client in a `static`), the lock stays held until its lease
+/// expires. Call [`release`](Self::release) or
+/// [`LockClient::shutdown`](crate::LockClient::shutdown) first.
+///
+/// A leaked guard (`mem::forget`) is renewed until its `max_hold` elapses or the process exits. In
+/// a forked child, an inherited guard is lost and releases nothing.
+///
+/// # Examples
+///
+/// ## Holding a lock
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// let guard = locks.acquire("orders/42").await?;
+/// println!("{} holds {} with token {}", guard.owner(), guard.key(), guard.token());
+/// println!("acquired in {:?} and {} attempts", guard.waited(), guard.attempts());
+///
+/// assert!(guard.is_held());
+/// assert!(guard.valid_for() <= guard.ttl());
+/// guard.release().await?;
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// ## Reacting to lock loss
+///
+/// A leader can step down while its lease is still valid, or work until the lock is lost:
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+/// # async fn lead() {}
+/// let guard = locks.acquire("leader").await?;
+/// tokio::select! {
+///     biased;
+///     () = guard.expiring() => eprintln!("renewals are failing; stepping down"),
+///     () = lead() => {}
+/// }
+///
+/// tokio::select! {
+///     biased;
+///     reason = guard.lost() => eprintln!("no longer the leader: {reason}"),
+///     () = lead() => {}
+/// }
+///
+/// // `run` also checks the local deadline before every poll of the work.
+/// guard.run(lead()).await?;
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[must_use = "dropping the guard releases the lock"]
+pub struct LockGuard {
+    inner: Arc<Inner>,
+    held: Arc<Held>,
+    /// How long its acquisition could wait; an upgrade may wait as long.
+    pub(crate) wait: Wait,
+    /// The mode after a downgrade.
+    pub(crate) shared: Mode,
+    waited: Duration,
+    attempts: u32,
+    /// Whether `min_hold` applies: not in a set that is still incomplete.
+    pub(crate) keeps_min_hold: bool,
+    /// Whether it has given up its hold.
+    left: bool,
+}
+
+impl LockGuard {
+    pub(crate) fn new(
+        inner: Arc<Inner>,
+        held: Arc<Held>,
+        wait: Wait,
+        waited: Duration,
+        attempts: u32,
+    ) -> Self {
+        Self {
+            inner,
+            shared: Mode::READ,
+            held,
+            wait,
+            waited,
+            attempts,
+            keeps_min_hold: true,
+            left: false,
+        }
+    }
+
+    pub(crate) fn inner(&self) -> &Arc<Inner> {
+        &self.inner
+    }
+
+    pub(crate) fn held(&self) -> &Arc<Held> {
+        &self.held
+    }
+
+    /// Returns the fencing token, which is larger than that of every earlier grant of this key.
+    ///
+    /// Send it, or the whole [`ticket`](Self::ticket), with every write. See
+    /// [Holding a lock](Self#holding-a-lock) for an example.
+    pub fn token(&self) -> FencingToken {
+        self.held.token()
+    }
+
+    /// Returns the lock's key.
+    ///
+    /// See [Holding a lock](Self#holding-a-lock) for an example.
+    pub fn key(&self) -> &LockKey {
+        &self.held.claim.key
+    }
+
+    /// Returns the ID of the owner that holds the lock.
+    ///
+    /// See [Holding a lock](Self#holding-a-lock) for an example.
+    pub fn owner(&self) -> OwnerId {
+        self.held.claim.owner
+    }
+
+    /// Returns the owner's hold count.
+    ///
+    /// This counts the owner's guards in this client, plus the holds it had elsewhere when this
+    /// client acquired the lock. See [`Owner`](crate::Owner) for an example.
+    pub fn holds(&self) -> u32 {
+        let here = self.held.guards.load(Ordering::Relaxed);
+        here.saturating_add(self.held.others)
+    }
+
+    /// Returns the TTL that the store last granted, which may be longer than requested.
+    ///
+    /// See [Holding a lock](Self#holding-a-lock) for an example.
+    pub fn ttl(&self) -> Duration {
+        self.held.ttl()
+    }
+
+    /// Returns how long the acquisition took.
+    ///
+    /// See [Holding a lock](Self#holding-a-lock) for an example.
+    pub fn waited(&self) -> Duration {
+        self.waited
+    }
+
+    /// Returns how many requests the acquisition took, which is 0 if it was reentrant within this
+    /// client.
+    ///
+    /// See [Holding a lock](Self#holding-a-lock) for an example.
+    pub fn attempts(&self) -> u32 {
+        self.attempts
+    }
+
+    /// Returns whether the lock is still held, according to the local deadline and the last
+    /// renewal.
+    ///
+    /// This sends no request, so a force-release shows only after the next renewal. Once it returns
+    /// `false`, it never returns `true` again. See [Holding a lock](Self#holding-a-lock) for an
+    /// example.
+    pub fn is_held(&self) -> bool {
+        self.lost_reason().is_none()
+    }
+
+    /// Returns the time left until the local deadline, or zero if the lock is lost.
+    ///
+    /// Each renewal extends the deadline. See [Holding a lock](Self#holding-a-lock) for an example.
+    pub fn valid_for(&self) -> Duration {
+        if self.is_held() {
+            self.held.lease.valid_for(self.inner.clock.now())
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    pub(crate) fn lost_reason(&self) -> Option<LostReason> {
+        self.lost_by(self.inner.clock.now())
+    }
+
+    fn lost_by(&self, now: Moment) -> Option<LostReason> {
+        if self.inner.is_forked() {
+            return Some(LostReason::Closed);
+        }
+        self.held.check_lost(now)
+    }
+
+    pub(crate) fn lost_error(&self, reason: LostReason) -> Error {
+        let key = self.key().clone();
+        Error::Lost { key, reason }
+    }
+
+    /// Waits until the lock is lost, and returns the reason.
+    ///
+    /// This completes by the local deadline regardless of the network, and therefore before the
+    /// store expires the lease. See [Reacting to lock loss](Self#reacting-to-lock-loss) for an
+    /// example.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn lost(&self) -> LostReason {
+        match self.lost_reason() {
+            Some(reason) => reason,
+            None => self.held.lost(&*self.inner.clock).await,
+        }
+    }
+
+    /// Waits until the lock is about to be lost: a third of the TTL before the local deadline or
+    /// the end of `max_hold`.
+    ///
+    /// It completes immediately if the lock is already lost. With automatic renewal, an approaching
+    /// deadline means that renewals have failed for a third of the TTL. If a later one succeeds,
+    /// you can call this again to wait for the next warning. See
+    /// [Reacting to lock loss](Self#reacting-to-lock-loss) for an example.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn expiring(&self) {
+        loop {
+            let changed = self.held.changed.notified();
+            if !self.is_held() || self.held.expiring_at() <= self.inner.clock.now() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Waits for a [release request](crate::LockClient::request_release), and returns its reason.
+    ///
+    /// The lock stays held and is still renewed; the holder decides whether to finish early. The
+    /// request arrives with the next renewal: within a third of the TTL by default, or with the
+    /// next [`renew`](Self::renew) if renewal is manual. Without a request this never completes,
+    /// even if the lock is [lost](Self::lost).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::{sync::Arc, time::Duration};
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let guard = locks.lock("reindex").ttl(Duration::from_secs(1)).await?;
+    /// assert_eq!(guard.release_requested(), None);
+    ///
+    /// // In another process:
+    /// locks.request_release("reindex", "deploying a new version").await?;
+    ///
+    /// assert_eq!(guard.release_request().await, "deploying a new version");
+    /// guard.release().await?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn release_request(&self) -> &str {
+        loop {
+            let changed = self.held.changed.notified();
+            if let Some(reason) = self.release_requested() {
+                return reason;
+            }
+            changed.await;
+        }
+    }
+
+    /// Deprecated alias of [`release_request`](Self::release_request).
+    #[deprecated(note = "use `release_request`")]
+    pub async fn revocation(&self) -> &str {
+        self.release_request().await
+    }
+
+    /// Returns the reason for a release request if one has arrived, without contacting the store.
+    ///
+    /// See [`release_request`](Self::release_request) for an example.
+    pub fn release_requested(&self) -> Option<&str> {
+        self.held.release_request.get().map(AsRef::as_ref)
+    }
+
+    /// Renews the lease now for `ttl`, which later automatic renewals also use.
+    ///
+    /// A renewal never shortens the lease, and a failed one leaves it unchanged. The call returns
+    /// by the local deadline.
+    ///
+    /// # Examples
+    ///
+    /// Renew manually to hold a lock only while the work makes progress:
+    ///
+    /// ```
+    /// # use std::{sync::Arc, time::Duration};
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let guard = locks.lock("import").ttl(Duration::from_secs(10)).manual_renewal().await?;
+    /// for batch in 0..3 {
+    ///     println!("importing batch {batch}");
+    ///     guard.renew(Duration::from_secs(10)).await?;
+    /// }
+    ///
+    /// // The last step needs more time.
+    /// guard.ensure(Duration::from_secs(60)).await?;
+    /// assert!(guard.valid_for() > Duration::from_secs(50));
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::InvalidConfig`] if `ttl` is zero or exceeds the store's maximum.
+    /// * [`Error::Lost`] if the lock is lost.
+    /// * [`Error::Store`] if the store fails. The lock stays held until its local deadline.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the store may have extended the lease, but the local deadline is
+    /// unchanged.
+    pub async fn renew(&self, ttl: Duration) -> Result<()> {
+        let ttl = ttl::checked(ttl)?;
+        self.inner.check_ttl(ttl)?;
+        if let Some(reason) = self.lost_reason() {
+            return Err(self.lost_error(reason));
+        }
+        let failure = self.inner.renew(&self.held, ttl).await.err();
+        match (self.lost_reason(), failure) {
+            (Some(reason), _) => Err(self.lost_error(reason)),
+            (None, Some(why)) => Err(Error::store("renew", self.key(), why)),
+            (None, None) => Ok(()),
+        }
+    }
+
+    /// Ensures that the lease is valid for at least `min`, renewing it if necessary.
+    ///
+    /// Call this before a step that cannot be interrupted. See [`renew`](Self::renew) for an
+    /// example.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`renew`](Self::renew). Also returns [`Error::InvalidConfig`] if `max_hold` leaves
+    /// less than `min`.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`renew`](Self::renew).
+    pub async fn ensure(&self, min: Duration) -> Result<()> {
+        if self.valid_for() >= min && self.is_held() {
+            return Ok(());
+        }
+        let with_margin = min.saturating_add(min / 50 + Duration::from_millis(10));
+        let asked = self.held.claim().ttl.as_duration();
+        self.renew(with_margin.max(self.ttl()).max(asked)).await?;
+        if self.valid_for() >= min {
+            return Ok(());
+        }
+        let left = self.held.max_hold_end.since(self.inner.clock.now());
+        if left < min {
+            return Err(Error::InvalidConfig {
+                what: format!("max_hold leaves {left:?}, less than the {min:?} requested"),
+            });
+        }
+        Err(Error::store(
+            "renew",
+            self.key(),
+            StoreError::transient(format!(
+                "the reply arrived too late to leave {min:?} on the lease"
+            )),
+        ))
+    }
+
+    /// Runs `work`, and cancels it if the lock is lost. Does not release the lock.
+    ///
+    /// The work is never polled after a loss, but a step that blocks its thread cannot be
+    /// interrupted. It runs in the `tracing` span `work`, which records the key, owner and token.
+    /// See [Reacting to lock loss](Self#reacting-to-lock-loss) for an example.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RunError::Lost`] if the lock is lost, with the work's result if it finished
+    /// anyway.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops the work.
+    pub async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, RunError<T>> {
+        supervise(self.as_slice(), work).await
+    }
+
+    /// Releases the lock, and reports whether it was held to the end.
+    ///
+    /// For a reentrant lock, this decrements the hold count. If
+    /// [`min_hold`](crate::Acquire::min_hold) has not elapsed, the call returns immediately and the
+    /// lock is released later. No renewal starts after the release, and one in flight does not
+    /// delay it.
+    ///
+    /// See [Holding a lock](Self#holding-a-lock) for an example.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::Lost`] if the lock was lost before the release.
+    /// * [`Error::Store`] if the store did not confirm the release. After a transient failure, the
+    ///   client retries in the background until the lease would have expired.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the lock is released in the background.
+    pub async fn release(mut self) -> Result<()> {
+        let now = self.inner.clock.now();
+        let lost = self.lost_by(now);
+        let leaving = self.leave(now);
+        if let Some(reason) = lost {
+            return Err(self.lost_error(reason)); // `leaving` releases what the store may still have
+        }
+        let Some(leaving) = leaving else {
+            return Ok(()); // another guard of the same owner keeps the lock
+        };
+        if leaving.min_hold_end.is_some() {
+            return Ok(());
+        }
+        let now = || self.inner.clock.now();
+        match leaving.release().await {
+            Ok(Release::Released { .. }) => Ok(()),
+            Ok(_) => Err(self.lost_error(self.held.gone(false, now()))),
+            Err(why) => Err(match self.held.check_lost(now()) {
+                Some(reason) => self.lost_error(reason),
+                None => Error::store("release", self.key(), why),
+            }),
+        }
+    }
+
+    /// Stops renewing the lock without releasing it, so that another process can take it over.
+    ///
+    /// The other process must pass the result to [`LockClient::attach`](crate::LockClient::attach)
+    /// before the lease expires. See [`Handoff`] for an example.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::Lost`] if the lock is lost.
+    /// * [`Error::InvalidConfig`] if the owner has other guards for this lock in this client. This
+    ///   guard is dropped, and the others keep the lock.
+    pub fn detach(mut self) -> Result<Handoff> {
+        if let Some(reason) = self.lost_reason() {
+            return Err(self.lost_error(reason));
+        }
+        let holds = self.held.guards.load(Ordering::Relaxed);
+        if holds > 1 {
+            return Err(Error::InvalidConfig {
+                what: format!(
+                    "the owner has {holds} guards in this client; detach requires exactly one"
+                ),
+            });
+        }
+        if let Some(mut leaving) = self.leave(self.inner.clock.now()) {
+            leaving.sends = false;
+        }
+        Ok(Handoff {
+            claim: self.held.claim(),
+            token: self.token(),
+            mode: self.held.mode(),
+            downgrade_to: Some(self.shared).filter(|mode| *mode != Mode::READ),
+        })
+    }
+
+    /// Gives up this guard's hold, once; `Some` if it was the owner's last guard here.
+    fn leave(&mut self, now: Moment) -> Option<Leaving> {
+        if self.left || self.inner.is_forked() {
+            return None;
+        }
+        self.left = true;
+        if !self.inner.reentry.leave(&self.held) {
+            return None;
+        }
+        self.inner.watchdog.forget(self.held.id);
+        self.held.holding.ended(now);
+        Some(Leaving {
+            sends: self.held.take_release(),
+            min_hold_end: Some(self.held.min_hold_end)
+                .filter(|until| self.keeps_min_hold && *until > now),
+            inner: self.inner.clone(),
+            held: self.held.clone(),
+        })
+    }
+}
+
+impl Drop for LockGuard {
+    fn drop(&mut self) {
+        if !self.left {
+            self.leave(self.inner.clock.now());
+        }
+    }
+}
+
+impl fmt::Debug for LockGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockGuard")
+            .field("key", self.key())
+            .field("owner", &self.owner())
+            .field("token", &self.token())
+            .field("valid_for", &self.valid_for())
+            .finish_non_exhaustive()
+    }
+}
+
+/// A lock whose last guard in this process is gone. When this is dropped, the watchdog sends the
+/// release if that is still to do.
+struct Leaving {
+    inner: Arc<Inner>,
+    held: Arc<Held>,
+    /// Whether a release still has to be sent.
+    sends: bool,
+    /// When to send it, if not now.
+    min_hold_end: Option<Moment>,
+}
+
+impl Leaving {
+    /// Releases the lock. A renewal in flight does no harm: it never re-creates a hold.
+    async fn release(mut self) -> Result<Release, StoreError> {
+        if !self.sends {
+            return Ok(Release::NotHeld);
+        }
+        let (inner, held) = (&self.inner, &self.held);
+        let answer = inner.release(held).await;
+        self.sends = answer.as_ref().is_err_and(StoreError::is_transient);
+        tracing::debug!(key = %held.claim.key, token = %held.token(), owner = %held.claim.owner, ?answer, "lock released");
+        answer
+    }
+}
+
+impl Drop for Leaving {
+    fn drop(&mut self) {
+        let (inner, held) = (&self.inner, &self.held);
+        if !held.attempt_in_flight && !self.sends {
+            return;
+        }
+        let now = inner.clock.now();
+        let claim = held.claim.clone();
+        let withdrawal = if held.attempt_in_flight {
+            Withdrawal::uncertain(claim, now, inner.options.operation_timeout)
+        } else {
+            let end = now + held.lease.valid_for(now);
+            Withdrawal::of_guard(claim, now, end)
+        };
+        let withdrawal = withdrawal.in_mode(held.mode());
+        inner.watchdog.withdraw(match self.min_hold_end {
+            Some(until) => withdrawal.not_before(until),
+            None => withdrawal,
+        });
+    }
+}

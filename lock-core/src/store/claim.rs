@@ -1,0 +1,123 @@
+//! The lock request that a store's operations receive.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Error, HoldId, LockKey, OwnerId, Ttl, types::key::check_text};
+
+/// A lock request: the key, owner and TTL of one acquisition.
+///
+/// The client creates it before the first attempt and reuses its IDs, which makes retries
+/// idempotent. Deserialization validates its fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// The lock's key.
+    pub key: LockKey,
+    /// The owner, which can reacquire the lock.
+    pub owner: OwnerId,
+    /// The ID of this acquisition.
+    pub hold: HoldId,
+    /// The TTL of the lease, serialized in milliseconds.
+    pub ttl: Ttl,
+    /// Whether the request joins the queue if the lock is busy.
+    pub queue: bool,
+    /// The requesting process, for operators who inspect the lock.
+    pub asker: Arc<Asker>,
+}
+
+/// The label, host and process ID behind a lock request.
+///
+/// It is shown to operators and never affects locking.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "RawAsker")]
+pub struct Asker {
+    label: Option<String>,
+    host: String,
+    pid: u32,
+}
+
+impl Asker {
+    /// Describes the current process, with an optional label.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] unless the label is 1 to 255 bytes without control
+    /// characters.
+    pub fn this_process(label: Option<&str>) -> Result<Self, Error> {
+        Self::new(label.map(str::to_owned), host_name(), std::process::id())
+    }
+
+    /// Creates an `Asker` from its parts, for example when a store reads one back.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] unless the label and the host are each 1 to 255 bytes
+    /// without control characters.
+    pub fn new(label: Option<String>, host: String, pid: u32) -> Result<Self, Error> {
+        for (name, text) in [("label", label.as_ref()), ("host name", Some(&host))] {
+            if let Some(text) = text {
+                check_text(text).map_err(|why| Error::InvalidConfig {
+                    what: format!("the {name} cannot be used: {why}"),
+                })?;
+            }
+        }
+        Ok(Self { label, host, pid })
+    }
+
+    /// Returns the label that the application set, if any.
+    pub fn label(&self) -> Option<&str> {
+        self.label.as_deref()
+    }
+
+    /// Returns the host name.
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    /// Returns the process ID on that host.
+    pub fn pid(&self) -> u32 {
+        self.pid
+    }
+}
+
+impl std::fmt::Display for Asker {
+    /// `label (host, pid 42)`, or `host, pid 42` without a label.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.label {
+            Some(label) => write!(f, "{label} ({}, pid {})", self.host, self.pid),
+            None => write!(f, "{}, pid {}", self.host, self.pid),
+        }
+    }
+}
+
+fn host_name() -> String {
+    #[cfg(unix)]
+    let system = rustix::system::uname();
+    #[cfg(unix)]
+    let name = system.nodename().to_string_lossy();
+    #[cfg(not(unix))]
+    let name = gethostname::gethostname();
+    #[cfg(not(unix))]
+    let name = name.to_string_lossy();
+    let mut name = name.replace(char::is_control, "");
+    name.truncate(name.floor_char_boundary(LockKey::MAX_LEN));
+    if name.is_empty() {
+        name.push_str("localhost");
+    }
+    name
+}
+
+#[derive(Deserialize)]
+struct RawAsker {
+    label: Option<String>,
+    host: String,
+    pid: u32,
+}
+
+impl TryFrom<RawAsker> for Asker {
+    type Error = Error;
+    fn try_from(raw: RawAsker) -> Result<Self, Error> {
+        Self::new(raw.label, raw.host, raw.pid)
+    }
+}

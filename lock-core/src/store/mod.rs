@@ -1,0 +1,246 @@
+//! The interface that stores implement.
+//!
+//! A store implements [`DistributedLock`] with the types in this module, along with some that
+//! applications also use, such as [`LockKey`] and [`StoreError`].
+//!
+//! ```
+//! use lock_core::{LockKey, OwnerId, Ttl, store::{Claim, HoldId}};
+//!
+//! /// The columns that store a lock request.
+//! fn row_of(claim: &Claim) -> (&LockKey, OwnerId, HoldId, Ttl) {
+//!     (&claim.key, claim.owner, claim.hold, claim.ttl)
+//! }
+//! ```
+
+pub(crate) mod answer;
+pub(crate) mod capabilities;
+pub(crate) mod claim;
+pub(crate) mod decorator;
+pub(crate) mod finding;
+
+use std::{fmt, num::NonZeroU32, sync::Arc};
+
+#[doc(no_inline)]
+pub use async_trait::async_trait;
+
+use crate::{
+    Busy, Capabilities, FencingToken, Finding, GroupInfo, LockInfo, LockKey, LockPage, Mode,
+    OwnerId, Page, StoreError, StoreErrorKind,
+};
+
+pub use crate::{
+    store::{
+        answer::{Attempt, Grant, Membership, Release, Renewal, SharedAttempt, SharedRenewal},
+        claim::Claim,
+        decorator::{Decorated, Decorator},
+    },
+    types::{id::HoldId, mode::admitted},
+};
+
+/// A lock store: a small set of atomic operations.
+///
+/// Applications use [`LockClient`](crate::LockClient), which adds waiting, retries, renewal and
+/// cleanup. A store decides only what must be atomic: who holds a lock, until when, with which
+/// token, and who is next. The conformance suite (feature `conformance`) checks that a store
+/// upholds distlock's guarantees. To wrap an existing store, implement [`Decorator`] instead.
+///
+/// # Cancel safety
+///
+/// Every future can be dropped at any await point, although its request may still take effect. A
+/// [`Claim`] makes the request idempotent, so the caller can retry it or undo it with
+/// [`release`](DistributedLock::release).
+///
+/// # Errors
+///
+/// An operation that fails with [`StoreError`] may or may not have taken effect.
+///
+/// # Shared locks
+///
+/// Requests in a [shared mode](Mode::Shared) wait in the same queue as exclusive ones, but use
+/// separate operations. A store without shared locks keeps their default implementations and
+/// reports that in [`Capabilities::sharing`]. Where a single holder is reported, a group appears as
+/// [`OwnerId::GROUP`].
+#[async_trait]
+pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
+    /// Returns the store's features and guarantees under its current setup.
+    fn capabilities(&self) -> Capabilities;
+
+    /// Makes one atomic attempt to acquire the lock exclusively, without waiting.
+    ///
+    /// Repeating a hold returns the same grant and hold count. A new hold by the current owner
+    /// increments the count and keeps the token. In both cases, the lease runs for at least
+    /// [`Grant::ttl`](crate::Grant::ttl) from now and is never shortened. If the lock is busy and
+    /// [`Claim::queue`] is set, the request joins the queue or keeps its position there.
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError>;
+
+    /// Makes one attempt in any mode, without queueing, for a lock that other stores have granted
+    /// with `token`.
+    ///
+    /// The grant gets this token, or a larger one if this store has already issued a larger one. If
+    /// the hold is already granted, its token is raised to `token`, unless the owner has other
+    /// holds.
+    ///
+    /// Only [`Majority`](crate::Majority) needs this. The default implementation fails with
+    /// [`StoreErrorKind::NotSupported`].
+    async fn try_acquire_above(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        token: FencingToken,
+    ) -> Result<SharedAttempt, StoreError> {
+        let _ = (claim, mode, token);
+        Err(StoreError::new(
+            StoreErrorKind::NotSupported,
+            "this store cannot be part of a majority lock",
+        ))
+    }
+
+    /// Extends the lease of a live hold. Never recreates or shortens a lease.
+    ///
+    /// [`Renewal::Gone`] is definitive, whereas an error means that the outcome is unknown.
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError>;
+
+    /// Releases this hold, or cancels the request if it is queued. Other holds are unaffected.
+    ///
+    /// When the owner's hold count reaches zero, the lock is released and the first waiter is
+    /// notified.
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError>;
+
+    /// Waits until a queued request should make another attempt.
+    ///
+    /// This is only a hint: it may complete early, late or never. The caller has its own timer.
+    async fn wait(&self, claim: &Claim, busy: &Busy);
+
+    /// Renews many locks, and returns the results in the order of `claims`.
+    ///
+    /// The default implementation renews them one at a time. Override it if the store can batch
+    /// requests.
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        let mut answers = Vec::with_capacity(claims.len());
+        for claim in claims {
+            answers.push(self.renew(claim).await);
+        }
+        answers
+    }
+
+    /// Returns the lock's holder and waiters, or `None` if it has neither. Does not modify the
+    /// lock.
+    async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError>;
+
+    /// Returns one page of the locks whose keys start with `prefix`. Does not modify them.
+    async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError>;
+
+    /// Force-releases the current grant with all its holds, and returns whether there was one.
+    ///
+    /// With a `token`, only the grant that has this token is released. Later grants still get
+    /// larger tokens.
+    async fn force_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+    ) -> Result<bool, StoreError>;
+
+    /// Records a release request for the lock's holder, and returns whether there was one.
+    ///
+    /// With a `token`, only the holder of that grant is asked. The `reason` is 1 to 255 bytes
+    /// without control characters, and is returned with each renewal. The lease and the queue are
+    /// unaffected.
+    ///
+    /// An owner keeps the first request that it receives. A new grant starts without one, and so
+    /// does an owner that joins a group later.
+    async fn request_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+        reason: &str,
+    ) -> Result<bool, StoreError>;
+
+    /// Checks the store's current setup, and reports its effect on the guarantees.
+    ///
+    /// This is a read-only diagnostic for operators and may take several requests. The default
+    /// implementation derives its findings from [`capabilities`](Self::capabilities).
+    async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
+        Ok(Finding::of_capabilities(&self.capabilities()))
+    }
+
+    /// Makes one atomic attempt to acquire the lock in a shared mode, without waiting.
+    ///
+    /// The request is admitted if it fits alongside the holders and all waiters ahead of it; see
+    /// [`admitted`]. A current holder reacquires the lock immediately if it requests no more than
+    /// it has. Repeating a hold returns the same result; a weaker mode replaces the hold's mode,
+    /// but a stronger one does not.
+    async fn try_acquire_shared(
+        &self,
+        _claim: &Claim,
+        _mode: Mode,
+    ) -> Result<SharedAttempt, StoreError> {
+        Err(cannot_share())
+    }
+
+    /// Extends each member's own lease, and returns the results in the order of `claims`.
+    ///
+    /// A hold in a stronger mode, including an exclusive one, is atomically downgraded to the given
+    /// mode.
+    async fn renew_shared(
+        &self,
+        claims: &[(Claim, Mode)],
+    ) -> Vec<Result<SharedRenewal, StoreError>> {
+        claims.iter().map(|_| Err(cannot_share())).collect()
+    }
+
+    /// Like [`release`](Self::release), for a hold or request that has ever used a shared mode.
+    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.release(claim).await
+    }
+
+    /// Returns all holders and waiters with their modes, and the limit override. Does not modify
+    /// the lock.
+    async fn inspect_group(&self, _key: &LockKey) -> Result<GroupInfo, StoreError> {
+        Err(cannot_share())
+    }
+
+    /// Force-releases all of one owner's holds, and returns whether it had any.
+    ///
+    /// The other members of its group are unaffected.
+    async fn remove_member(&self, _key: &LockKey, _owner: OwnerId) -> Result<bool, StoreError> {
+        Err(cannot_share())
+    }
+
+    /// Overrides the limit of every request for the lock. `None` removes the override.
+    ///
+    /// Waiters that now fit are admitted, and no holder loses the lock.
+    async fn set_limit(
+        &self,
+        _key: &LockKey,
+        _limit: Option<NonZeroU32>,
+    ) -> Result<(), StoreError> {
+        Err(cannot_share())
+    }
+
+    /// Opens another handle to the same store, with separate connections, for use on another
+    /// runtime.
+    ///
+    /// The watchdog uses one so that a busy application cannot starve renewals.
+    async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError>;
+
+    /// Waits until requests start reaching a different server, for example after a failover.
+    ///
+    /// The new server may have missed the latest grants and renewals, so the watchdog renews every
+    /// lock immediately. The default implementation never completes, which is correct for a store
+    /// that cannot lose them.
+    async fn server_changed(&self) {
+        std::future::pending().await
+    }
+
+    /// Stops this handle's background tasks and closes its connections.
+    ///
+    /// Later operations fail with [`StoreErrorKind::Closed`]. Held locks are not released.
+    async fn close(&self) -> Result<(), StoreError>;
+}
+
+pub(crate) fn cannot_share() -> StoreError {
+    StoreError::new(
+        StoreErrorKind::NotSupported,
+        "this store cannot grant a lock in this mode",
+    )
+}

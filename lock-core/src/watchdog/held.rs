@@ -1,0 +1,352 @@
+//! A lock that this process holds; what its guards and the watchdog share.
+
+use std::{
+    ops::Range,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::{
+    Claim, Clock, FencingToken, LostReason, Mode, Moment, OwnerId, Renewal, SharedRenewal,
+    StoreError, Ttl, metrics::Holding, watchdog::lease::Lease,
+};
+
+/// How much earlier than by the client's clock a timer of tokio might fire.
+const ROUNDING: Duration = Duration::from_millis(1);
+
+#[derive(Debug)]
+pub(crate) struct Held {
+    /// Its id in the watchdog.
+    pub(crate) id: u64,
+    pub(crate) claim: Claim,
+    grant_info: Mutex<GrantInfo>,
+    /// Other holds of the same owner at the time of the grant.
+    pub(crate) others: u32,
+    pub(crate) lease: Lease,
+    /// The guards in this process; more than one by re-entry.
+    pub(crate) guards: AtomicU32,
+    /// How many calls of `run` supervise work under it.
+    pub(crate) runs: AtomicU32,
+    /// How many of them are polling their work right now.
+    pub(crate) steps: AtomicU32,
+    /// Whether the last guard or a shutdown has taken responsibility for the release.
+    release_taken: AtomicBool,
+    /// Notified when the lease is about to end or has ended, and when the holder is asked to release.
+    pub(crate) changed: Notify,
+    /// The reason of a release request.
+    pub(crate) release_request: OnceLock<Arc<str>>,
+    /// When `max_hold` is over: the lock is lost then.
+    pub(crate) max_hold_end: Moment,
+    /// When `min_hold` is over: the lock is not released before.
+    pub(crate) min_hold_end: Moment,
+    /// The longest allowed hold. `expiring` returns a third of it before the local deadline, or a third
+    /// of the ttl if that is shorter.
+    max_hold: Duration,
+    pub(crate) manual: bool,
+    renew_every: Option<Duration>,
+    /// Whether the owner may enter it again in this process.
+    pub(crate) reentrant: bool,
+    /// Whether an attempt that was given up may still be applied, even after the release.
+    pub(crate) attempt_in_flight: bool,
+    /// What the next renewal asks for, in milliseconds.
+    next_ttl: AtomicU64,
+    /// What the store granted last, in milliseconds.
+    granted_ttl: AtomicU64,
+    /// Whether the last renewal failed.
+    pub(crate) failing: AtomicBool,
+    pub(crate) holding: Holding,
+}
+
+/// How a lock is held, and its ticket. All members of a group have the same ticket.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct GrantInfo {
+    pub(crate) mode: Mode,
+    pub(crate) token: FencingToken,
+    /// The owner that was granted the token.
+    pub(crate) founder: OwnerId,
+}
+
+/// When a request was sent, and the ttl that was granted to it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeaseStart {
+    pub(crate) sent: Moment,
+    pub(crate) ttl: Ttl,
+}
+
+impl LeaseStart {
+    /// The local deadline, which is before the end of the lease in the store: counted from before
+    /// the request was sent, minus 1 % of the ttl for clocks of different speed, and 2 ms for the
+    /// store's rounding (the margin of the Redlock description).
+    pub(crate) fn deadline(self) -> Moment {
+        let ttl = self.ttl.as_duration();
+        self.sent + ttl.saturating_sub(ttl / 100 + Duration::from_millis(2))
+    }
+}
+
+/// What [`Held::new`] needs besides the claim.
+#[derive(Debug)]
+pub(crate) struct Terms {
+    pub(crate) grant_info: GrantInfo,
+    pub(crate) others: u32,
+    /// What renewals ask for.
+    pub(crate) ttl: Ttl,
+    pub(crate) max_hold: Option<Duration>,
+    /// An end that applies besides `max_hold`.
+    pub(crate) not_after: Moment,
+    pub(crate) min_hold_end: Moment,
+    pub(crate) manual: bool,
+    pub(crate) renew_every: Option<Duration>,
+    pub(crate) reentrant: bool,
+    pub(crate) attempt_in_flight: bool,
+    pub(crate) holding: Holding,
+}
+
+impl Held {
+    pub(crate) fn new(id: u64, claim: Claim, granted: LeaseStart, terms: Terms) -> Self {
+        let max_hold_end = terms
+            .max_hold
+            .map_or(Moment::NEVER, |max| granted.sent + max)
+            .min(terms.not_after);
+        Self {
+            id,
+            grant_info: Mutex::new(terms.grant_info),
+            others: terms.others,
+            lease: Lease::until(granted.deadline().min(max_hold_end)),
+            guards: AtomicU32::new(1),
+            runs: AtomicU32::new(0),
+            steps: AtomicU32::new(0),
+            release_taken: AtomicBool::new(false),
+            changed: Notify::new(),
+            release_request: OnceLock::new(),
+            max_hold_end,
+            min_hold_end: terms.min_hold_end,
+            max_hold: max_hold_end.since(granted.sent),
+            manual: terms.manual,
+            renew_every: terms.renew_every,
+            reentrant: terms.reentrant,
+            attempt_in_flight: terms.attempt_in_flight,
+            next_ttl: AtomicU64::new(terms.ttl.as_millis()),
+            granted_ttl: AtomicU64::new(granted.ttl.as_millis()),
+            failing: AtomicBool::new(false),
+            holding: terms.holding,
+            claim,
+        }
+    }
+
+    /// The claim with the ttl that the next renewal asks for.
+    pub(crate) fn claim(&self) -> Claim {
+        let mut claim = self.claim.clone();
+        if let Ok(ttl) = Ttl::from_millis(self.next_ttl.load(Ordering::Relaxed)) {
+            claim.ttl = ttl;
+        }
+        claim
+    }
+
+    pub(crate) fn grant_info(&self) -> GrantInfo {
+        *self.grant_info.lock()
+    }
+
+    pub(crate) fn mode(&self) -> Mode {
+        self.grant_info().mode
+    }
+
+    pub(crate) fn token(&self) -> FencingToken {
+        self.grant_info().token
+    }
+
+    /// Later renewals ask for the smaller `mode`.
+    pub(crate) fn downgrade(&self, mode: Mode) {
+        self.grant_info.lock().mode = mode;
+    }
+
+    /// Takes the ticket from the answer to a shared renewal: an upgrade by the same owner changes it.
+    pub(crate) fn update_ticket(
+        &self,
+        answer: Result<SharedRenewal, StoreError>,
+    ) -> Result<Renewal, StoreError> {
+        Ok(match answer? {
+            SharedRenewal::Renewed(membership) => {
+                let mut grant_info = self.grant_info.lock();
+                grant_info.token = membership.token;
+                grant_info.founder = membership.founder;
+                Renewal::Renewed {
+                    ttl: membership.ttl,
+                    revocation: membership.revocation,
+                }
+            }
+            SharedRenewal::Gone { taken_over } => Renewal::Gone { taken_over },
+        })
+    }
+
+    /// The ttl that the store granted last.
+    pub(crate) fn ttl(&self) -> Duration {
+        Duration::from_millis(self.granted_ttl.load(Ordering::Relaxed))
+    }
+
+    /// When a renewal is due, counted from a grant of `ttl`: at a random time in this range.
+    pub(crate) fn renewal_due(&self, ttl: Duration) -> Range<Duration> {
+        renewal_due(self.renew_every, ttl)
+    }
+
+    /// Later renewals ask for `ttl`.
+    pub(crate) fn set_ttl(&self, ttl: Ttl) {
+        self.next_ttl.store(ttl.as_millis(), Ordering::Relaxed);
+    }
+
+    /// The store has renewed the lock; `false` if the answer came after the local deadline.
+    pub(crate) fn renewed(&self, now: Moment, granted: LeaseStart) -> bool {
+        let in_time = self
+            .lease
+            .extend(now, granted.deadline().min(self.max_hold_end));
+        if in_time {
+            self.granted_ttl
+                .store(granted.ttl.as_millis(), Ordering::Relaxed);
+            self.failing.store(false, Ordering::Relaxed);
+        }
+        in_time
+    }
+
+    /// Keeps the reason of the first release request, and notifies the holder.
+    pub(crate) fn set_release_request(&self, reason: Option<Arc<str>>) {
+        if let Some(reason) = reason
+            && self.release_request.set(reason.clone()).is_ok()
+        {
+            tracing::info!(key = %self.claim.key, token = %self.token(), %reason, "asked to release the lock");
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// How the lock was lost, if it was. Ends the lease first if its deadline has passed.
+    pub(crate) fn check_lost(&self, now: Moment) -> Option<LostReason> {
+        let reason = self.expiry_reason(now);
+        if self.lease.expire(now, reason) {
+            self.report_loss(reason, now);
+        }
+        self.lease.state().err()
+    }
+
+    /// Returns when the lock is lost. The watchdog announces that, and in case it cannot, this has a timer too.
+    pub(crate) async fn lost(&self, clock: &dyn Clock) -> LostReason {
+        // Outside a runtime there are no timers.
+        let mut has_timer = tokio::runtime::Handle::try_current().is_ok();
+        loop {
+            let changed = self.changed.notified();
+            if let Some(reason) = self.check_lost(clock.now()) {
+                return reason;
+            }
+            let Some(deadline) = self.lease.state().ok().filter(|_| has_timer) else {
+                changed.await;
+                continue;
+            };
+            tokio::select! {
+                () = changed => {}
+                // While tokio's time is paused, every sleep ends early: another one would spin.
+                () = clock.sleep_until(deadline + ROUNDING) => has_timer = clock.now() >= deadline,
+            }
+        }
+    }
+
+    /// Why a lease that has ended by `now` was not renewed.
+    pub(crate) fn expiry_reason(&self, now: Moment) -> LostReason {
+        if now >= self.max_hold_end {
+            LostReason::MaxHold
+        } else if self.failing.load(Ordering::Relaxed) {
+            LostReason::Unreachable
+        } else {
+            LostReason::Expired
+        }
+    }
+
+    /// The store no longer has this hold: ends the lease, and returns how it was lost.
+    ///
+    /// Before the local deadline the lease cannot have ended in the store, so somebody has ended the
+    /// grant.
+    pub(crate) fn gone(&self, taken_over: bool, now: Moment) -> LostReason {
+        let ended = if taken_over {
+            LostReason::TakenOver
+        } else {
+            LostReason::ForceReleased
+        };
+        self.check_lost(now).unwrap_or_else(|| {
+            self.lose(ended, now);
+            self.lease.state().err().unwrap_or(ended)
+        })
+    }
+
+    /// Ends the lease, unless the lock was lost before.
+    pub(crate) fn lose(&self, reason: LostReason, now: Moment) {
+        if self.lease.lose(reason) {
+            self.report_loss(reason, now);
+        }
+    }
+
+    fn report_loss(&self, reason: LostReason, now: Moment) {
+        self.holding.lost(reason, now);
+        if reason == LostReason::Closed {
+            tracing::debug!(key = %self.claim.key, token = %self.token(), "released by the client's shutdown");
+        } else {
+            tracing::warn!(key = %self.claim.key, token = %self.token(), owner = %self.claim.owner, %reason, "lock lost");
+        }
+        self.changed.notify_waiters();
+    }
+
+    /// When `expiring` returns if the lock is not renewed; never once it is lost.
+    pub(crate) fn expiring_at(&self) -> Moment {
+        match self.lease.state() {
+            Ok(deadline) => deadline - self.ttl().min(self.max_hold) / 3,
+            Err(_) => Moment::NEVER,
+        }
+    }
+
+    /// Whether the caller must send the release: the store may still have this hold, and no other caller does.
+    pub(crate) fn take_release(&self) -> bool {
+        let is_gone = matches!(
+            self.lease.state(),
+            Err(LostReason::TakenOver | LostReason::ForceReleased)
+        );
+        !is_gone && !self.release_taken.swap(true, Ordering::SeqCst)
+    }
+
+    pub(crate) fn has_guards(&self) -> bool {
+        self.guards.load(Ordering::SeqCst) > 0
+    }
+
+    /// Whether work under the lock is executing right now.
+    pub(crate) fn is_stepping(&self) -> bool {
+        self.steps.load(Ordering::SeqCst) > 0
+    }
+
+    /// Whether the work of every guard is in `run`, and so takes no step after a loss.
+    pub(crate) fn is_supervised(&self) -> bool {
+        self.runs.load(Ordering::SeqCst) >= self.guards.load(Ordering::SeqCst)
+    }
+}
+
+fn renewal_due(every: Option<Duration>, ttl: Duration) -> Range<Duration> {
+    match every {
+        Some(every) if every < ttl => every - every / 10..every,
+        _ => ttl * 3 / 10..ttl * 11 / 30,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewals_come_at_a_third_of_the_ttl_or_at_the_set_interval() {
+        let seconds = Duration::from_secs;
+        assert_eq!(renewal_due(None, seconds(30)), seconds(9)..seconds(11));
+        let set = renewal_due(Some(seconds(20)), seconds(30));
+        assert_eq!(set, seconds(18)..seconds(20));
+        // An interval as long as the lease would be too late.
+        let short = renewal_due(Some(seconds(20)), seconds(20));
+        assert!(short.end < seconds(10));
+    }
+}

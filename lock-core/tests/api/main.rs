@@ -1,0 +1,11 @@
+//! The public API as an application uses it.
+
+#![allow(clippy::unwrap_used)]
+
+#[path = "../common/mod.rs"]
+mod common;
+mod decorator;
+mod testing;
+mod texts;
+mod types;
+mod usage;

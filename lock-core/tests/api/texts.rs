@@ -1,0 +1,89 @@
+//! The texts for people: errors, findings, and values in a log.
+
+use std::{collections::BTreeSet, error::Error as _, io, process::Command, sync::Arc};
+
+use lock_core::{
+    Asker, Error, FencingToken, Finding, LockClient, LockKey, LostReason, MemoryLock, OwnerId,
+    StoreError, Ttl,
+};
+
+#[test]
+fn an_error_names_the_lock_and_the_reason() {
+    use LostReason::*;
+    let key = LockKey::new("k").unwrap();
+    let reasons = [
+        Expired,
+        TakenOver,
+        ForceReleased,
+        Unreachable,
+        MaxHold,
+        Closed,
+    ];
+    let texts: BTreeSet<_> = reasons
+        .map(|reason| {
+            let key = key.clone();
+            Error::Lost { key, reason }.to_string()
+        })
+        .into();
+    assert_eq!(texts.len(), reasons.len());
+    assert!(texts.contains("lock k is lost: its lease expired"));
+
+    let why = StoreError::transient("no answer").with_source(io::Error::other("reset by peer"));
+    assert_eq!(why.source().unwrap().to_string(), "reset by peer");
+    let debug = format!("{why:?}");
+    for part in ["Transient", "no answer", "reset by peer"] {
+        assert!(debug.contains(part), "{debug}");
+    }
+    let failed = Error::Store {
+        operation: "renew",
+        key: Some(key),
+        source: why,
+    };
+    assert_eq!(failed.to_string(), "cannot renew lock k: no answer");
+}
+
+#[test]
+fn a_finding_says_what_it_means() {
+    let weak = Finding::warning("clock", "it is late", "leases are long");
+    assert_eq!(weak.to_string(), "it is late: leases are long");
+    assert_eq!(
+        Finding::ok("clock", "it is right").to_string(),
+        "it is right"
+    );
+}
+
+#[test]
+fn values_look_like_themselves() {
+    let token = FencingToken::new(42).unwrap();
+    assert_eq!(format!("{token} {token:?}"), "42 42");
+    let key = LockKey::new("a \"b\"").unwrap();
+    assert_eq!(format!("{key} {key:?}"), r#"a "b" "a \"b\"""#);
+    assert_eq!(Ttl::from_millis(1500).unwrap().to_string(), "1.5s");
+    let owner = OwnerId::random();
+    assert_eq!(format!("{owner:?}"), owner.to_string());
+}
+
+/// An operator can find the process that holds a lock.
+#[test]
+fn an_asker_is_this_process_on_this_machine() {
+    let asker = Asker::this_process(Some("shop")).unwrap();
+    assert_eq!(asker.pid(), std::process::id());
+    let text = asker.to_string();
+    assert_eq!(
+        text,
+        format!("shop ({}, pid {})", asker.host(), asker.pid())
+    );
+    if cfg!(unix) {
+        let name = Command::new("uname").arg("-n").output().unwrap().stdout;
+        assert_eq!(asker.host(), String::from_utf8(name).unwrap().trim());
+    }
+}
+
+#[tokio::test]
+async fn a_guard_in_a_log_names_its_lock() {
+    let client = LockClient::new(Arc::new(MemoryLock::new()));
+    let guard = client.acquire("orders/42").await.unwrap();
+    let debug = format!("{guard:?}");
+    assert!(debug.contains("orders/42"), "{debug}");
+    assert!(debug.contains(&guard.token().to_string()), "{debug}");
+}

@@ -1,0 +1,91 @@
+//! What this process remembers of its claims. It saves requests; the keys in the store decide.
+
+use std::{collections::HashMap, time::Duration};
+
+use lock_core::{Clock, Moment, SystemClock};
+use parking_lot::Mutex;
+
+use crate::{
+    lease::pool::Lease,
+    record::{Entry, Id},
+};
+
+/// A claim of this process, and the key that contains its hold: its own key, or that of an earlier hold
+/// of the same owner.
+pub(crate) type LocalClaim = (State, Entry);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum State {
+    /// An attempt is in flight, or its answer was lost.
+    Trying,
+    /// It is in the queue; with its lease if that was certainly alive when the key was read.
+    Queued(Option<Lease>),
+    /// It has the lock.
+    Held,
+}
+
+/// The claims of all handles of a store, and when each was last looked up.
+#[derive(Debug, Default)]
+pub(crate) struct Claims(Mutex<HashMap<Id, (LocalClaim, Moment)>>);
+
+/// The lease of a waiter is no longer kept alive when the waiter was not looked up for so long. The
+/// client of lock-core repeats its attempt every ten seconds.
+pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(15);
+
+impl Claims {
+    pub(crate) fn find(&self, id: &Id) -> Option<LocalClaim> {
+        let mut claims = self.0.lock();
+        let (known, seen) = claims.get_mut(id)?;
+        *seen = SystemClock.now();
+        Some(known.clone())
+    }
+
+    pub(crate) fn set(&self, id: &Id, state: State, mut entry: Entry) {
+        let mut claims = self.0.lock();
+        if let Some(((State::Held, known), _)) = claims.get(id) {
+            entry.has_siblings |= known.has_siblings;
+        }
+        if let Some(((_, known), _)) = claims.get(id)
+            && known.created == entry.created
+        {
+            entry.joined_at = known.joined_at;
+        }
+        claims.insert(id.clone(), ((state, entry), SystemClock.now()));
+    }
+
+    /// Replaces the key of a held claim with a newer read of it, unless the claim was released meanwhile.
+    pub(crate) fn update_held(&self, id: &Id, entry: &Entry) {
+        if let Some(((State::Held, known), _)) = self.0.lock().get_mut(id)
+            && known.modified < entry.modified
+        {
+            *known = Entry {
+                has_siblings: known.has_siblings,
+                ..entry.clone()
+            };
+        }
+    }
+
+    pub(crate) fn forget(&self, id: &Id) -> Option<Entry> {
+        let forgotten = self.0.lock().remove(id);
+        forgotten.map(|((_, entry), _)| entry)
+    }
+
+    /// The leases of the claims that are in the queue, or may be. Forgets claims that are abandoned and
+    /// have no live lease.
+    pub(crate) fn queued(&self, now: Moment, is_alive: impl Fn(i64) -> bool) -> Vec<i64> {
+        let mut claims = self.0.lock();
+        let is_abandoned = |seen| now.since(seen) >= ABANDONED_AFTER;
+        claims.retain(|_, ((_, entry), seen)| !is_abandoned(*seen) || is_alive(entry.lease));
+        let queued = claims
+            .values()
+            .filter(|((state, _), seen)| *state != State::Held && !is_abandoned(*seen));
+        queued.map(|((_, entry), _)| entry.lease).collect()
+    }
+
+    /// Forgets the claims in the queue, and returns their leases.
+    pub(crate) fn take_queued(&self) -> Vec<i64> {
+        let mut claims = self.0.lock();
+        let queued = claims.extract_if(|_, ((state, _), _)| matches!(state, State::Queued(_)));
+        queued.map(|(_, ((_, entry), _))| entry.lease).collect()
+    }
+}

@@ -1,0 +1,225 @@
+//! A handle on the cluster, and the task that keeps leases alive.
+
+pub(crate) mod claims;
+pub(crate) mod last_group;
+pub(crate) mod state;
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Duration,
+};
+
+use lock_core::{Claim, Clock, LockKey, Mode, StoreError, SystemClock, Ttl, backend::KeyBatcher};
+use parking_lot::Mutex;
+use tokio::{
+    sync::oneshot,
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    connection::{Cluster, Connection},
+    error::Failure,
+    handle::state::Shared,
+    health,
+    lease::{
+        pool::{Lease, length_for, ttl_of},
+        requests::{grant, keep_alive, revoke, revoke_all, time_to_live},
+    },
+    ops::{
+        batcher::{Batcher, Transactions},
+        snapshot::Answer,
+    },
+    wait::watch::Wakeup,
+};
+
+/// The remaining time to report for a lease that has ended, but whose keys still exist.
+const ENDED_REMAINING: Duration = Duration::from_millis(200);
+
+#[derive(Debug)]
+pub(crate) struct Handle {
+    pub(crate) connection: Arc<Connection>,
+    pub(crate) batcher: Arc<Batcher>,
+    pub(crate) wakeup: Wakeup,
+    pub(crate) shared: Arc<Shared>,
+    /// The first handle of the store, unless it is this one. It keeps those leases alive that no
+    /// client renews.
+    main: Option<Arc<Handle>>,
+    /// Claims on shared locks, which enter in batches.
+    pub(crate) joining: KeyBatcher<LockKey, (Claim, Mode), Answer>,
+    upkeep: Mutex<Option<(oneshot::Sender<()>, JoinHandle<()>)>>,
+    /// The ttls of leases that `list` has asked for.
+    lengths: Mutex<HashMap<i64, Duration>>,
+    /// The last lease that was logged as overdue.
+    last_overdue: AtomicI64,
+}
+
+impl Handle {
+    pub(crate) async fn open(
+        cluster: Cluster,
+        prefix: &str,
+        lease_pool: usize,
+    ) -> Result<Arc<Self>, StoreError> {
+        let connection = Connection::new(Arc::new(cluster));
+        connection.check_members().await?;
+        let capabilities = health::examine(&connection).await?;
+        let shared = Shared::new(prefix, lease_pool, capabilities);
+        Ok(Self::assemble(connection, Arc::new(shared), None))
+    }
+
+    fn assemble(connection: Connection, shared: Arc<Shared>, main: Option<Arc<Self>>) -> Arc<Self> {
+        let connection = Arc::new(connection);
+        Arc::new(Self {
+            batcher: Arc::new(Batcher::new(Transactions(connection.clone()))),
+            wakeup: Wakeup::new(connection.clone(), shared.names.clone()),
+            connection,
+            shared,
+            main,
+            joining: KeyBatcher::default(),
+            upkeep: Mutex::default(),
+            lengths: Mutex::default(),
+            last_overdue: AtomicI64::default(),
+        })
+    }
+
+    /// Another handle with its own connections.
+    pub(crate) fn another(self: &Arc<Self>) -> Result<Arc<Self>, StoreError> {
+        self.connection.check_open()?;
+        let connection = Connection::new(self.connection.cluster().clone());
+        let main = self.main.as_ref().unwrap_or(self).clone();
+        Ok(Self::assemble(connection, self.shared.clone(), Some(main)))
+    }
+
+    /// A lease of this ttl for a request that puts a key: an unused one if there is one.
+    pub(crate) async fn lease(&self, ttl: Ttl) -> Result<Lease, Failure> {
+        self.connection.check_open()?;
+        self.start_upkeep();
+        let seconds = length_for(ttl.as_millis() / 1000);
+        if let Some(lease) = self.shared.leases.take(seconds) {
+            return Ok(lease);
+        }
+        let lease = grant(&self.connection, seconds).await?;
+        Ok(self.shared.leases.add(lease))
+    }
+
+    /// Starts the task that keeps leases alive, unless it runs. It ends with its runtime.
+    pub(crate) fn start_upkeep(&self) {
+        if let Some(main) = &self.main {
+            return main.start_upkeep();
+        }
+        let mut upkeep = self.upkeep.lock();
+        let is_running = upkeep.as_ref().is_some_and(|(_, task)| !task.is_finished());
+        if !is_running && !self.connection.is_closed() {
+            let (open, closed) = oneshot::channel();
+            let task = keep(self.connection.clone(), self.shared.clone(), closed);
+            *upkeep = Some((open, tokio::spawn(task)));
+        }
+    }
+
+    /// Keeps a lease alive, and returns it as it is now; `None` when it has certainly ended.
+    pub(crate) async fn renew_lease(&self, id: i64) -> Result<Option<Lease>, Failure> {
+        let kept = keep_alive(&self.connection, &self.shared.leases, &[id]).await?;
+        Ok(kept.first().copied().flatten())
+    }
+
+    /// Revokes a lease; etcd deletes its keys.
+    pub(crate) async fn revoke(&self, lease: i64) -> Result<(), StoreError> {
+        self.shared.leases.forget(lease);
+        revoke(&self.connection, lease).await
+    }
+
+    /// How much of the ttl of a lease is left at most.
+    ///
+    /// etcd reports one lease at a time, which is slow for a list of a thousand locks. So with
+    /// `approximate`, it asks once for each lease, and answers with the whole ttl from then on.
+    pub(crate) async fn remaining(&self, lease: i64, approximate: bool) -> Duration {
+        const MOST: usize = 100_000;
+        let ours = self.shared.leases.find(lease);
+        let ours = ours.map(|ours| ours.remaining(SystemClock.now()));
+        let known = || {
+            self.lengths
+                .lock()
+                .get(&lease)
+                .copied()
+                .filter(|_| approximate)
+        };
+        if let Some(left) = ours.filter(|left| !left.is_zero()).or_else(known) {
+            return left;
+        }
+        let answer = time_to_live(&self.connection, lease).await.ok();
+        if let Some(answer) = &answer
+            && let Some(finding) = health::overdue(answer.ttl())
+            && self.last_overdue.swap(lease, Ordering::Relaxed) != lease
+        {
+            tracing::warn!(lease, "{finding}");
+        }
+        let Some(answer) = answer.filter(|answer| answer.ttl() >= 0) else {
+            return ENDED_REMAINING;
+        };
+        let whole = Duration::from_secs(ttl_of(answer.granted_ttl() as u64).max(1));
+        let mut lengths = self.lengths.lock();
+        if lengths.len() >= MOST {
+            lengths.clear();
+        }
+        lengths.insert(lease, whole);
+        // The server rounds it down to whole seconds.
+        whole.min(Duration::from_secs(answer.ttl() as u64 + 1))
+    }
+
+    /// Ends the background tasks and revokes unused leases. Locks stay held.
+    pub(crate) async fn close(&self) {
+        self.wakeup.close();
+        let upkeep = self.upkeep.lock().take();
+        let revoked = async {
+            if let Some((open, task)) = upkeep {
+                drop(open);
+                // It may have ended with its runtime.
+                task.await.ok();
+            }
+            let left = if self.main.is_none() {
+                self.shared.close()
+            } else {
+                self.shared.leases.take_ended()
+            };
+            revoke_all(&self.connection, left).await;
+        };
+        let limit = self.connection.cluster().operation_timeout();
+        if timeout(limit, revoked).await.is_err() {
+            tracing::debug!("some leases were not revoked; they will expire");
+        }
+        self.connection.close();
+    }
+}
+
+/// Keeps those leases alive that no client renews: of waiters, and in the pool. Revokes leases that are
+/// no longer needed; all of them when the handle is closed or dropped.
+async fn keep(connection: Arc<Connection>, shared: Arc<Shared>, mut closed: oneshot::Receiver<()>) {
+    // No lease is due before a third of its length has passed.
+    let pause = shared.capabilities.min_ttl.as_duration() / 6;
+    let renew = async {
+        loop {
+            let now = SystemClock.now();
+            let is_alive = |lease| shared.leases.find(lease).is_some();
+            let due = shared.leases.due(now, &shared.claims.queued(now, is_alive));
+            if let Err(why) = keep_alive(&connection, &shared.leases, &due).await {
+                tracing::debug!(why = %why.error, "some leases could not be kept alive");
+            }
+            sleep(pause).await;
+        }
+    };
+    // Concurrently with the renewals: revoking many leases can take longer than a waiter's lease lasts.
+    let revoke = async {
+        while timeout(pause, &mut closed).await.is_err() {
+            revoke_all(&connection, shared.leases.take_ended()).await;
+        }
+        revoke_all(&connection, shared.close()).await;
+    };
+    tokio::select! {
+        () = renew => {}
+        () = revoke => {}
+    }
+}

@@ -1,0 +1,46 @@
+//! The state that all handles of a store share.
+
+use lock_core::{Capabilities, Ttl};
+
+use crate::{
+    handle::{claims::Claims, last_group::LastGroup},
+    lease::pool::Leases,
+    record::Names,
+};
+
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) names: Names,
+    pub(crate) leases: Leases,
+    pub(crate) claims: Claims,
+    pub(crate) last_group: LastGroup,
+    pub(crate) capabilities: Capabilities,
+}
+
+impl Shared {
+    pub(crate) fn new(prefix: &str, lease_pool: usize, capabilities: Capabilities) -> Self {
+        Self {
+            names: Names::new(prefix),
+            leases: Leases::new(lease_pool),
+            claims: Claims::default(),
+            last_group: LastGroup::default(),
+            capabilities,
+        }
+    }
+
+    /// The ttl to grant for a requested one: in whole seconds, and at least the server's minimum.
+    pub(crate) fn granted(&self, ttl: Ttl) -> Ttl {
+        let seconds = ttl.as_millis().div_ceil(1000);
+        let whole = Ttl::from_millis(seconds * 1000).unwrap_or(Ttl::MAX);
+        whole.max(self.capabilities.min_ttl)
+    }
+
+    /// Forgets the waiters, and stops keeping unused leases. Returns the leases to revoke.
+    pub(crate) fn close(&self) -> Vec<i64> {
+        for lease in self.claims.take_queued() {
+            self.leases.end(lease);
+        }
+        self.leases.close();
+        self.leases.take_ended()
+    }
+}

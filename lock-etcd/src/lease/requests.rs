@@ -1,0 +1,173 @@
+//! The requests for leases: grant, keep alive, revoke.
+
+use std::{iter, sync::Arc};
+
+use etcd_client::{Error, LeaseGrantOptions};
+use futures_util::{
+    future::try_join_all,
+    stream::{self, StreamExt},
+};
+use lock_core::{Clock, HoldId, Moment, StoreError, SystemClock, Ttl};
+
+use crate::{
+    connection::{Connection, Link},
+    error::{Failure, Recovery},
+    lease::pool::{Lease, Leases},
+    ops::statements::term,
+};
+
+/// An id for a new lease. Like a hold id, it comes from the operating system at every call, so that a
+/// forked process does not repeat it: two processes with the same lease would end each other's locks.
+fn new_id() -> i64 {
+    HoldId::random().as_u128() as i64 & i64::MAX
+}
+
+/// Creates a lease. The client chooses its id, so that a repeated request creates no second one.
+pub(crate) async fn grant(connection: &Connection, seconds: u64) -> Result<Lease, Failure> {
+    let id = new_id();
+    let renewed = SystemClock.now();
+    let granted = connection.call(|link| {
+        let mut client = link.client.lease_client();
+        let options = LeaseGrantOptions::new().with_id(id);
+        let ttl = i64::try_from(seconds).unwrap_or(i64::MAX);
+        async move { client.grant(ttl, Some(options)).await }
+    });
+    let (seconds, term) = match granted.await {
+        Ok(granted) => (granted.ttl().max(0) as u64, term(granted.header())),
+        // An earlier copy of the request, which was not answered, has created it.
+        Err(failure) if failure.error.to_string().contains("lease already exists") => (seconds, 0),
+        Err(failure) => return Err(failure),
+    };
+    Ok(Lease::new(id, seconds, renewed, term))
+}
+
+pub(crate) async fn time_to_live(
+    connection: &Connection,
+    lease: i64,
+) -> Result<etcd_client::LeaseTimeToLiveResponse, Failure> {
+    let asked = connection.call(|link| {
+        let mut client = link.client.lease_client();
+        async move { client.time_to_live(lease, None).await }
+    });
+    asked.await
+}
+
+/// How many leases share a stream of keep-alives. The server answers them one after the other, and a
+/// follower forwards each to the leader.
+const PER_STREAM: usize = 50;
+
+/// Keeps leases alive and updates [`Leases`]. Returns each lease as it is now, in order; `None` for one
+/// that has certainly ended.
+pub(crate) async fn keep_alive(
+    connection: &Connection,
+    leases: &Leases,
+    ids: &[i64],
+) -> Result<Vec<Option<Lease>>, Failure> {
+    let renewed = ids.chunks(PER_STREAM).map(async |ids| {
+        let sent = SystemClock.now();
+        let kept = connection.call(|link| renew(link.clone(), ids.to_vec(), sent));
+        let kept = kept.await?;
+        for (id, lease) in iter::zip(ids, &kept) {
+            leases.renewed(*id, *lease);
+        }
+        Ok::<_, Failure>(kept)
+    });
+    Ok(try_join_all(renewed).await?.concat())
+}
+
+/// Sends keep-alives over an idle stream of the connection, or a new one. The server answers in the
+/// order of the requests.
+async fn renew(link: Arc<Link>, ids: Vec<i64>, sent: Moment) -> Result<Vec<Option<Lease>>, Error> {
+    let mut stream = link.keepers.lock().pop();
+    let mut kept = Vec::with_capacity(ids.len());
+    while stream.is_none() && kept.len() < ids.len() {
+        match link.client.lease_client().keep_alive(ids[kept.len()]).await {
+            // The client library hides the first answer, so the first lease is sent again.
+            Ok(opened) => stream = Some(opened),
+            Err(Error::LeaseKeepAliveError(_)) => kept.push(None),
+            Err(why) => return Err(why),
+        }
+    }
+    let Some((mut keeper, mut answers)) = stream else {
+        return Ok(kept);
+    };
+    let rest = &ids[kept.len()..];
+    for id in rest {
+        keeper.id = *id;
+        keeper.keep_alive().await?;
+    }
+    for _ in rest {
+        let ended = || Error::WatchError("the stream of keep-alives has ended".to_owned());
+        let answer = answers.message().await?.ok_or_else(ended)?;
+        kept.push(lease(
+            sent,
+            answer.id(),
+            answer.ttl(),
+            term(answer.header()),
+        ));
+    }
+    link.keepers.lock().push((keeper, answers));
+    Ok(kept)
+}
+
+/// Reads an answer; a faulty server may report any ttl.
+fn lease(renewed: Moment, id: i64, seconds: i64, term: u64) -> Option<Lease> {
+    let seconds = u64::try_from(seconds).ok().filter(|seconds| *seconds > 0)?;
+    let seconds = seconds.min(Ttl::MAX.as_millis() / 1000 + 1);
+    Some(Lease::new(id, seconds, renewed, term))
+}
+
+pub(crate) async fn revoke(connection: &Connection, lease: i64) -> Result<(), StoreError> {
+    let revoked = connection.call(|link| {
+        let mut client = link.client.lease_client();
+        async move { client.revoke(lease).await }
+    });
+    match revoked.await {
+        Err(failure) if failure.recovery != Recovery::NewLease => Err(failure.error),
+        _ => Ok(()),
+    }
+}
+
+/// Revokes many leases. Where that fails, the lease ends by itself.
+pub(crate) async fn revoke_all(connection: &Connection, leases: Vec<i64>) {
+    let revokes = stream::iter(leases).map(|lease| revoke(connection, lease));
+    let mut revokes = revokes.buffer_unordered(32);
+    while let Some(revoked) = revokes.next().await {
+        if let Err(why) = revoked {
+            tracing::debug!(%why, "a lease was not revoked; it will expire");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write, pipe};
+
+    use super::*;
+
+    #[test]
+    fn a_forked_process_draws_other_ids() {
+        let (mut parent, mut child) = pipe().unwrap();
+        new_id(); // so that a generator that is seeded once would have its seed by now
+        if let fork::Fork::Child = fork::fork().unwrap() {
+            let sent = child.write_all(&new_id().to_be_bytes());
+            std::process::exit(i32::from(sent.is_err()));
+        }
+        let mut id = [0; 8];
+        parent.read_exact(&mut id).unwrap();
+        assert_ne!(i64::from_be_bytes(id), new_id());
+    }
+
+    #[test]
+    fn absurd_ttls_are_refused_or_limited() {
+        let now = SystemClock.now();
+        for none in [0, -1, -68_272, i64::MIN] {
+            assert_eq!(lease(now, 1, none, 7), None, "{none}");
+        }
+        let longest = Ttl::MAX.as_millis() / 1000 + 1;
+        for seconds in [1, 29, 30, 9_223_372_036, i64::MAX] {
+            let alive = lease(now, 1, seconds, 7).unwrap();
+            assert_eq!(alive.seconds, longest.min(seconds as u64));
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Sends attempts and releases, in batches when there are many.
+//!
+//! etcd answers a transaction after a majority has written it to disk, and a transaction that contains
+//! others costs hardly more than one of them.
+
+use std::{
+    collections::{HashSet, VecDeque},
+    mem,
+    sync::Arc,
+    time::Duration,
+};
+
+use etcd_client::{Txn, TxnOp, TxnOpResponse};
+use lock_core::{
+    StoreError,
+    backend::{self, QueuedRequest, Transport},
+};
+
+use crate::{
+    connection::Connection,
+    error::{Failure, Recovery, unexpected_reply},
+    ops::statements::{Done, txn},
+};
+
+pub(crate) type Batcher = backend::Batcher<Transactions>;
+
+#[derive(Debug)]
+pub(crate) struct Transactions(pub(crate) Arc<Connection>);
+
+/// A transaction about one lock.
+#[derive(Clone, Debug)]
+pub(crate) struct Change {
+    pub(crate) txn: Txn,
+    /// The lock for which it may put a new key. Revisions are the order of its queue, and all keys of
+    /// a transaction have the same one. So two such changes never share a batch.
+    pub(crate) joins: Option<String>,
+    /// Whether it may wait for a moment, so that others join its batch.
+    pub(crate) may_wait: bool,
+}
+
+impl Transport for Transactions {
+    type Request = Change;
+    type Answer = Done;
+    type Error = Failure;
+
+    const BATCH_FROM: usize = 2;
+
+    fn may_queue(&self, change: &Change, queue: &VecDeque<QueuedRequest<Self>>) -> bool {
+        /// How many attempts on the same lock may wait for a batch: each needs another one.
+        const SAME_LOCK: usize = 4;
+        let Some(lock) = &change.joins else {
+            return true;
+        };
+        let joins = queue.iter().map(|queued| &queued.request.joins);
+        let same = joins.filter(|joins| joins.as_ref() == Some(lock)).count();
+        same < if change.may_wait { SAME_LOCK } else { 1 }
+    }
+
+    fn may_wait(change: &Change) -> bool {
+        change.may_wait
+    }
+
+    fn take_batch(
+        &self,
+        queue: &mut VecDeque<QueuedRequest<Self>>,
+        _in_flight: usize,
+    ) -> Vec<QueuedRequest<Self>> {
+        let (mut joined, mut taken, most) = (HashSet::new(), 0, self.0.cluster().most_ops());
+        let (batch, rest) = mem::take(queue)
+            .into_iter()
+            .partition::<Vec<_>, _>(|queued| {
+                let joins = queued.request.joins.as_ref();
+                let fits = taken < most && joins.is_none_or(|lock| joined.insert(lock.clone()));
+                taken += usize::from(fits);
+                fits
+            });
+        *queue = rest.into();
+        batch
+    }
+
+    async fn send_batch(&self, mut batch: Vec<QueuedRequest<Self>>) {
+        // Releases first: then the attempts in the batch find the lock free.
+        batch.sort_by_key(|queued| queued.request.joins.is_some());
+        let all = match batch.as_slice() {
+            [one] => one.request.txn.clone(),
+            _ => {
+                let parts = batch.iter().map(|one| TxnOp::txn(one.request.txn.clone()));
+                Txn::new().and_then(parts.collect::<Vec<_>>())
+            }
+        };
+        let sent = txn(&self.0, &all).await;
+        let is_one = batch.len() == 1;
+        if let Err(why) = &sent
+            && why.recovery == Recovery::Split
+        {
+            self.0.cluster().refused(batch.len());
+        }
+        for (index, queued) in batch.into_iter().enumerate() {
+            match &sent {
+                Ok(all) if is_one => queued.answer(Ok(all.clone())),
+                Ok(all) => queued.answer(match all.responses.get(index) {
+                    Some(TxnOpResponse::Txn(part)) => Ok(all.part(part)),
+                    _ => Err(unexpected_reply().into()),
+                }),
+                Err(why) if is_one || why.is_connection_error() => queued.answer(Err(why.clone())),
+                // Perhaps because of another change in the batch.
+                Err(_) => queued.send_alone(false),
+            }
+        }
+    }
+
+    fn mark_repeated(answer: &mut Done) {
+        answer.repeated = true;
+    }
+
+    fn operation_timeout(&self) -> Duration {
+        self.0.cluster().operation_timeout()
+    }
+
+    fn no_answer(&self) -> StoreError {
+        self.0.cluster().no_answer()
+    }
+}

@@ -1,0 +1,313 @@
+//! Acquiring a lock: one transaction when it is free, and one more when others want it.
+
+use std::sync::Arc;
+
+use etcd_client::TxnOpResponse;
+use futures_util::future::join;
+use lock_core::{
+    Attempt, Busy, Claim, Clock, Grant, Mode, Moment, SharedAttempt, StoreError, SystemClock, Ttl,
+};
+
+use crate::{
+    error::{Failure, Recovery, contended, unexpected_reply},
+    handle::{
+        Handle,
+        claims::{LocalClaim, State},
+    },
+    ops::{
+        batcher::Change,
+        statements::{self, TRIES, View},
+    },
+    record::{Entry, Name, Value, token},
+};
+
+/// From this position on, a waiter learns about its lock from the watch. To find the first key, the server would
+/// load and sort all of them (`Range` in etcd's `server/etcdserver/apply.go`), and serve nothing else meanwhile.
+/// A late watch can only delay such a waiter; those near the front ask the server.
+const FAR_BACK: u32 = 32;
+
+impl Handle {
+    /// One attempt of a claim: it puts its key if it has none, and gets the lock if that key is the first.
+    pub(crate) async fn attempt(self: &Arc<Self>, claim: &Claim) -> Result<Attempt, StoreError> {
+        let (claims, leases) = (&self.shared.claims, &self.shared.leases);
+        let (name, ttl) = (self.shared.names.of(claim), self.shared.granted(claim.ttl));
+        let began = SystemClock.now();
+        for _ in 0..TRIES {
+            let known = claims.find(&name.id);
+            if let Some((State::Queued(_), own)) = &known
+                && let Some(view) = self.wakeup.view_of(name.lock(), own)
+                && view.is_blocked_for(claim)
+                && view.position.is_some_and(|position| position > FAR_BACK)
+            {
+                return self.busy(view).await;
+            }
+            let mut view = match &known {
+                Some((state, own)) if *state != State::Trying => {
+                    match self.wakeup.proven_first(name.lock(), own) {
+                        Some(first) => View::of_first(first, 0),
+                        None => self.read_view(&name, Some(own)).await?,
+                    }
+                }
+                lost => match self.put(claim, &name, ttl, began, lost.as_ref()).await {
+                    Ok(Some(view)) => view,
+                    Ok(None) => continue,
+                    Err(why) if why.recovery == Recovery::FreeSpace => {
+                        self.read_without_space(claim, &name, why).await?
+                    }
+                    Err(why) => return Err(why.error),
+                },
+            };
+            let needs_group = |first: &Entry| {
+                let is_own = |own: &Entry| own.key == first.key;
+                let enters = first.has(claim) && view.own.as_ref().is_none_or(is_own);
+                first.is_shared() || first.is_of(claim) && !enters
+            };
+            if view.first.as_ref().is_some_and(needs_group) {
+                // Others may share the lock, or the owner holds it by the key of another hold.
+                // Boxed, so that the future of every attempt stays small.
+                let entered = Box::pin(self.enter_group(claim, Mode::Exclusive)).await?;
+                return Ok(SharedAttempt::from(entered).into());
+            }
+            let Some(first) = view.first.take_if(|first| first.has(claim)) else {
+                if self.note_waiting(claim, &name, &view) {
+                    return self.busy(view).await;
+                }
+                continue;
+            };
+            let lease = match known {
+                // A watch reports events in the order of the server's history. So the claim's key was
+                // alive when the key before it was deleted, and its lease needs no check until it could
+                // have ended.
+                Some((State::Queued(lease), _)) if view.term == 0 => lease,
+                _ => leases.find(first.lease).filter(|_| view.term > 0),
+            };
+            let secured = self.secure(claim, ttl, began, first, lease, view.term);
+            let Some(entry) = secured.await? else {
+                claims.forget(&name.id);
+                continue;
+            };
+            let grant = Grant {
+                token: token(entry.created)?,
+                ttl,
+                holds: entry.value.holds.len() as u32,
+            };
+            claims.set(&name.id, State::Held, entry);
+            return Ok(Attempt::Granted(grant));
+        }
+        Err(contended())
+    }
+
+    /// Reads a lock when the server takes no new keys: the claim may have one already, and one that does not
+    /// queue needs only to learn who holds the lock.
+    async fn read_without_space(
+        &self,
+        claim: &Claim,
+        name: &Name,
+        why: Failure,
+    ) -> Result<View, StoreError> {
+        let own = self.shared.claims.find(&name.id).map(|(_, own)| own);
+        let view = self.read_view(name, own.as_ref()).await?;
+        let is_answer = view.own.is_some() || view.is_of(claim) || !claim.queue;
+        if view.first.is_none() || !is_answer {
+            return Err(why.error);
+        }
+        Ok(view)
+    }
+
+    /// Remembers whether a claim that does not hold the lock is in the queue. Returns whether that
+    /// answers the attempt; otherwise it is repeated.
+    fn note_waiting(&self, claim: &Claim, name: &Name, view: &View) -> bool {
+        let Some(own) = &view.own else {
+            self.forget(name);
+            return !claim.queue && view.first.is_some();
+        };
+        let lease = self.shared.leases.find(own.lease);
+        // A member that has missed an election may show the key of a lease that has ended.
+        let certain = lease.filter(|lease| (1..=lease.term).contains(&view.term));
+        let claims = &self.shared.claims;
+        claims.set(&name.id, State::Queued(certain), own.clone());
+        // The position is unknown if an earlier request, whose answer was lost, has put the key.
+        view.position.is_some()
+    }
+
+    /// Puts the claim's key if the lock is free, or at the end of the queue. `None` means: try again.
+    async fn put(
+        &self,
+        claim: &Claim,
+        name: &Name,
+        ttl: Ttl,
+        began: Moment,
+        lost: Option<&LocalClaim>,
+    ) -> Result<Option<View>, Failure> {
+        let (leases, claims) = (&self.shared.leases, &self.shared.claims);
+        // With the same lease the key has the same name, so a late copy of the request puts no second one.
+        let again = lost.and_then(|(_, lost)| leases.reuse(lost.lease));
+        if let Some((_, lost)) = lost {
+            let now = claims.find(&name.id);
+            if now.is_none_or(|(_, now)| now.lease != lost.lease) {
+                // Another attempt of the claim was answered in the meantime, and no longer uses the lease.
+                again.inspect(|lease| leases.answered(lease.id));
+                return Ok(None);
+            }
+            if again.is_none() {
+                // From now on, no request in flight can put a key with it.
+                self.revoke(lost.lease).await?;
+            }
+        }
+        let lease = match again {
+            Some(lease) => lease,
+            None => self.lease(ttl).await?,
+        };
+        let own = Entry::new(name.key(lease.id), Value::new(claim), lease.id);
+        claims.set(&name.id, State::Trying, own.clone());
+        // If that fails, the lease is checked after the grant.
+        let extended = async {
+            if lease.end() < began + ttl.as_duration() {
+                self.renew_lease(lease.id).await.ok();
+            }
+        };
+        let (sent, ()) = join(self.send(claim, name, &own, lost.is_some()), extended).await;
+        let (view, repeated) = match sent {
+            Ok(sent) => sent,
+            Err(why) => {
+                self.refused(name, &why);
+                let may_try_again = why.recovery == Recovery::NewLease;
+                return if may_try_again { Ok(None) } else { Err(why) };
+            }
+        };
+        if !repeated {
+            leases.answered(lease.id);
+        }
+        if view.own.as_ref().is_none_or(|own| own.lease != lease.id) {
+            claims.forget(&name.id);
+            leases.put_back(lease.id);
+        }
+        Ok(Some(view))
+    }
+
+    /// Sends the attempt. Returns what it found, and whether a copy of it may still be in flight.
+    async fn send(
+        &self,
+        claim: &Claim,
+        name: &Name,
+        own: &Entry,
+        is_repeat: bool,
+    ) -> Result<(View, bool), Failure> {
+        let mut repeated = false;
+        // On a lock that seems free, the first transaction neither queues nor looks at the queue.
+        let mut is_busy = is_repeat || self.wakeup.first(name.lock()).is_some();
+        let mut may_wait = false;
+        loop {
+            let queue = is_busy && claim.queue;
+            if queue && !is_repeat {
+                // Another process may have queued this claim already, or its owner may hold the lock.
+                let mut view = self.wakeup.read_view(name.lock(), claim).await?;
+                if let Some(own) = view.own.take() {
+                    // The watch may be late: the key may be gone, or belong to another claim by now.
+                    view = self.read_view(name, Some(&own)).await?;
+                    view.own.take_if(|own| !own.has(claim));
+                }
+                if view.own.is_some() || view.is_of(claim) {
+                    return Ok((view, repeated));
+                }
+                // Somebody else gets the lock first, so queueing is not urgent.
+                may_wait = view.count > 1;
+                if view.count >= FAR_BACK && view.is_blocked_for(claim) {
+                    return self.join_far_back(name, own, view).await;
+                }
+            }
+            let attempt = Change {
+                txn: statements::attempt(name, own, queue),
+                joins: Some(name.lock().to_owned()),
+                may_wait,
+            };
+            let done = self.send_change(&attempt).await?;
+            repeated |= done.repeated;
+            if done.succeeded {
+                let (created, modified) = (done.revision, done.revision);
+                let own = Entry {
+                    created,
+                    modified,
+                    ..own.clone()
+                };
+                return Ok((View::of_first(own, done.term), repeated));
+            }
+            let view = View::read(&self.shared.names, &done)?;
+            if queue == claim.queue || view.own.is_some() || view.is_of(claim) {
+                return Ok((view, repeated));
+            }
+            is_busy = true;
+        }
+    }
+
+    /// Puts a key at the end of a long queue without reading the queue. `view` is from the watch.
+    async fn join_far_back(
+        &self,
+        name: &Name,
+        own: &Entry,
+        view: View,
+    ) -> Result<(View, bool), Failure> {
+        let join = Change {
+            txn: statements::join(name, own),
+            joins: Some(name.lock().to_owned()),
+            may_wait: true,
+        };
+        let done = self.send_change(&join).await?;
+        if !done.succeeded {
+            // An earlier copy of the request has put it.
+            return Ok((self.read_view(name, Some(own)).await?, done.repeated));
+        }
+        let Some(TxnOpResponse::Get(counted)) = done.responses.last() else {
+            return Err(unexpected_reply().into());
+        };
+        let own = Entry {
+            created: done.revision,
+            modified: done.revision,
+            joined_at: Some(counted.count() as u32),
+            ..own.clone()
+        };
+        let view = View {
+            first: view.first,
+            own: Some(own),
+            position: Some(view.count + 1),
+            count: view.count + 1,
+            term: done.term,
+        };
+        Ok((view, done.repeated))
+    }
+
+    /// Forgets a claim whose key was refused for good, perhaps because its lease had ended.
+    pub(crate) fn refused(&self, name: &Name, why: &Failure) {
+        let has_ended = why.recovery == Recovery::NewLease;
+        if has_ended {
+            // It was in the pool, and the others there may have ended as well.
+            self.shared.leases.end_unused();
+        }
+        if has_ended || !why.error.is_transient() {
+            self.forget(name);
+        }
+    }
+
+    /// Forgets a claim whose key is gone or was never put, and ends its lease.
+    pub(crate) fn forget(&self, name: &Name) {
+        if let Some(own) = self.shared.claims.forget(&name.id) {
+            self.shared.leases.end(own.lease);
+        }
+    }
+
+    async fn busy(&self, view: View) -> Result<Attempt, StoreError> {
+        let remaining = match &view.first {
+            // A waiter repeats its attempt, and is notified anyway.
+            Some(first) => self.remaining(first.lease, view.own.is_some()).await,
+            None => std::time::Duration::ZERO,
+        };
+        let holder = view.first.as_ref().map(|first| first.holder(remaining));
+        Ok(Attempt::Busy(Busy {
+            holder: holder.transpose()?,
+            remaining,
+            // The first key holds the lock and is not in the queue.
+            position: view.position.map(|place| place.saturating_sub(1).max(1)),
+            queued: view.count.saturating_sub(1),
+        }))
+    }
+}

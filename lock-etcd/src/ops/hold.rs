@@ -1,0 +1,180 @@
+//! Does a claim have its lock? This decision is behind each grant and each renewal.
+
+use lock_core::{Claim, Moment, StoreError, Ttl};
+
+use crate::{
+    error::{contended, unexpected_reply},
+    handle::Handle,
+    lease::pool::{Lease, length_for},
+    ops::statements::{self, TRIES, put},
+    record::Entry,
+};
+
+/// What to do next for a hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Next {
+    /// The claim has the lock for its ttl.
+    Held,
+    /// It has the lock, and needs a lease of another length.
+    Replace,
+    /// Its lease may have ended: send a keep-alive, then read the key again.
+    ReadAgain,
+    /// It has no hold.
+    Gone,
+}
+
+/// Decides whether a claim holds its lock for a ttl from `from` on.
+///
+/// `entry` is the first key of the lock and `term` the raft term of the member that it was read from.
+/// `lease` is its lease as known before that read.
+pub(crate) fn next(
+    entry: Option<&Entry>,
+    lease: Option<Lease>,
+    term: u64,
+    claim: &Claim,
+    ttl: Ttl,
+    from: Moment,
+) -> Next {
+    let Some(entry) = entry.filter(|entry| entry.has(claim)) else {
+        return Next::Gone;
+    };
+    match lease.filter(|lease| lease.id == entry.lease) {
+        Some(lease) if lease.seconds * 1000 < ttl.as_millis() => Next::Replace,
+        Some(lease)
+            if is_oversized(entry, lease, ttl) && lease.end() < from + ttl.as_duration() =>
+        {
+            Next::Replace
+        }
+        // In an earlier term, the keep-alive may have been answered by a former leader, without effect.
+        Some(lease) if lease.term >= term && lease.end() >= from + ttl.as_duration() => Next::Held,
+        _ => Next::ReadAgain,
+    }
+}
+
+/// Whether a keep-alive would add more than the TTL, as after a first lease that covered `min_hold`: it always
+/// restarts the whole lease. Such a lease runs down to the TTL, and is then replaced. Other holds of the key may
+/// need the longer lease.
+pub(crate) fn is_oversized(entry: &Entry, lease: Lease, ttl: Ttl) -> bool {
+    entry.value.holds.len() == 1 && lease.seconds > length_for(ttl.as_millis() / 1000)
+}
+
+impl Handle {
+    /// Makes sure that a hold lasts for its ttl from `from` on; `None` when it is gone.
+    ///
+    /// The other arguments are those of [`next`].
+    pub(crate) async fn secure(
+        &self,
+        claim: &Claim,
+        ttl: Ttl,
+        from: Moment,
+        entry: Entry,
+        mut lease: Option<Lease>,
+        mut term: u64,
+    ) -> Result<Option<Entry>, StoreError> {
+        let leases = &self.shared.leases;
+        let mut found = Some(entry);
+        for _ in 0..TRIES {
+            let next = next(found.as_ref(), lease, term, claim, ttl, from);
+            let Some(mut entry) = found.take().filter(|_| next != Next::Gone) else {
+                return Ok(None);
+            };
+            match next {
+                Next::Held | Next::Gone => return Ok(Some(entry)),
+                Next::ReadAgain => {
+                    lease = self.renew_lease(entry.lease).await?;
+                    let Some(lease) = lease else { return Ok(None) };
+                    let mut read = self.read_all(&[&entry.key]).await?;
+                    let (now, of) = read.pop().ok_or_else(unexpected_reply)?;
+                    (found, term) = (now.filter(|now| now.created == entry.created), of);
+                    if lease.term < term {
+                        self.connection.change_member().await;
+                    }
+                }
+                Next::Replace => {
+                    let mut new = self.lease(ttl).await?;
+                    // One from the pool may end before the lease that it replaces.
+                    if new.end() < from + ttl.as_duration() {
+                        let kept = self.renew_lease(new.id).await?;
+                        new = kept.ok_or_else(contended)?;
+                    }
+                    let replace = statements::change(&entry, [put(&entry, Some(new.id))]);
+                    // After an error, the key may have the new lease; so that is not revoked.
+                    let done = self.txn(replace).await?;
+                    leases.answered(new.id);
+                    (lease, term) = (Some(new), done.term);
+                    if done.succeeded {
+                        // The key is still named after the old lease, so that is not reused.
+                        leases.end(entry.lease);
+                        (entry.lease, entry.modified) = (new.id, done.revision);
+                        found = Some(entry);
+                        continue;
+                    }
+                    // An earlier copy of the request, which was not answered, may have replaced it.
+                    found = statements::found(&self.shared.names, &done)?;
+                    if found.as_ref().is_none_or(|now| now.lease != new.id) {
+                        leases.put_back(new.id);
+                    }
+                }
+            }
+        }
+        Err(contended())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use lock_core::{Asker, Clock, HoldId, LockKey, OwnerId, SystemClock};
+
+    use super::*;
+    use crate::record::Value;
+
+    fn claim(owner: OwnerId) -> Claim {
+        Claim {
+            key: LockKey::new("l").unwrap(),
+            owner,
+            hold: HoldId::random(),
+            ttl: Ttl::MAX,
+            queue: true,
+            asker: Arc::new(Asker::this_process(None).unwrap()),
+        }
+    }
+
+    #[test]
+    fn a_hold_needs_its_key_and_a_lease_that_the_last_leader_has_renewed() {
+        let claim = claim(OwnerId::random());
+        let entry = |claim: &Claim| Entry::new("k".to_owned(), Value::new(claim), 7);
+        let (own, another_hold) = (entry(&claim), entry(&self::claim(claim.owner)));
+        let stranger = entry(&self::claim(OwnerId::random()));
+        let from = SystemClock.now();
+        // `age` is the time since its last keep-alive, in milliseconds.
+        let lease = |id, seconds, term, age| {
+            let renewed = from - Duration::from_millis(age);
+            Some(Lease::new(id, seconds, renewed, term))
+        };
+        // The key, its lease, the term of the read, and the decision for a ttl of 30 s.
+        let cases = [
+            (None, lease(7, 30, 5, 0), 5, Next::Gone),
+            (Some(&stranger), lease(7, 30, 5, 0), 5, Next::Gone),
+            (Some(&another_hold), lease(7, 30, 5, 0), 5, Next::Gone),
+            (Some(&stranger), None, 5, Next::Gone),
+            (Some(&own), None, 0, Next::ReadAgain),
+            (Some(&own), lease(7, 30, 4, 0), 5, Next::ReadAgain),
+            (Some(&own), lease(7, 30, 5, 1), 5, Next::ReadAgain),
+            (Some(&own), lease(7, 31, 5, 1001), 5, Next::ReadAgain),
+            (Some(&own), lease(8, 30, 5, 0), 5, Next::ReadAgain),
+            (Some(&own), lease(8, 29, 5, 0), 5, Next::ReadAgain),
+            (Some(&own), lease(7, 29, 5, 0), 5, Next::Replace),
+            (Some(&own), lease(7, 29, 4, 0), 5, Next::Replace),
+            (Some(&own), lease(7, 30, 5, 0), 5, Next::Held),
+            (Some(&own), lease(7, 30, 6, 0), 5, Next::Held),
+            (Some(&own), lease(7, 31, 5, 1000), 5, Next::Held),
+        ];
+        let ttl = Ttl::from_millis(30_000).unwrap();
+        for (entry, lease, term, expected) in cases {
+            let next = next(entry, lease, term, &claim, ttl, from);
+            assert_eq!(next, expected, "{entry:?} {lease:?} {term}");
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Reading the keys of locks.
+
+use etcd_client::{Txn, TxnOp, TxnOpResponse};
+use futures_util::future::try_join_all;
+use lock_core::{LockKey, StoreError};
+
+use crate::{
+    error::{Failure, Recovery, unexpected_reply},
+    handle::Handle,
+    ops::{
+        batcher::Change,
+        snapshot::Snapshot,
+        statements::{self, Done, View, only},
+    },
+    record::{Entry, Name},
+};
+
+/// A key, if it exists, and the raft term of the member that answered.
+pub(crate) type Read = (Option<Entry>, u64);
+
+impl Handle {
+    pub(crate) async fn txn(&self, txn: Txn) -> Result<Done, Failure> {
+        statements::txn(&self.connection, &txn).await
+    }
+
+    /// Sends a transaction, perhaps in a batch with others.
+    pub(crate) async fn send_change(&self, change: &Change) -> Result<Done, Failure> {
+        let alone = || statements::txn(&self.connection, &change.txn);
+        self.batcher.send(change, alone).await
+    }
+
+    /// Reads what a claim needs to know of its lock; `own` is the key that it has put, if any.
+    pub(crate) async fn read_view(
+        &self,
+        name: &Name,
+        own: Option<&Entry>,
+    ) -> Result<View, StoreError> {
+        let reads = Txn::new().and_then(View::reads(name, own));
+        View::read(&self.shared.names, &self.txn(reads).await?)
+    }
+
+    /// Reads a lock with all its holders and waiters.
+    pub(crate) async fn read_lock(&self, key: &LockKey) -> Result<Snapshot, StoreError> {
+        let names = &self.shared.names;
+        let done = self.txn(Txn::new().and_then(Snapshot::reads(names, key)));
+        Snapshot::read(names, &done.await?)
+    }
+
+    /// Reads several keys, linearizably. If they are more than the server's limit, which it does not
+    /// report, it reads fewer at once from now on.
+    pub(crate) async fn read_all(&self, keys: &[&str]) -> Result<Vec<Read>, StoreError> {
+        loop {
+            let most = self.connection.cluster().most_ops();
+            let reads = keys.chunks(most).map(|keys| self.read_some(keys));
+            match try_join_all(reads).await {
+                Err(why) if why.recovery == Recovery::Split && most > 1 => {
+                    self.connection.cluster().refused(most.min(keys.len()));
+                }
+                read => return Ok(read?.into_iter().flatten().collect()),
+            }
+        }
+    }
+
+    async fn read_some(&self, keys: &[&str]) -> Result<Vec<Read>, Failure> {
+        let gets = keys.iter().map(|key| TxnOp::get(*key, None));
+        let done = self.txn(Txn::new().and_then(gets.collect::<Vec<_>>()));
+        let done = done.await?;
+        let read = done.responses.iter().map(|read| match read {
+            TxnOpResponse::Get(get) => Ok((only(&self.shared.names, get)?, done.term)),
+            _ => Err(unexpected_reply().into()),
+        });
+        read.collect()
+    }
+}

@@ -1,0 +1,243 @@
+//! Renewals: a keep-alive for each lease, then one read that proves that the keys still exist.
+//!
+//! The read notices keys that somebody has deleted, and keep-alives that were answered by a former
+//! leader. Neither request writes anything.
+
+use std::collections::{BTreeSet, HashMap};
+
+use futures_util::future::join_all;
+use lock_core::{
+    Claim, Clock, LockKey, Mode, Renewal, SharedRenewal, StoreError, SystemClock, Ttl,
+};
+
+use crate::{
+    connection::MOST_OPS,
+    error::{contended, unexpected_reply},
+    handle::{Handle, claims::State},
+    lease::{pool::Lease, requests::keep_alive},
+    ops::{
+        hold::{Next, is_oversized, next},
+        snapshot::Step,
+        statements::{TRIES, change, delete},
+    },
+    record::{Entry, Name},
+};
+
+type Answer = Result<Renewal, StoreError>;
+type SharedAnswer = Result<SharedRenewal, StoreError>;
+
+impl Handle {
+    pub(crate) async fn renew_all(&self, claims: &[Claim]) -> Vec<Answer> {
+        let batches = claims.chunks(MOST_OPS).map(|batch| self.renew_batch(batch));
+        join_all(batches).await.into_iter().flatten().collect()
+    }
+
+    async fn renew_batch(&self, claims: &[Claim]) -> Vec<Answer> {
+        let began = SystemClock.now();
+        let claims = claims.iter().map(|claim| {
+            let ttl = self.shared.granted(claim.ttl);
+            let held = self.held(&self.shared.names.of(claim));
+            (claim, ttl, held.filter(|held| !self.is_over(held, ttl)))
+        });
+        let claims: Vec<_> = claims.collect();
+        let held = || {
+            claims
+                .iter()
+                .filter_map(|(_, ttl, held)| Some((held.as_ref()?, *ttl)))
+        };
+        let keys: Vec<_> = held().map(|(entry, _)| entry.key.as_str()).collect();
+        let held: Vec<_> = held().collect();
+        let read = async {
+            let kept = self.keep_leases(&held).await?;
+            Ok::<_, StoreError>((kept, self.read_all(&keys).await?.into_iter()))
+        };
+        let mut read = read.await;
+
+        let answers = claims.iter().map(|(claim, ttl, held)| {
+            let answer = held.as_ref().and_then(|held| match &mut read {
+                Ok((kept, keys)) => {
+                    let (entry, term) = keys.next()?;
+                    let next = next(
+                        entry.as_ref(),
+                        kept.get(&held.lease).copied(),
+                        term,
+                        claim,
+                        *ttl,
+                        began,
+                    );
+                    let entry = entry.filter(|_| next == Next::Held)?;
+                    Some(Ok(Renewal::Renewed {
+                        ttl: *ttl,
+                        revocation: entry.value.revocation,
+                    }))
+                }
+                Err(why) => Some(Err(why.clone())),
+            });
+            async move {
+                match answer {
+                    Some(answer) => answer,
+                    None => Box::pin(self.renew(claim)).await,
+                }
+            }
+        });
+        join_all(answers.collect::<Vec<_>>()).await
+    }
+
+    /// Keeps the leases of these keys alive for their TTLs. Returns those that have not ended, by id.
+    async fn keep_leases(&self, held: &[(&Entry, Ttl)]) -> Result<HashMap<i64, Lease>, StoreError> {
+        // Several holds of an owner can share a lease; it needs one keep-alive.
+        let (mut leases, mut due) = (HashMap::new(), BTreeSet::new());
+        for (entry, ttl) in held {
+            match self.oversized_lease(entry, *ttl) {
+                Some(lease) => drop(leases.insert(lease.id, lease)),
+                None => drop(due.insert(entry.lease)),
+            }
+        }
+        leases.retain(|id, _| !due.contains(id));
+        let due = Vec::from_iter(due);
+        let kept = keep_alive(&self.connection, &self.shared.leases, &due).await?;
+        leases.extend(kept.into_iter().flatten().map(|lease| (lease.id, lease)));
+        Ok(leases)
+    }
+
+    fn oversized_lease(&self, entry: &Entry, ttl: Ttl) -> Option<Lease> {
+        let lease = self.shared.leases.find(entry.lease);
+        lease.filter(|lease| is_oversized(entry, *lease, ttl))
+    }
+
+    /// Renews members of shared locks, with one read of each lock.
+    pub(crate) async fn renew_members(&self, claims: &[(Claim, Mode)]) -> Vec<SharedAnswer> {
+        let mut by_key: HashMap<&LockKey, Vec<usize>> = HashMap::new();
+        for (index, (claim, _)) in claims.iter().enumerate() {
+            by_key.entry(&claim.key).or_default().push(index);
+        }
+        let locks = by_key.into_iter().map(async |(key, indexes)| {
+            let members: Vec<_> = indexes.iter().map(|index| &claims[*index]).collect();
+            let answers = self.renew_group(key, &members).await;
+            indexes.into_iter().zip(answers)
+        });
+        let mut answers: Vec<_> = join_all(locks).await.into_iter().flatten().collect();
+        answers.sort_unstable_by_key(|(index, _)| *index);
+        answers.into_iter().map(|(_, answer)| answer).collect()
+    }
+
+    async fn renew_group(&self, key: &LockKey, members: &[&(Claim, Mode)]) -> Vec<SharedAnswer> {
+        let began = SystemClock.now();
+        let held = members.iter().filter_map(|(claim, _)| {
+            let held = self.held(&self.shared.names.of(claim))?;
+            let ttl = self.shared.granted(claim.ttl);
+            (!self.is_over(&held, ttl)).then_some((held, ttl))
+        });
+        let held: Vec<_> = held.collect();
+        let held: Vec<_> = held.iter().map(|(entry, ttl)| (entry, *ttl)).collect();
+        let read = async {
+            let kept = self.keep_leases(&held).await?;
+            Ok::<_, StoreError>((kept, self.read_lock(key).await?))
+        };
+        let (kept, lock) = match read.await {
+            Ok(read) => read,
+            Err(why) => return vec![Err(why); members.len()],
+        };
+        // The usual case: the key is there in the same mode, and its lease was just kept alive.
+        let confirm = |claim: &Claim, mode| {
+            let entry = lock.members().find(|entry| entry.has(claim))?;
+            let lease = kept.get(&entry.lease).copied();
+            let ttl = self.shared.granted(claim.ttl);
+            let is_held = next(Some(entry), lease, lock.term, claim, ttl, began) == Next::Held;
+            (is_held && entry.value.mode_of(claim.hold) == mode).then(|| {
+                let name = self.shared.names.of(claim);
+                self.shared.claims.update_held(&name.id, entry);
+                lock.membership(claim, ttl)
+            })
+        };
+        let answers = members.iter().map(|(claim, mode)| {
+            let confirmed = confirm(claim, *mode);
+            async move {
+                match confirmed {
+                    Some(membership) => membership.map(SharedRenewal::Renewed),
+                    None => Box::pin(self.renew_member(claim, *mode)).await,
+                }
+            }
+        });
+        join_all(answers.collect::<Vec<_>>()).await
+    }
+
+    /// The key by which a claim holds its lock, as far as this process knows.
+    pub(crate) fn held(&self, name: &Name) -> Option<Entry> {
+        let (state, entry) = self.shared.claims.find(&name.id)?;
+        (state == State::Held).then_some(entry)
+    }
+
+    /// Whether the ttl has passed, as far as this process knows.
+    fn is_over(&self, held: &Entry, ttl: Ttl) -> bool {
+        let lease = self.shared.leases.find(held.lease);
+        let end = lease.map(|lease| lease.renewed + lease.ttl().max(ttl.as_duration()));
+        end.is_some_and(|end| end <= SystemClock.now())
+    }
+
+    /// Ends a hold whose ttl has passed, as far as this process knows. Returns whether it did.
+    pub(crate) async fn end_overdue(&self, name: &Name, ttl: Ttl) -> Result<bool, StoreError> {
+        let Some(held) = self.held(name).filter(|held| self.is_over(held, ttl)) else {
+            return Ok(false);
+        };
+        // The server ends leases with a delay, and may still renew this one. If the key has changed, the
+        // owner has entered or left from another process.
+        let end = change(&held, [delete(&held)]);
+        let ended = self.txn(end).await?.succeeded;
+        if ended {
+            self.forget(name);
+        }
+        Ok(ended)
+    }
+
+    /// Renews a single hold, after reading what the store has.
+    async fn renew(&self, claim: &Claim) -> Answer {
+        match self.renew_member(claim, Mode::Exclusive).await? {
+            SharedRenewal::Renewed(member) => Ok(Renewal::Renewed {
+                ttl: member.ttl,
+                revocation: member.revocation,
+            }),
+            SharedRenewal::Gone { taken_over } => Ok(Renewal::Gone { taken_over }),
+            _ => Err(unexpected_reply()),
+        }
+    }
+
+    /// Renews one hold. It may also get a mode that allows more than before, never less.
+    async fn renew_member(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, StoreError> {
+        let (name, ttl) = (self.shared.names.of(claim), self.shared.granted(claim.ttl));
+        if self.end_overdue(&name, ttl).await? {
+            return Ok(SharedRenewal::Gone { taken_over: false });
+        }
+        let mut lock = self.read_lock(&claim.key).await?;
+        for _ in 0..TRIES {
+            let began = SystemClock.now();
+            match lock.next(claim, mode) {
+                Step::Entered(entry) => {
+                    let lease = self.oversized_lease(&entry, ttl);
+                    let secured = self.secure(claim, ttl, began, entry, lease, lock.term);
+                    if let Some(entry) = secured.await? {
+                        self.shared.claims.set(&name.id, State::Held, entry);
+                        return Ok(SharedRenewal::Renewed(lock.membership(claim, ttl)?));
+                    }
+                    // The lease has just ended; the key goes with it.
+                    lock = self.read_lock(&claim.key).await?;
+                }
+                Step::Write(entry) if lock.is_held_by(claim) => {
+                    self.write(&claim.key, &mut lock, entry).await?;
+                }
+                _ => {
+                    // Other holds of the owner may still use the lease.
+                    let is_there =
+                        |held: &Entry| lock.entries.iter().any(|e| e.lease == held.lease);
+                    if self.held(&name).is_some_and(|held| !is_there(&held)) {
+                        self.forget(&name);
+                    }
+                    let is_own = lock.members().any(|entry| entry.is_of(claim));
+                    let taken_over = !is_own && !lock.entries.is_empty();
+                    return Ok(SharedRenewal::Gone { taken_over });
+                }
+            }
+        }
+        Err(contended())
+    }
+}

@@ -1,0 +1,359 @@
+//! Entering a lock that several owners may hold together. Claims of this process that come at the same time
+//! join in one transaction.
+
+use std::sync::Arc;
+
+use etcd_client::{Compare, Txn, TxnOp, TxnOpResponse};
+use futures_util::future::try_join_all;
+use lock_core::{Busy, Claim, Clock, LockKey, Mode, Moment, StoreError, SystemClock};
+
+use crate::{
+    error::{Recovery, contended},
+    handle::{Handle, claims::State, state::Shared},
+    lease::requests::keep_alive,
+    ops::{
+        snapshot::{Answer, Snapshot, Step, read_limit},
+        statements::{TRIES, change, is_missing, is_unchanged, put},
+    },
+    record::{Entry, Name, Value},
+};
+
+/// A claim, and the value of the key that it is about to put.
+type Joining<'a> = (&'a Claim, Value);
+
+impl Handle {
+    /// One attempt in any mode, on a lock that others may share.
+    pub(crate) async fn enter_group(self: &Arc<Self>, claim: &Claim, mode: Mode) -> Answer {
+        // One after the other or in a batch: concurrent attempts of this process would conflict.
+        let handle = self.clone();
+        let enter = move |attempts| handle.clone().enter_all(attempts);
+        let attempt = (claim.clone(), mode);
+        self.joining.send(claim.key.clone(), attempt, enter).await?
+    }
+
+    async fn enter_all(
+        self: Arc<Self>,
+        attempts: Vec<(Claim, Mode)>,
+    ) -> Result<Vec<Answer>, StoreError> {
+        let mut answers = Vec::with_capacity(attempts.len());
+        let mut may_join = true;
+        while let rest @ [(claim, mode), ..] = &attempts[answers.len()..] {
+            let began = SystemClock.now();
+            let joined = if may_join {
+                self.join_together(rest, began).await
+            } else {
+                None
+            };
+            if let Some((mut lock, count)) = joined {
+                for (claim, mode) in &rest[..count] {
+                    answers.push(self.enter(claim, *mode, began, &mut lock).await);
+                }
+            } else {
+                // If it gets in, perhaps as the first, the others can join it.
+                let answer = self.enter_alone(claim, *mode, began).await;
+                may_join = matches!(answer, Ok(Ok(_)));
+                answers.push(answer);
+            }
+        }
+        Ok(answers)
+    }
+
+    async fn enter_alone(&self, claim: &Claim, mode: Mode, began: Moment) -> Answer {
+        let claims = &self.shared.claims;
+        let name = self.shared.names.of(claim);
+        let mut lock = match claims.find(&name.id) {
+            None if mode.is_exclusive() => self.read_lock(&claim.key).await?,
+            // A new claim tries to put its key at once; if that fails, the answer shows the lock.
+            None => Snapshot::default(),
+            Some((state, own)) => {
+                let lock = self.read_lock(&claim.key).await?;
+                if state == State::Trying && !lock.entries.iter().any(|entry| entry.has(claim)) {
+                    // From now on, no request in flight can put a key with it.
+                    self.revoke(own.lease).await?;
+                    claims.forget(&name.id);
+                }
+                lock
+            }
+        };
+        let answer = self.enter(claim, mode, began, &mut lock).await;
+        if !mode.is_exclusive() && matches!(answer, Ok(Ok(_))) {
+            self.shared.last_group.set(&claim.key, lock);
+        }
+        answer
+    }
+
+    /// Does what a claim has to do to enter, and updates `lock`, which may be out of date.
+    async fn enter(&self, claim: &Claim, mode: Mode, began: Moment, lock: &mut Snapshot) -> Answer {
+        let claims = &self.shared.claims;
+        let (name, ttl) = (self.shared.names.of(claim), self.shared.granted(claim.ttl));
+        for _ in 0..TRIES {
+            let entry = match lock.next(claim, mode) {
+                Step::Entered(entry) => entry,
+                Step::Write(entry) => {
+                    self.write(&claim.key, lock, entry).await?;
+                    continue;
+                }
+                Step::Join(value) => {
+                    let mut when = lock.is_unchanged(&self.shared.names, &claim.key);
+                    // The release of an older key, if it is sent without a read, has to notice this one.
+                    let older = lock.members().filter(|entry| entry.is_of(claim));
+                    let older: Vec<_> = older.cloned().collect();
+                    when.extend(older.iter().map(is_unchanged));
+                    let notice = older.iter().map(|entry| put(entry, None)).collect();
+                    let joining = [(claim, value)];
+                    if self.put_keys(&joining, began, lock, when, notice).await? {
+                        for mut entry in older {
+                            entry.modified = lock.revision;
+                            lock.update(&entry);
+                        }
+                    }
+                    continue;
+                }
+                Step::Queue(value) => {
+                    let joining = [(claim, value)];
+                    let queued = self.put_keys(&joining, began, lock, Vec::new(), Vec::new());
+                    if queued.await? {
+                        // A member may have left before the key was put.
+                        *lock = self.read_lock(&claim.key).await?;
+                    }
+                    continue;
+                }
+                Step::Wait => return Ok(Err(self.queued(claim, &name, mode, lock).await)),
+            };
+            let lease = self.shared.leases.find(entry.lease);
+            let entered = self.secure(claim, ttl, began, entry, lease, lock.term);
+            let Some(mut entry) = entered.await? else {
+                claims.forget(&name.id);
+                *lock = self.read_lock(&claim.key).await?;
+                continue;
+            };
+            // It has entered by the key of another hold of its owner, and needs its own no longer.
+            let others = lock.entries.iter().filter(|other| other.key != entry.key);
+            for other in others.filter(|other| other.has(claim)) {
+                self.revoke(other.lease).await?;
+            }
+            if mode.is_exclusive() {
+                self.renew_tickets(claim, lock).await?;
+            }
+            let is_sibling = |other: &Entry| other.is_of(claim) && !other.has(claim);
+            entry.has_siblings = lock.members().any(is_sibling);
+            claims.set(&name.id, State::Held, entry);
+            return Ok(Ok(lock.membership(claim, ttl)?));
+        }
+        Err(contended())
+    }
+
+    /// An owner that has become the only one has a newer token. Writes that into its older keys, so that
+    /// it keeps the token when the newest key goes.
+    async fn renew_tickets(&self, claim: &Claim, lock: &Snapshot) -> Result<(), StoreError> {
+        let Some(ticket) = lock.ticket() else {
+            return Ok(());
+        };
+        let has_it = |entry: &Entry| {
+            entry.created as u64 == ticket.0.as_u64() || entry.value.group == Some(ticket)
+        };
+        let own = lock.members().filter(|entry| entry.is_of(claim));
+        for entry in own.filter(|entry| !has_it(entry)) {
+            let mut entry = entry.clone();
+            entry.value.group = Some(ticket);
+            // If the key has changed, it is being released, and needs no token.
+            self.txn(change(&entry, [put(&entry, None)])).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes a key if the lock has not changed. Updates `lock` in any case.
+    pub(crate) async fn write(
+        &self,
+        key: &LockKey,
+        lock: &mut Snapshot,
+        mut entry: Entry,
+    ) -> Result<(), StoreError> {
+        let names = &self.shared.names;
+        let mut when = lock.is_unchanged(names, key);
+        when.push(is_unchanged(&entry));
+        let write = Txn::new()
+            .when(when)
+            .and_then([put(&entry, None)])
+            .or_else(Snapshot::reads(names, key));
+        let done = self.txn(write).await?;
+        if !done.succeeded {
+            *lock = Snapshot::read(names, &done)?;
+            return Ok(());
+        }
+        entry.modified = done.revision;
+        (lock.revision, lock.term) = (done.revision, done.term);
+        lock.update(&entry);
+        Ok(())
+    }
+
+    /// Puts a key for each claim under some conditions, and does what else `to` says. Returns whether they
+    /// were met. Updates `lock` in any case.
+    async fn put_keys(
+        &self,
+        joining: &[Joining<'_>],
+        began: Moment,
+        lock: &mut Snapshot,
+        mut when: Vec<Compare>,
+        mut to: Vec<TxnOp>,
+    ) -> Result<bool, StoreError> {
+        let Shared {
+            names,
+            leases,
+            claims,
+            ..
+        } = &*self.shared;
+        let [(Claim { key, .. }, _), ..] = joining else {
+            return Ok(true);
+        };
+        let own = self.new_keys(joining, began).await?;
+        when.extend(own.iter().map(|(_, entry)| is_missing(entry)));
+        to.extend(own.iter().map(|(_, entry)| put(entry, Some(entry.lease))));
+        // Others may join without a read, and have to know it.
+        to.push(TxnOp::get(names.limit(key), None));
+        let join = Txn::new()
+            .when(when)
+            .and_then(to)
+            .or_else(Snapshot::reads(names, key));
+        let done = match self.txn(join).await {
+            Ok(done) => done,
+            Err(why) => {
+                // All of them: it is unknown whose lease has ended.
+                own.iter().for_each(|(name, _)| self.refused(name, &why));
+                if why.recovery != Recovery::NewLease {
+                    return Err(why.error);
+                }
+                *lock = self.read_lock(key).await?;
+                return Ok(false);
+            }
+        };
+        for (_, entry) in own.iter().filter(|_| !done.repeated) {
+            leases.answered(entry.lease);
+        }
+        if !done.succeeded {
+            *lock = Snapshot::read(names, &done)?;
+            for (name, entry) in &own {
+                // An earlier copy of the request, which was not answered, may have put the key.
+                if lock.entries.iter().all(|other| other.key != entry.key) {
+                    claims.forget(&name.id);
+                    leases.put_back(entry.lease);
+                }
+            }
+            return Ok(false);
+        }
+        if let Some(TxnOpResponse::Get(limit)) = done.responses.last() {
+            lock.limit = read_limit(limit);
+        }
+        (lock.revision, lock.term) = (done.revision, done.term);
+        for (name, mut entry) in own {
+            (entry.created, entry.modified) = (done.revision, done.revision);
+            lock.entries.push(entry.clone());
+            claims.set(&name.id, State::Queued(None), entry);
+        }
+        Ok(true)
+    }
+
+    /// New keys, with leases that last for the ttls of their claims from `began` on.
+    async fn new_keys(
+        &self,
+        joining: &[Joining<'_>],
+        began: Moment,
+    ) -> Result<Vec<(Name, Entry)>, StoreError> {
+        let ttl = |claim: &Claim| self.shared.granted(claim.ttl);
+        let granted = joining.iter().map(|(claim, _)| self.lease(ttl(claim)));
+        let (mut keys, mut short) = (Vec::new(), Vec::new());
+        for ((claim, value), lease) in joining.iter().zip(try_join_all(granted).await?) {
+            let name = self.shared.names.of(claim);
+            let entry = Entry::new(name.key(lease.id), value.clone(), lease.id);
+            self.shared
+                .claims
+                .set(&name.id, State::Trying, entry.clone());
+            if lease.end() < began + ttl(claim).as_duration() {
+                short.push(lease.id);
+            }
+            keys.push((name, entry));
+        }
+        // If that fails, the lease is checked after the grant.
+        let kept = keep_alive(&self.connection, &self.shared.leases, &short);
+        kept.await.ok();
+        Ok(keys)
+    }
+
+    /// Puts the keys of the first claims that can join a shared lock, all in one transaction. Returns the
+    /// lock since then, and how many they are; `None` if there are not at least two.
+    async fn join_together(
+        &self,
+        attempts: &[(Claim, Mode)],
+        began: Moment,
+    ) -> Option<(Snapshot, usize)> {
+        let [(Claim { key, .. }, _), _, ..] = attempts else {
+            return None;
+        };
+        let last = &self.shared.last_group;
+        let mut known = last.get(key);
+        let mut is_current = known.is_none();
+        for _ in 0..2 {
+            let mut lock = match known.take() {
+                Some(lock) => lock,
+                None => self.read_lock(key).await.ok()?,
+            };
+            let joining = self.joining(&lock, attempts);
+            if joining.len() >= 2 {
+                if is_current {
+                    last.set(key, lock.clone());
+                }
+                let before = lock.entries.len();
+                let when = lock.is_unchanged(&self.shared.names, key);
+                let joined = self.put_keys(&joining, began, &mut lock, when, Vec::new());
+                if joined.await.ok()? {
+                    last.joined(key, &lock.entries[before..], lock.revision);
+                    return Some((lock, joining.len()));
+                }
+                known = Some(lock);
+            } else if is_current || lock.entries.is_empty() {
+                return None;
+            }
+            is_current = true;
+        }
+        None
+    }
+
+    /// The first claims that can join a lock, all together.
+    fn joining<'a>(&self, lock: &Snapshot, attempts: &'a [(Claim, Mode)]) -> Vec<Joining<'a>> {
+        // Each has a condition of its own, and there are three about the lock.
+        let most = self.connection.cluster().most_ops().saturating_sub(3);
+        let (shared, mut after) = (&self.shared, lock.clone());
+        let mut joining = Vec::new();
+        for (claim, mode) in attempts.iter().take(most) {
+            let name = shared.names.of(claim);
+            match after.next(claim, *mode) {
+                Step::Join(value)
+                    if value.group.is_some() && shared.claims.find(&name.id).is_none() =>
+                {
+                    // With a name of its own, until it has a lease.
+                    let key = format!("{}{}", name.lock(), joining.len());
+                    after.entries.push(Entry::new(key, value.clone(), 0));
+                    joining.push((claim, value));
+                }
+                _ => break,
+            }
+        }
+        joining
+    }
+
+    /// Remembers that a claim is in the queue, and returns what it waits for.
+    async fn queued(&self, claim: &Claim, name: &Name, mode: Mode, lock: &Snapshot) -> Busy {
+        let own = lock.entries.iter().find(|entry| entry.has(claim));
+        if let Some(own) = own {
+            let mut own = own.clone();
+            own.refused = lock.revision;
+            let claims = &self.shared.claims;
+            claims.set(&name.id, State::Queued(None), own);
+        }
+        let left = match lock.entries.first() {
+            Some(first) => self.remaining(first.lease, own.is_some()).await,
+            None => std::time::Duration::ZERO,
+        };
+        lock.state(|_| left).busy(claim, mode)
+    }
+}

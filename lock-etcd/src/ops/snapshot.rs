@@ -1,0 +1,326 @@
+//! Locks that several owners hold together: who is in, and what a claim does to enter.
+//!
+//! Each member has its own key with its own lease. The first key of a lock always holds it; a later one
+//! does so if its value names the group that it has joined. So clients that know no groups, such as those
+//! of version 0.1, wait until all members have left.
+
+use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
+
+use etcd_client::{Compare, CompareOp, GetResponse, TxnOp, TxnOpResponse};
+use lock_core::{
+    Busy, Claim, FencingToken, LockKey, Membership, Mode, Moment, OwnerId, StoreError, Ttl,
+    backend::{Group, GroupMember, LockState, Queued, permits},
+};
+
+use crate::{
+    error::unexpected_reply,
+    ops::statements::{Done, in_order},
+    record::{Entry, Names, Value, now, token},
+};
+
+/// For a group that does not exist yet: its real token is the revision at which its first key is put.
+const NO_TOKEN: FencingToken = FencingToken::new(1).expect("it is not 0");
+
+/// The answer to a claim that wants to enter.
+pub(crate) type Answer = Result<Result<Membership, Busy>, StoreError>;
+
+/// The keys of a lock at one revision.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Snapshot {
+    /// In the order of their creation.
+    pub(crate) entries: Vec<Entry>,
+    /// The limit that replaces those of the claims.
+    pub(crate) limit: Option<NonZeroU32>,
+    pub(crate) revision: i64,
+    /// The raft term of the member that answered.
+    pub(crate) term: u64,
+}
+
+/// What a claim has to do to enter a lock.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Nothing: this key contains its hold.
+    Entered(Entry),
+    /// Write this existing key, if the lock has not changed.
+    Write(Entry),
+    /// Put a key with this value, if the lock has not changed.
+    Join(Value),
+    /// Put a key with this value into the queue.
+    Queue(Value),
+    /// Wait.
+    Wait,
+}
+
+/// Reads the answer to a read of the key with the limit.
+pub(crate) fn read_limit(limit: &GetResponse) -> Option<NonZeroU32> {
+    limit.kvs().first()?.value_str().ok()?.parse().ok()
+}
+
+/// Whether the key at an index holds the lock.
+fn is_in(entries: &[Entry], index: usize) -> bool {
+    let (ahead, entry) = (&entries[..index], &entries[index]);
+    let is_own = |other: &Entry| other.value.owner == entry.value.owner;
+    match ahead {
+        [] => true,
+        _ if entry.value.group.is_some() => true,
+        // Its owner has shared the lock, and is alone now.
+        [first, ..] => first.is_shared() && !entry.is_shared() && ahead.iter().all(is_own),
+    }
+}
+
+/// The ticket of a grant that begins with this key.
+fn own_ticket(entry: &Entry) -> Option<(FencingToken, OwnerId)> {
+    Some((token(entry.created).ok()?, entry.value.owner))
+}
+
+impl Snapshot {
+    pub(crate) fn new(mut entries: Vec<Entry>) -> Self {
+        entries.sort_unstable_by_key(|entry| entry.created);
+        Self {
+            entries,
+            ..Self::default()
+        }
+    }
+
+    /// The requests for [`Snapshot::read`].
+    pub(crate) fn reads(names: &Names, key: &LockKey) -> Vec<TxnOp> {
+        vec![
+            TxnOp::get(names.lock(key), Some(in_order())),
+            TxnOp::get(names.limit(key), None),
+        ]
+    }
+
+    /// Reads the answer to a transaction that ends with [`Snapshot::reads`].
+    pub(crate) fn read(names: &Names, done: &Done) -> Result<Self, StoreError> {
+        let [TxnOpResponse::Get(keys), TxnOpResponse::Get(limit)] = done.responses.as_slice()
+        else {
+            return Err(unexpected_reply());
+        };
+        let mut entries = keys.kvs().iter().map(|kv| names.entry(kv));
+        // Only the first key can block others, so foreign ones behind it are ignored.
+        let first = entries.next().transpose()?;
+        Ok(Self {
+            entries: first.into_iter().chain(entries.flatten()).collect(),
+            limit: read_limit(limit),
+            revision: done.revision,
+            term: done.term,
+        })
+    }
+
+    pub(crate) fn members(&self) -> impl Iterator<Item = &Entry> {
+        let entries = self.entries.iter().enumerate();
+        entries
+            .filter(|(index, _)| is_in(&self.entries, *index))
+            .map(|(_, entry)| entry)
+    }
+
+    pub(crate) fn waiters(&self) -> impl Iterator<Item = &Entry> {
+        let entries = self.entries.iter().enumerate();
+        entries
+            .filter(|(index, _)| !is_in(&self.entries, *index))
+            .map(|(_, entry)| entry)
+    }
+
+    /// Whether the hold of a claim has the lock.
+    pub(crate) fn is_held_by(&self, claim: &Claim) -> bool {
+        self.members().any(|entry| entry.has(claim))
+    }
+
+    /// The token of the grant, and the owner to whom it was given. An owner that has become the only one
+    /// has a newer token than the group had.
+    ///
+    /// A shared key without a group founds one only if no member names another: it may be a waiter that became
+    /// the first key before it could join.
+    pub(crate) fn ticket(&self) -> Option<(FencingToken, OwnerId)> {
+        let named = |entry: &Entry| match entry.value.group {
+            None if !entry.is_shared() => own_ticket(entry),
+            group => group,
+        };
+        let newest = self
+            .members()
+            .filter_map(named)
+            .max_by_key(|(token, _)| *token);
+        newest.or_else(|| own_ticket(self.entries.first()?))
+    }
+
+    /// Converts it for the rules that all stores share; `remaining` returns what is left of a key's lease.
+    pub(crate) fn state(&self, remaining: impl Fn(&Entry) -> Duration) -> LockState {
+        const LEAST: Duration = Duration::from_millis(1);
+        let moment = |millis: u64| Moment::from_nanos(millis.saturating_mul(1_000_000));
+        let now = moment(now());
+        let (token, founder) = self.ticket().unwrap_or((NO_TOKEN, OwnerId::GROUP));
+        let member = |entry: &Entry| {
+            let holds = entry.value.holds.iter();
+            GroupMember {
+                owner: entry.value.owner,
+                holds: holds.map(|it| (*it, entry.value.mode_of(*it))).collect(),
+                asker: entry.value.asker.clone(),
+                since: moment(entry.value.since),
+                // A key that still exists counts, even if its lease should have ended.
+                expires: now + remaining(entry).max(LEAST),
+                write_leases: BTreeMap::new(),
+                revocation: entry.value.revocation.clone(),
+            }
+        };
+        let group = self.entries.first().map(|first| {
+            let group = Group::new(token, founder, moment(first.value.since));
+            group.with_members(self.members().map(member))
+        });
+        let waiters = self.waiters().filter_map(|entry| {
+            let hold = *entry.value.holds.first()?;
+            Some(Queued {
+                seq: entry.created,
+                owner: entry.value.owner,
+                hold,
+                permits: permits(entry.value.mode_of(hold)),
+                asker: entry.value.asker.clone(),
+                since: entry.value.since as i64,
+                alive_until: i64::MAX,
+                position: None,
+            })
+        });
+        LockState::new(now, token, group, waiters.collect(), 0, self.limit)
+    }
+
+    /// What a claim has to do to get this mode.
+    pub(crate) fn next(&self, claim: &Claim, mode: Mode) -> Step {
+        let ticket = self.ticket();
+        if let Some(entry) = self.members().find(|entry| entry.has(claim)) {
+            let mut entry = entry.clone();
+            let had = entry.value.mode_of(claim.hold);
+            // It must record its group, or its ticket would change when the others leave.
+            let must_join =
+                entry.is_shared() && entry.value.group.is_none() && own_ticket(&entry) != ticket;
+            if had != mode && had.covers(mode) {
+                entry.value.set_mode(claim.hold, mode);
+            } else if !must_join {
+                return Step::Entered(entry);
+            }
+            entry.value.group = ticket;
+            return Step::Write(entry);
+        }
+        let own = self.entries.iter().find(|entry| entry.has(claim));
+        let state = self.state(|_| Duration::from_secs(1));
+        let mut value = Value::new(claim);
+        value.set_mode(claim.hold, mode);
+        if !state.admits(claim, mode) {
+            return match own {
+                None if claim.queue => Step::Queue(value),
+                _ => Step::Wait,
+            };
+        }
+        let had = state.group.as_ref();
+        let had = had.and_then(|group| group.mode_of(claim.owner));
+        if had.is_some_and(|had| had.covers(mode))
+            && let Some(entry) = self.members().filter(|entry| entry.is_of(claim)).last()
+        {
+            let mut entry = entry.clone();
+            entry.value.holds.push(claim.hold);
+            entry.value.set_mode(claim.hold, mode);
+            if !mode.is_exclusive() {
+                // The key stays a member when its exclusive holds end.
+                entry.value.group = ticket;
+            }
+            return Step::Write(entry);
+        }
+        let group = ticket.filter(|_| !mode.is_exclusive());
+        let revocation = self.revocation(claim);
+        match own {
+            Some(entry) => {
+                let mut entry = entry.clone();
+                (entry.value.group, entry.value.revocation) = (group, revocation);
+                Step::Write(entry)
+            }
+            None => {
+                (value.group, value.revocation) = (group, revocation);
+                Step::Join(value)
+            }
+        }
+    }
+
+    /// The conditions that no key was put or written since, nor another limit set, and that the youngest member
+    /// is still there: then the lock was never free. Other keys may be gone.
+    pub(crate) fn is_unchanged(&self, names: &Names, key: &LockKey) -> Vec<Compare> {
+        let lock = names.lock(key);
+        let Some(member) = self.members().last() else {
+            let is_free = Compare::create_revision(lock, CompareOp::Equal, 0);
+            return vec![is_free.with_prefix()];
+        };
+        let later = self.revision + 1;
+        vec![
+            Compare::create_revision(member.key.as_str(), CompareOp::Equal, member.created),
+            Compare::mod_revision(lock, CompareOp::Less, later).with_prefix(),
+            Compare::mod_revision(names.limit(key), CompareOp::Less, later),
+        ]
+    }
+
+    /// Updates it after a key was written.
+    pub(crate) fn update(&mut self, entry: &Entry) {
+        let is_it = |other: &&mut Entry| other.key == entry.key;
+        match self.entries.iter_mut().find(is_it) {
+            Some(other) => *other = entry.clone(),
+            None => self.entries.push(entry.clone()),
+        }
+    }
+
+    /// The answer for a claim that has entered.
+    pub(crate) fn membership(&self, claim: &Claim, ttl: Ttl) -> Result<Membership, StoreError> {
+        let (token, founder) = self.ticket().ok_or_else(unexpected_reply)?;
+        let own = self.members().filter(|entry| entry.is_of(claim));
+        let holds = own.map(|entry| entry.value.holds.len() as u32).sum();
+        let mut membership = Membership::new(ttl, holds, token, founder);
+        membership.revocation = self.revocation(claim);
+        Ok(membership)
+    }
+
+    /// The release request to the owner of a claim.
+    fn revocation(&self, claim: &Claim) -> Option<Arc<str>> {
+        let mut own = self.members().filter(|entry| entry.is_of(claim));
+        own.find_map(|entry| entry.value.revocation.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lock_core::{Asker, HoldId};
+
+    use super::*;
+
+    #[test]
+    fn the_first_key_holds_the_lock_and_others_by_their_group_or_owner() {
+        let asker = Arc::new(Asker::this_process(None).unwrap());
+        let [a, b] = [OwnerId::random(), OwnerId::random()];
+        let entry = |(owner, mode, has_joined): (OwnerId, Mode, bool)| {
+            let mut value = Value::new(&Claim {
+                key: "l".parse().unwrap(),
+                owner,
+                hold: HoldId::random(),
+                ttl: Ttl::MAX,
+                queue: true,
+                asker: asker.clone(),
+            });
+            value.set_mode(value.holds[0], mode);
+            value.group = has_joined.then_some((NO_TOKEN, a));
+            Entry::new(String::new(), value, 1)
+        };
+        let (read, write) = (Mode::READ, Mode::Exclusive);
+        // The keys, and which of them hold the lock.
+        let cases = [
+            (vec![(a, write, false), (b, write, false)], vec![0]),
+            (vec![(a, read, false), (b, write, false)], vec![0]),
+            (vec![(a, read, false), (b, read, true)], vec![0, 1]),
+            (vec![(a, read, false), (a, write, false)], vec![0, 1]),
+            // The second claim enters by the key of the first.
+            (vec![(a, write, false), (a, write, false)], vec![0]),
+            (
+                vec![(a, read, false), (b, write, false), (a, write, false)],
+                vec![0],
+            ),
+        ];
+        for (keys, holders) in cases {
+            let entries: Vec<_> = keys.iter().copied().map(entry).collect();
+            let found = (0..keys.len()).filter(|index| is_in(&entries, *index));
+            assert_eq!(found.collect::<Vec<_>>(), holders, "{keys:?}");
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! The keys of a watched lock, as they follow from one read and the events since.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    mem,
+};
+
+use etcd_client::{Event, EventType, GetResponse, ResponseHeader};
+use lock_core::{Claim, OwnerId};
+
+use crate::{
+    ops::statements::View,
+    record::{Entry, Names},
+};
+
+/// By revision and name: the keys of claims that enter in one transaction have the same revision.
+type Position = (i64, String);
+
+/// The keys of a lock in the order of their creation.
+#[derive(Debug, Default)]
+pub(crate) struct Queue {
+    keys: BTreeMap<Position, Entry>,
+    /// When each key was created: the event of a deletion has only its name.
+    created: HashMap<Vec<u8>, i64>,
+    by_owner: BTreeSet<(OwnerId, Position)>,
+    /// The revision of the last known change; 0 before the keys were read.
+    revision: i64,
+    /// The revision at which the keys were read.
+    read_at: i64,
+    /// Events that arrived before the keys were read.
+    early: Vec<Event>,
+}
+
+fn position(entry: &Entry) -> Position {
+    (entry.created, entry.key.clone())
+}
+
+impl Queue {
+    pub(crate) fn is_read(&self) -> bool {
+        self.revision > 0
+    }
+
+    pub(crate) fn first(&self) -> Option<&Entry> {
+        self.keys.values().next()
+    }
+
+    /// Whether all keys ahead of `own`, the first key, are known to be gone; `None` if that cannot be told.
+    ///
+    /// A watch may lose events, for example at a compaction (etcd's issue 17529). No key ahead was missed if `own` was
+    /// among the keys that were read, or if the events gave the same count as the server when it was created. A missed
+    /// deletion could make up for a missed key in that count, but then the deleted key would still be the first here.
+    pub(crate) fn is_complete_for(&self, own: &Entry) -> Option<bool> {
+        if own.created <= self.read_at {
+            return Some(true);
+        }
+        Some(self.first()?.joined_at? == own.joined_at?)
+    }
+
+    pub(crate) fn read(&mut self, names: &Names, response: &GetResponse) {
+        let early = mem::take(self).early;
+        // Ignores keys that distlock has not written.
+        for entry in response.kvs().iter().flat_map(|kv| names.entry(kv)) {
+            self.insert(entry);
+        }
+        self.revision = response.header().map_or(0, ResponseHeader::revision);
+        self.read_at = self.revision;
+        self.apply(names, &early);
+    }
+
+    /// Applies events. Returns the owners for whose waiters [`should_try`](Self::should_try) may have become true.
+    pub(crate) fn apply(&mut self, names: &Names, events: &[Event]) -> Vec<OwnerId> {
+        let mut concerned = Vec::new();
+        if !self.is_read() {
+            self.early.extend_from_slice(events);
+            return concerned;
+        }
+        for event in events {
+            let Some(kv) = event.kv().filter(|kv| kv.mod_revision() >= self.revision) else {
+                continue;
+            };
+            self.revision = kv.mod_revision();
+            if event.event_type() == EventType::Delete {
+                concerned.extend(self.remove(kv.key()));
+            } else if let Ok(mut entry) = names.entry(kv) {
+                entry.joined_at = match self.keys.get(&position(&entry)) {
+                    Some(known) => known.joined_at,
+                    None => Some(self.keys.len() as u32 + 1),
+                };
+                self.insert(entry);
+            }
+        }
+        let next = self.keys.values().find(|entry| !self.is_member(entry));
+        let front = self.first().into_iter().chain(next);
+        concerned.extend(front.map(|entry| entry.value.owner));
+        concerned
+    }
+
+    fn insert(&mut self, entry: Entry) {
+        self.remove(entry.key.as_bytes());
+        self.created.insert(entry.key.clone().into(), entry.created);
+        self.by_owner.insert((entry.value.owner, position(&entry)));
+        self.keys.insert(position(&entry), entry);
+    }
+
+    /// Removes a key, and returns its owner.
+    fn remove(&mut self, key: &[u8]) -> Option<OwnerId> {
+        let (key, created) = self.created.remove_entry(key)?;
+        let position = (created, String::from_utf8(key).ok()?);
+        let owner = self.keys.remove(&position)?.value.owner;
+        self.by_owner.remove(&(owner, position));
+        Some(owner)
+    }
+
+    /// Whether a key holds the lock in a shared mode.
+    fn is_member(&self, entry: &Entry) -> bool {
+        let is_first = self.first().is_some_and(|it| it.created == entry.created);
+        entry.is_shared() && (is_first || entry.value.group.is_some())
+    }
+
+    /// Whether a waiter should try again: the first key is its owner's, or its own is gone.
+    pub(crate) fn should_try(&self, own: &Entry) -> bool {
+        if self.revision >= own.created && !self.keys.contains_key(&position(own)) {
+            return true;
+        }
+        let Some(first) = self.first() else {
+            return false;
+        };
+        let is_own = |entry: &Entry| entry.value.owner == own.value.owner;
+        let ahead = self.keys.range(..(own.created, String::new()));
+        let mut ahead = ahead.map(|(_, entry)| entry);
+        if own.is_shared() {
+            // All keys ahead share the lock, and something has changed since this claim was refused.
+            return self.revision > own.refused && ahead.all(|entry| self.is_member(entry));
+        }
+        is_own(first) && (!first.is_shared() || ahead.all(is_own))
+    }
+
+    /// The lock as a claim sees it that may have a key.
+    pub(crate) fn view(&self, claim: &Claim) -> View {
+        let of_owner = self.by_owner.range((claim.owner, Position::default())..);
+        let of_owner = of_owner.take_while(|(owner, _)| *owner == claim.owner);
+        let mut of_owner = of_owner.filter_map(|(_, position)| self.keys.get(position));
+        self.view_with(of_owner.find(|entry| entry.has(claim)))
+    }
+
+    /// The lock as the claim with this key sees it; `None` if the key is not known.
+    pub(crate) fn view_of(&self, own: &Entry) -> Option<View> {
+        Some(self.view_with(Some(self.keys.get(&position(own))?)))
+    }
+
+    fn view_with(&self, own: Option<&Entry>) -> View {
+        View {
+            first: self.first().cloned(),
+            own: own.cloned(),
+            position: own.map(|own| self.keys.range(..=position(own)).count() as u32),
+            count: self.keys.len() as u32,
+            term: 0,
+        }
+    }
+}

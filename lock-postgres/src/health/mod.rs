@@ -1,0 +1,232 @@
+//! Examines the settings of the server, and reports what weakens the guarantees.
+
+pub(crate) mod topology;
+
+use std::time::{Duration, SystemTime};
+
+use lock_core::{Capabilities, Durability, Finding, Sharing, StoreError};
+use sqlx::Row;
+
+use crate::{
+    connection::{Connector, ServerFacts, Session, one},
+    error::store_error,
+    schema,
+};
+
+/// What the store reports to programs.
+pub(crate) fn capabilities(
+    mut basic: Capabilities,
+    facts: &ServerFacts,
+    polls: bool,
+) -> Capabilities {
+    if facts.waits_for_standbys() {
+        basic.durability = Durability::Replicated;
+    }
+    if !facts.fsync || facts.synchronous_commit == "off" || !facts.unlogged.is_empty() {
+        basic.durability = Durability::Volatile;
+    }
+    if facts.version.is_some_and(schema::can_share) {
+        basic.sharing = Sharing::Full;
+    }
+    basic.warn([waiters(polls)]);
+    basic.warn(durability(facts));
+    basic
+}
+
+/// The findings for an operator, over a new connection.
+///
+/// # Errors
+///
+/// When the server cannot be reached, or lacks the tables.
+pub(crate) async fn findings(
+    connector: &Connector,
+    polls: bool,
+) -> Result<Vec<Finding>, StoreError> {
+    let mut session = connector.connect().await?;
+    let mut findings = vec![version(&mut session).await?];
+    findings.extend(durability(&session.facts));
+    if findings
+        .iter()
+        .all(|finding| finding.subject != "persistence")
+    {
+        let what = "a grant is on disk before the server answers";
+        findings.push(Finding::ok("persistence", what));
+    }
+    if session.facts.read_only {
+        findings.push(Finding::failure(
+            "read-only",
+            "default_transaction_read_only is on for the server, the database or the role",
+            "no lock is granted or renewed here until an operator turns it off",
+        ));
+    }
+    findings.extend(topology::hosts(connector).await);
+    findings.extend(topology::standbys(connector, &mut session).await?);
+    findings.push(clock(&mut session).await?);
+    findings.push(functions(&session.facts));
+    findings.push(rights(connector, &mut session).await?);
+    findings.push(if connector.is_pooled() {
+        Finding::note(
+            "pooler",
+            "there is a pooler in transaction mode",
+            "each request is a transaction, which costs some time and weakens no guarantee",
+        )
+    } else {
+        Finding::ok("pooler", "there is no pooler in transaction mode")
+    });
+    findings.push(waiters(polls));
+    Ok(findings)
+}
+
+impl ServerFacts {
+    pub(crate) fn waits_for_standbys(&self) -> bool {
+        self.synchronous_standbys
+            && matches!(self.synchronous_commit.as_str(), "on" | "remote_apply")
+    }
+}
+
+/// What weakens the guarantees after a crash or a fail-over.
+fn durability(facts: &ServerFacts) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if !facts.unlogged.is_empty() {
+        findings.push(Finding::warning(
+            "persistence",
+            format!("UNLOGGED: {}", facts.unlogged.join(", ")),
+            "a crash of the server empties these tables, and a standby has them empty",
+        ));
+    }
+    let mut warn = |subject, what, meaning| findings.push(Finding::warning(subject, what, meaning));
+    if !facts.fsync {
+        warn(
+            "persistence",
+            "fsync is off",
+            "a crash of the server's machine may lose locks and damage the tables",
+        );
+    }
+    if !facts.full_page_writes {
+        warn(
+            "persistence",
+            "full_page_writes is off",
+            "a crash of the server's machine may damage the tables",
+        );
+    }
+    if facts.synchronous_commit == "off" {
+        warn(
+            "persistence",
+            "synchronous_commit is off",
+            "a crash of the server may lose its last locks",
+        );
+    } else if facts.synchronous_standbys && facts.synchronous_commit == "remote_write" {
+        warn(
+            "replication",
+            "synchronous_commit waits until the standbys have written, not until it is on their disks",
+            "a failover may lose locks if the standby's machine crashes as well",
+        );
+    } else if facts.synchronous_standbys && !facts.waits_for_standbys() {
+        warn(
+            "replication",
+            "synchronous_commit does not wait for the standbys",
+            "a failover may lose locks",
+        );
+    }
+    findings
+}
+
+fn waiters(polls: bool) -> Finding {
+    if polls {
+        Finding::warning(
+            "waiters",
+            "waiters poll, since notifications do not arrive",
+            "they start up to one poll_interval later; set listen_url to the server itself, with the same database",
+        )
+    } else {
+        Finding::ok("waiters", "waiters are notified")
+    }
+}
+
+async fn version(session: &mut Session) -> Result<Finding, StoreError> {
+    let row = one(session, "SELECT current_setting('server_version')").await?;
+    let number = one(
+        session,
+        "SELECT current_setting('server_version_num')::integer",
+    )
+    .await?;
+    let version: String = row.try_get(0).map_err(store_error)?;
+    let number: i32 = number.try_get(0).map_err(store_error)?;
+    let what = format!("the server is Postgres {version}");
+    Ok(match number {
+        140_000..140_004 => Finding::note(
+            "version",
+            what,
+            "before 14.4, an index that was created or rebuilt CONCURRENTLY may miss rows; do not do that \
+             with those of the lock tables, and update",
+        ),
+        _ => Finding::ok("version", what),
+    })
+}
+
+/// Reports whether the functions are as new as this program.
+fn functions(facts: &ServerFacts) -> Finding {
+    let version = facts.version.unwrap_or_default();
+    let what = format!("the functions in the database have version {version}");
+    match schema::shortcoming(version) {
+        Some(meaning) => Finding::note("functions", what, meaning),
+        None => Finding::ok("functions", what),
+    }
+}
+
+async fn clock(session: &mut Session) -> Result<Finding, StoreError> {
+    let sent = SystemTime::now();
+    let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
+    let row = one(session, sql).await?;
+    let answered = SystemTime::now();
+    let micros: i64 = row.try_get(0).map_err(store_error)?;
+    let since = Duration::from_micros(u64::try_from(micros).unwrap_or_default());
+    Ok(Finding::clock(
+        SystemTime::UNIX_EPOCH + since,
+        sent,
+        answered,
+    ))
+}
+
+/// Reports whether the role has the rights that the functions need: they run with its rights.
+async fn rights(connector: &Connector, session: &mut Session) -> Result<Finding, StoreError> {
+    // An older version of the schema has no limits of shared locks.
+    let sql = connector.names.sql(
+        "SELECT current_user::text, coalesce(string_agg(\"right\" || ' on ' || \"table\", ', ')
+            FILTER (WHERE NOT has_table_privilege(to_regclass(\"table\"), \"right\")), '')
+         FROM (SELECT t.name AS \"table\", r.name AS \"right\"
+               FROM unnest(ARRAY['public.distlock_lock', 'public.distlock_queue',
+                    'public.distlock_process', 'public.distlock_limit']) AS t (name),
+                    unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS r (name)
+               UNION ALL VALUES ('public.distlock_floor', 'SELECT'),
+                    ('public.distlock_floor', 'UPDATE')) AS needed",
+    );
+    let row = one(session, &sql).await?;
+    let role: String = row.try_get(0).map_err(store_error)?;
+    let mut missing: String = row.try_get(1).map_err(store_error)?;
+    // A function may call those of earlier versions.
+    let functions = connector.names.sql(&format!(
+        "SELECT coalesce(string_agg('EXECUTE on ' || p.oid::regproc, ', '), '')
+         FROM pg_proc p JOIN pg_class c ON c.relnamespace = p.pronamespace
+         WHERE c.oid = 'public.distlock_lock'::regclass AND starts_with(p.proname, '{}_')
+            AND substring(p.proname FROM '_v([0-9]+)$')::integer <= {}
+            AND NOT has_function_privilege(p.oid, 'EXECUTE')",
+        connector.names.prefix,
+        session.facts.version.unwrap_or(1)
+    ));
+    let row = one(session, &functions).await?;
+    let functions: String = row.try_get(0).map_err(store_error)?;
+    if !missing.is_empty() && !functions.is_empty() {
+        missing += ", ";
+    }
+    missing += &functions;
+    if missing.is_empty() {
+        let what = format!("the role {role} may read and write the tables");
+        return Ok(Finding::ok("rights", what));
+    }
+    Ok(Finding::failure(
+        "rights",
+        format!("the role {role} lacks {missing}"),
+        "locks cannot be acquired, and perhaps not inspected",
+    ))
+}

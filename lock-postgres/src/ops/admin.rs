@@ -1,0 +1,178 @@
+//! `inspect` and `list`: locks as an operator sees them.
+
+use std::{sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use lock_core::{Holder, LockInfo, LockKey, OwnerId, StoreError, Waiter, backend::end_of_prefix};
+use sqlx::{AssertSqlSafe, Row, postgres::PgRow};
+use uuid::Uuid;
+
+use crate::{
+    connection::Session,
+    error::store_error,
+    ops::{
+        batcher::Statement,
+        request::{asker, micros, token},
+    },
+    schema::Names,
+};
+
+/// The locks to read.
+#[derive(Clone, Debug)]
+pub(crate) enum View {
+    Key(LockKey),
+    /// One key, for a transaction that has just taken the advisory lock `proof`.
+    Pinned {
+        key: LockKey,
+        proof: i64,
+    },
+    /// Keys with this prefix, after `after`, at most `limit`.
+    Prefix {
+        prefix: String,
+        after: String,
+        limit: usize,
+    },
+}
+
+/// Reads locks with the waiters that an attempt would leave in the queue: neither dead ones, nor those that
+/// missed their claim window. `distlock_up_since_v2` explains the process 0.
+const LOOK: &str = "
+    SELECT l.key, l.token, cardinality(l.holds), l.owner, l.label, l.host, l.pid,
+        (extract(epoch FROM c.t - l.since) * 1000000)::bigint,
+        (extract(epoch FROM l.expires - c.t) * 1000000)::bigint,
+        l.owner IS NOT NULL AND l.expires > c.t AS live,
+        w.owners, w.labels, w.hosts, w.pids, w.waited, l.revocation
+    FROM public.distlock_lock l
+    CROSS JOIN (SELECT clock_timestamp() AS t, greatest(pg_postmaster_start_time(),
+            (SELECT alive FROM public.distlock_process
+                WHERE id = '00000000-0000-0000-0000-000000000000')) AS up_since OFFSET 0) c
+    CROSS JOIN LATERAL (
+        SELECT array_agg(q.owner ORDER BY q.place) AS owners,
+            array_agg(q.label ORDER BY q.place) AS labels,
+            array_agg(q.host ORDER BY q.place) AS hosts,
+            array_agg(q.pid ORDER BY q.place) AS pids,
+            array_agg((extract(epoch FROM c.t - q.since) * 1000000)::bigint ORDER BY q.place)
+                AS waited
+        FROM (
+            SELECT q.* FROM public.distlock_queue q
+            LEFT JOIN public.distlock_process p ON p.id = q.process
+            WHERE l.waiters > 0 AND q.key = l.key
+                AND (p.alive > c.t - interval '2 s'
+                    OR c.up_since > c.t - interval '4 s')
+            ORDER BY q.place
+            OFFSET CASE WHEN l.owner IS NOT NULL AND l.expires > c.t THEN 0
+                ELSE greatest(0, 1 + floor(extract(epoch FROM c.t - greatest(
+                    coalesce(l.turn_until, l.expires + interval '2 s'),
+                    c.up_since + interval '2 s')) / 2))
+                END::bigint
+        ) q
+    ) w
+    WHERE (l.owner IS NOT NULL AND l.expires > c.t OR w.owners IS NOT NULL)";
+
+#[async_trait]
+impl Statement for View {
+    async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
+        match self {
+            Self::Key(key) => {
+                let sql = names.sql(&format!("{LOOK} AND l.key = $1"));
+                let query = sqlx::query(AssertSqlSafe(sql)).bind(key.as_str());
+                session.rows(query).await
+            }
+            Self::Pinned { key, proof } => {
+                // One statement, so that one server answers all of it.
+                let sql = names.sql(&format!(
+                    "SELECT info.*, pin.is_free, pin.lock_table
+                     FROM (SELECT pg_try_advisory_xact_lock($2) AS is_free,
+                            'public.distlock_lock'::regclass::oid::bigint AS lock_table OFFSET 0) pin
+                     LEFT JOIN ({LOOK} AND l.key = $1) info ON true"
+                ));
+                let query = sqlx::query(AssertSqlSafe(sql))
+                    .bind(key.as_str())
+                    .bind(proof);
+                session.rows(query).await
+            }
+            Self::Prefix {
+                prefix,
+                after,
+                limit,
+            } => {
+                let sql = names.sql(&format!(
+                    "{LOOK} AND l.key >= $1 AND l.key > $2 AND l.key < $3
+                     ORDER BY l.key LIMIT $4"
+                ));
+                // Without an end, the index would be read up to its last entry. This text comes after every
+                // key, since keys have 255 bytes at most.
+                let end = end_of_prefix(prefix).unwrap_or_else(|| char::MAX.to_string().repeat(64));
+                let query = sqlx::query(AssertSqlSafe(sql))
+                    .bind(prefix)
+                    .bind(after)
+                    .bind(end)
+                    .bind(i64::try_from(*limit).unwrap_or(i64::MAX));
+                session.rows(query).await
+            }
+        }
+    }
+}
+
+/// The answer to [`View::Pinned`].
+pub(crate) struct Pinned {
+    /// Whether the transaction is in the store's database.
+    pub(crate) is_here: bool,
+    /// The OID of the table with the locks. The advisory locks of the keys depend on it.
+    pub(crate) table: u32,
+    pub(crate) info: Option<LockInfo>,
+}
+
+impl Pinned {
+    pub(crate) fn read(row: &PgRow) -> Result<Self, sqlx::Error> {
+        let key: Option<&str> = row.try_get(0)?;
+        Ok(Self {
+            is_here: !row.try_get::<bool, _>(16)?,
+            table: u32::try_from(row.try_get::<i64, _>(17)?).unwrap_or_default(),
+            info: key.map(|_| info(row)).transpose()?,
+        })
+    }
+}
+
+pub(crate) fn infos(rows: &[PgRow]) -> Result<Vec<LockInfo>, StoreError> {
+    let infos: Result<_, _> = rows.iter().map(info).collect();
+    infos.map_err(store_error)
+}
+
+fn info(row: &PgRow) -> Result<LockInfo, sqlx::Error> {
+    let key: String = row.try_get(0)?;
+    let key = LockKey::new(key).map_err(|why| sqlx::Error::Decode(why.into()))?;
+    let holder = match (row.try_get(9)?, row.try_get::<Option<Uuid>, _>(3)?) {
+        (true, Some(owner)) => Some(Holder {
+            owner: OwnerId::from_u128(owner.as_u128()),
+            asker: asker(row.try_get(4)?, row.try_get(5)?, row.try_get(6)?)?,
+            token: token(row.try_get(1)?)?,
+            holds: row.try_get::<Option<i32>, _>(2)?.unwrap_or(0) as u32,
+            held_for: micros(row.try_get(7)?),
+            remaining: micros(row.try_get(8)?),
+            revocation: row.try_get::<Option<&str>, _>(15)?.map(Arc::from),
+        }),
+        _ => None,
+    };
+    let owners: Option<Vec<Uuid>> = row.try_get(10)?;
+    let mut waiters = Vec::new();
+    if let Some(owners) = owners {
+        let labels: Vec<Option<String>> = row.try_get(11)?;
+        let hosts: Vec<String> = row.try_get(12)?;
+        let pids: Vec<i64> = row.try_get(13)?;
+        let waited: Vec<i64> = row.try_get(14)?;
+        let rest = labels.into_iter().zip(hosts).zip(pids).zip(waited);
+        for (owner, (((label, host), pid), waited)) in owners.into_iter().zip(rest) {
+            waiters.push(Waiter {
+                owner: OwnerId::from_u128(owner.as_u128()),
+                asker: asker(label, Some(host), Some(pid))?,
+                waiting_for: Duration::from_micros(waited.max(0) as u64),
+            });
+        }
+    }
+    Ok(LockInfo {
+        key,
+        holder,
+        waiters,
+    })
+}

@@ -1,0 +1,215 @@
+//! Locks that several owners hold together.
+//!
+//! A group is in the row of its lock, with a reserved owner. So for clients that know no groups, such as those
+//! of version 0.1, the lock has a holder. This module decides who may enter; the row is written only if it has
+//! not changed since it was read. A free lock with waiters is first acquired exclusively, which keeps the
+//! order of the queue, and then becomes a group.
+
+use std::{num::NonZeroU32, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use lock_core::{
+    Attempt, Busy, Claim, GroupInfo, LockKey, Membership, Mode, SharedRenewal, StoreError, Ttl,
+    backend::{Change, Focus, KeyBatcher, LockState, Outcome, RowEngine, Rows, Update, Written},
+};
+
+use crate::{
+    PostgresLock,
+    connection::task::ConnectionTask,
+    error::store_error,
+    record::{self, Load, SetLimit, SetMode, Version, Write, WriteAll},
+};
+
+/// How many waiters are notified at once that they may enter. Each of them notifies the next ones.
+const MAX_NOTIFIED: usize = 8;
+
+/// How often a notification is tried while other sessions change the row. After that, waiters rely on their timers.
+const NOTIFY_TRIES: usize = 3;
+
+type Answer<T> = Result<T, StoreError>;
+type Loaded = Answer<(LockState, Version)>;
+
+/// Reads and writes the rows of shared locks. Concurrent reads share a statement, and so do writes.
+#[derive(Debug)]
+pub(crate) struct GroupRows {
+    task: Arc<ConnectionTask>,
+    loads: KeyBatcher<(), (LockKey, Option<Focus>), Loaded>,
+    writes: KeyBatcher<(), Write, Answer<(Written, bool)>>,
+}
+
+impl GroupRows {
+    pub(crate) fn engine(task: Arc<ConnectionTask>) -> RowEngine<Self> {
+        RowEngine::new(Self {
+            task,
+            loads: KeyBatcher::default(),
+            writes: KeyBatcher::default(),
+        })
+    }
+}
+
+#[async_trait]
+impl Rows for GroupRows {
+    type Version = Version;
+
+    async fn load(&self, key: &LockKey, focus: Option<Focus>) -> Loaded {
+        let task = self.task.clone();
+        let serve = move |locks| load_all(task.clone(), locks);
+        self.loads.send((), (key.clone(), focus), serve).await?
+    }
+
+    async fn store_if_unchanged(
+        &self,
+        key: &LockKey,
+        was: Version,
+        Update { state, entered, .. }: Update<'_>,
+    ) -> Answer<(Written, bool)> {
+        let notified = state.next().take(MAX_NOTIFIED).map(|next| next.hold);
+        let write = Write {
+            key: key.clone(),
+            was,
+            group: state.group.clone(),
+            entered,
+            notified: notified.collect(),
+        };
+        let task = self.task.clone();
+        let serve = move |writes| write_all(task.clone(), writes);
+        self.writes.send((), write, serve).await?
+    }
+
+    fn timeout(&self) -> Duration {
+        self.task.connector.request_timeout
+    }
+}
+
+async fn load_all(
+    task: Arc<ConnectionTask>,
+    locks: Vec<(LockKey, Option<Focus>)>,
+) -> Answer<Vec<Loaded>> {
+    let mut answers = Vec::with_capacity(locks.len());
+    for locks in locks.chunks(task.batch_limit) {
+        let rows = task.send(Load(locks.to_vec())).await?.rows;
+        if rows.len() != locks.len() {
+            return Err(StoreError::permanent("distlock_floor has no row"));
+        }
+        answers.extend(
+            rows.iter()
+                .map(|row| record::read(row).map_err(store_error)),
+        );
+    }
+    Ok(answers)
+}
+
+async fn write_all(
+    task: Arc<ConnectionTask>,
+    mut writes: Vec<Write>,
+) -> Answer<Vec<Answer<(Written, bool)>>> {
+    let mut answers = Vec::with_capacity(writes.len());
+    while !writes.is_empty() {
+        let count = writes.len().min(task.batch_limit);
+        let statement = WriteAll {
+            process: task.connector.process,
+            writes: writes.drain(..count).collect(),
+        };
+        match task.send(statement).await {
+            Ok(found) => answers.extend(found.rows.iter().map(|row| {
+                let (written, wake) = record::written(row).map_err(store_error)?;
+                wake.into_iter().for_each(|hold| task.waiters.notify(hold));
+                Ok((written, found.repeated))
+            })),
+            Err(why) => answers.extend(vec![Err(why); count]),
+        }
+    }
+    Ok(answers)
+}
+
+impl PostgresLock {
+    fn ttl(&self, claim: &Claim) -> Ttl {
+        claim.ttl.max(self.connector.min_ttl)
+    }
+
+    /// One attempt in any mode, on a lock that others may share.
+    pub(crate) async fn enter(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<Result<Membership, Busy>, StoreError> {
+        loop {
+            let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
+            let has_queued = match self.groups.change(&claim.key, enter).await? {
+                Outcome::Member(membership) => {
+                    self.waiters.remove(claim.hold);
+                    return Ok(Ok(membership));
+                }
+                Outcome::Busy { busy, has_queued }
+                    if busy.holder.is_some() && (has_queued || !claim.queue) =>
+                {
+                    if let Some(position) = busy.position.filter(|_| !mode.is_exclusive()) {
+                        self.waiters.shares(claim.hold, position);
+                    }
+                    return Ok(Err(busy));
+                }
+                outcome => matches!(
+                    outcome,
+                    Outcome::Busy {
+                        has_queued: true,
+                        ..
+                    }
+                ),
+            };
+            match self.acquire(claim).await? {
+                // The next round turns it into a group.
+                Attempt::Granted(_) => {}
+                Attempt::Busy(busy) if has_queued || !claim.queue => return Ok(Err(busy)),
+                Attempt::Busy(_) if mode.is_exclusive() => {}
+                Attempt::Busy(_) => {
+                    let (key, hold) = (claim.key.clone(), claim.hold);
+                    self.task.send(SetMode { key, hold, mode }).await?;
+                }
+            }
+        }
+    }
+
+    /// Renews one hold, which may also get a mode that leaves more room to others.
+    pub(crate) async fn renew_member(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedRenewal, StoreError> {
+        self.groups.renew(claim, mode, self.ttl(claim)).await
+    }
+
+    pub(crate) async fn group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
+        Ok(self.groups.rows().load(key, None).await?.0.info())
+    }
+
+    pub(crate) async fn limit(
+        &self,
+        key: &LockKey,
+        limit: Option<NonZeroU32>,
+    ) -> Result<(), StoreError> {
+        self.task.send(SetLimit(key.clone(), limit)).await?;
+        self.notify_next(key).await
+    }
+
+    /// Notifies the waiters that may join the group of a lock, if it has one.
+    pub(crate) async fn notify_next(&self, key: &LockKey) -> Result<(), StoreError> {
+        let rows = self.groups.rows();
+        for _ in 0..NOTIFY_TRIES {
+            let (state, was) = rows.load(key, Some(Focus::default())).await?;
+            let before = state.group.as_ref();
+            if !before.is_some_and(|group| group.is_shared()) || state.next().next().is_none() {
+                break;
+            }
+            // Writing the same row again notifies them.
+            let update = Update {
+                before,
+                state: &state,
+                entered: Vec::new(),
+            };
+            if rows.store_if_unchanged(key, was, update).await?.0 == Written::Done {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,245 @@
+//! Locks that are tied to a transaction of the application in the same database.
+
+pub(crate) mod catch;
+
+use std::fmt::Write;
+
+use lock_core::{
+    Busy, DistributedLock, Error, LockGuard, LockInfo, LockKey, LostReason, OwnerId, Result,
+    StoreError,
+};
+use sqlx::{AssertSqlSafe, PgTransaction};
+use uuid::Uuid;
+
+use crate::{
+    PostgresLock,
+    error::store_error,
+    ops::admin::{Pinned, View},
+};
+
+impl PostgresLock {
+    /// Locks `key` until `transaction` commits or rolls back.
+    ///
+    /// Like a row lock, it waits for other transactions that have locked the key, up to the
+    /// transaction's `lock_timeout`. It does not wait for leases: if `key` has a holder or a
+    /// waiter, it fails with [`Error::Busy`]. While the transaction holds the lock, no lease on
+    /// `key` is granted; attempts wait or find it busy.
+    ///
+    /// The transaction must be in the store's database. The lock works at every isolation level,
+    /// but only at READ COMMITTED do later reads see all changes by previous holders.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(store: lock_postgres::PostgresLock, pool: sqlx::PgPool)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// let key = "stock/7".parse()?;
+    /// let mut transaction = pool.begin().await?;
+    /// store.lock_in_transaction(&mut transaction, &key).await?;
+    /// sqlx::query("UPDATE stock SET left_over = left_over - 1 WHERE item = 7 AND left_over > 0")
+    ///     .execute(&mut *transaction)
+    ///     .await?;
+    /// transaction.commit().await?; // also releases the lock
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Busy`] or [`Error::Store`]. In both cases the transaction is still usable,
+    /// unless its connection is lost.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the transaction is still usable, and may hold the lock until it
+    /// ends.
+    pub async fn lock_in_transaction(
+        &self,
+        transaction: &mut PgTransaction<'_>,
+        key: &LockKey,
+    ) -> Result<()> {
+        let failed = |source| Error::Store {
+            operation: "lock in a transaction",
+            key: Some(key.clone()),
+            source,
+        };
+        let busy = |info: LockInfo| Error::Busy {
+            key: key.clone(),
+            busy: Box::new(Busy {
+                remaining: info
+                    .holder
+                    .as_ref()
+                    .map(|holder| holder.remaining)
+                    .unwrap_or_default(),
+                queued: u32::try_from(info.waiters.len()).unwrap_or(u32::MAX),
+                holder: info.holder,
+                position: None,
+            }),
+        };
+        // Looks first without a lock, so that it does not block the first waiter if the key is busy.
+        if let Some(info) = self.inspect(key).await.map_err(failed)? {
+            return Err(busy(info));
+        }
+        // Rolling back to the savepoint releases the advisory lock if the key is busy. Its name is new: a
+        // transaction that was aborted before would otherwise go on from an older savepoint, without what the
+        // application has done since.
+        let savepoint = format!("distlock_{}", Uuid::new_v4().simple());
+        let pinned = self
+            .pin(
+                transaction,
+                key,
+                "pg_advisory_xact_lock",
+                &format!("SAVEPOINT {savepoint};"),
+            )
+            .await;
+        let end = match &pinned {
+            Ok(None) => format!("RELEASE SAVEPOINT {savepoint}"),
+            _ => format!("ROLLBACK TO SAVEPOINT {savepoint}; RELEASE SAVEPOINT {savepoint}"),
+        };
+        let ended = sqlx::raw_sql(AssertSqlSafe(end));
+        let ended = ended.execute(&mut **transaction).await;
+        if let Some(info) = pinned.map_err(failed)? {
+            return Err(busy(info));
+        }
+        ended.map(drop).map_err(|why| failed(store_error(why)))
+    }
+
+    /// Verifies that `guard` still holds its lock, and pins the lock until `transaction` ends.
+    ///
+    /// No other owner can acquire a pinned lock, even if the lease expires, so the transaction
+    /// commits under the lock. Call this at any point before the commit. The lease can still be
+    /// renewed.
+    ///
+    /// For a shared guard, it checks that member's own lease and keeps writers out until the
+    /// transaction ends. Other members can still join, so a permit that expires after the check can
+    /// be granted again before the commit. With a semaphore, call it last. Likewise, readers can
+    /// join after an exclusive guard expires if its owner also holds a read lock.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(
+    /// #     store: std::sync::Arc<lock_postgres::PostgresLock>, pool: sqlx::PgPool,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let client = lock_core::LockClient::new(store.clone());
+    /// let guard = client.acquire("stock/7").await?;
+    /// // ... long work under the lease, outside any transaction ...
+    /// let mut transaction = pool.begin().await?;
+    /// sqlx::query("UPDATE stock SET left_over = left_over - 1 WHERE item = 7")
+    ///     .execute(&mut *transaction)
+    ///     .await?;
+    /// store.verify_in(&mut transaction, &guard).await?; // Err(Lost): nothing is committed
+    /// transaction.commit().await?;
+    /// guard.release().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::Lost`] if the lease is no longer current. Roll back the transaction.
+    /// * [`Error::Store`] if the database fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the lease may not have been checked, and the lock may be pinned
+    /// until the transaction ends.
+    pub async fn verify_in(
+        &self,
+        transaction: &mut PgTransaction<'_>,
+        guard: &LockGuard,
+    ) -> Result<()> {
+        let key = guard.key();
+        let failed = |source| Error::Store {
+            operation: "verify",
+            key: Some(key.clone()),
+            source,
+        };
+        let holder = self
+            .pin(transaction, key, "pg_advisory_xact_lock_shared", "")
+            .await
+            .map_err(failed)?
+            .and_then(|info| info.holder);
+        let lost = |reason| {
+            Err(Error::Lost {
+                key: key.clone(),
+                reason,
+            })
+        };
+        match holder {
+            Some(holder) if holder.token != guard.token() => lost(LostReason::TakenOver),
+            Some(holder) if holder.owner == guard.owner() => Ok(()),
+            // A group keeps its token when a member's lease ends.
+            Some(holder) if holder.owner == OwnerId::GROUP => {
+                let members = self.inspect_group(key).await.map_err(failed)?.members;
+                match members.iter().find(|member| member.owner == guard.owner()) {
+                    // An exclusive hold can expire while its owner still reads.
+                    Some(own) if guard.mode().is_exclusive() && !own.mode.is_exclusive() => {
+                        lost(LostReason::Expired)
+                    }
+                    Some(_) => Ok(()),
+                    None if members.is_empty() => lost(LostReason::Expired),
+                    None => lost(LostReason::TakenOver),
+                }
+            }
+            Some(_) => lost(LostReason::TakenOver),
+            None => lost(LostReason::Expired),
+        }
+    }
+
+    /// Takes the advisory lock that a new grant of `key` needs, until the transaction ends. Returns the holder
+    /// and the waiters at that time, if any. `before` runs first.
+    ///
+    /// Advisory locks belong to one database, and a database looks like its copies. So the transaction takes
+    /// another advisory lock with a random number, and the store checks that this one is taken in its own
+    /// database.
+    async fn pin(
+        &self,
+        transaction: &mut PgTransaction<'_>,
+        key: &LockKey,
+        lock: &str,
+        mut before: &str,
+    ) -> Result<Option<LockInfo>, StoreError> {
+        let mut digits = String::new();
+        for byte in key.as_str().bytes() {
+            let _ = write!(digits, "{byte:02x}");
+        }
+        for _ in 0..3 {
+            let table = self.connector.lock_table();
+            let number = Uuid::new_v4().as_u64_pair().1.cast_signed();
+            // One such lock is enough for a transaction. The setting ends with it, like the lock.
+            let statement = format!(
+                "answer := coalesce(
+                    nullif(pg_catalog.current_setting('distlock.proof', true), ''), '{number}');
+                 PERFORM pg_catalog.set_config('distlock.proof', answer, true),
+                    pg_catalog.pg_advisory_xact_lock(answer::bigint),
+                    pg_catalog.{lock}(pg_catalog.hashtextextended(pg_catalog.convert_from(
+                        pg_catalog.decode('{digits}', 'hex'), 'UTF8') COLLATE \"C\", {table}));"
+            );
+            let proof = catch::run(transaction, before, &statement).await?;
+            let proof = proof.and_then(|proof| proof.parse().ok());
+            // From here on, there are no new grants. Looks for an existing one.
+            let view = View::Pinned {
+                key: key.clone(),
+                proof: proof.unwrap_or(number),
+            };
+            let rows = self.task.view(view).await?;
+            let row = rows
+                .first()
+                .ok_or_else(|| StoreError::permanent("the server returned no row"))?;
+            let pinned = Pinned::read(row).map_err(store_error)?;
+            if !pinned.is_here {
+                return Err(StoreError::permanent(
+                    "the transaction is in another database than the store, or has ended",
+                ));
+            }
+            if pinned.table == table {
+                return Ok(pinned.info);
+            }
+            // The tables were created again since the store connected.
+            self.connector.found_lock_table(pinned.table);
+            before = "";
+        }
+        Err(StoreError::transient(
+            "the tables are created again all the time",
+        ))
+    }
+}

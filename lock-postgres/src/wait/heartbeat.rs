@@ -1,0 +1,146 @@
+//! The heartbeat of a process with waiters: it keeps them in the queue, and learns who may try again.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{task::JoinSet, time::Instant};
+
+use crate::{
+    builder::Listen,
+    connection::Connector,
+    sweeper::Sweeper,
+    wait::listener::{Waiters, listen},
+};
+
+/// How often a process with waiters sends a heartbeat. After 2 s without one, its waiters count as dead.
+pub(crate) const HEARTBEAT: Duration = Duration::from_millis(600);
+
+/// The background work of a process, which one of its connections does between requests.
+#[derive(Clone)]
+pub(crate) struct Background {
+    pub(crate) listen: Listen,
+    pub(crate) poll_interval: Duration,
+    pub(crate) sweeper: Option<Sweeper>,
+}
+
+pub(crate) struct Heartbeat {
+    connector: Arc<Connector>,
+    waiters: Arc<Waiters>,
+    listen: Listen,
+    poll_interval: Duration,
+    next: Instant,
+    listener: JoinSet<()>,
+    missing: Missing,
+}
+
+/// Detects waiters that are no longer in the queue. That they have just come or gone looks the same, so it
+/// takes several heartbeats.
+#[derive(Default)]
+struct Missing {
+    /// Heartbeats in a row that found fewer waiters in the queue than this process has.
+    beats: u32,
+}
+
+impl Missing {
+    /// Whether waiters are lost, after a heartbeat has found `queued` of `waiting` ones.
+    fn are_lost(&mut self, queued: usize, waiting: usize) -> bool {
+        self.beats = if queued < waiting { self.beats + 1 } else { 0 };
+        let lost = self.beats == 3;
+        if lost {
+            self.beats = 0;
+        }
+        lost
+    }
+}
+
+impl Heartbeat {
+    pub(crate) fn new(
+        connector: Arc<Connector>,
+        waiters: Arc<Waiters>,
+        background: &Background,
+    ) -> Self {
+        Self {
+            connector,
+            waiters,
+            listen: background.listen.clone(),
+            poll_interval: background.poll_interval,
+            next: Instant::now() + HEARTBEAT,
+            listener: JoinSet::new(),
+            missing: Missing::default(),
+        }
+    }
+
+    /// When the next one is due; `None` without waiters.
+    pub(crate) fn next(&self) -> Option<Instant> {
+        (self.waiters.waiting() > 0).then_some(self.next)
+    }
+
+    /// Whether one is due now; then also schedules the next one.
+    pub(crate) fn take_due(&mut self, now: Instant) -> bool {
+        let Some(next) = self.next() else {
+            return false;
+        };
+        let has_missed = self.waiters.take_missed();
+        if now < next && !has_missed {
+            return false;
+        }
+        let is_listening = self.waiters.is_listening();
+        if has_missed || !is_listening {
+            self.waiters.notify_sharers();
+        }
+        self.next = now
+            + if is_listening {
+                HEARTBEAT
+            } else {
+                self.poll_interval
+            };
+        self.listen();
+        true
+    }
+
+    /// Handles the answer: the number of waiters of this process in the server's queues.
+    pub(crate) fn answered(&mut self, queued: usize) {
+        if self.missing.are_lost(queued, self.waiters.waiting()) {
+            self.waiters.notify_all();
+        }
+    }
+
+    /// Starts the listener if there is none.
+    fn listen(&mut self) {
+        if !self.listener.is_empty() {
+            return;
+        }
+        let server = match &self.listen {
+            Listen::Url(hosts) => Some(hosts.each.clone()),
+            Listen::SameUrl if !self.connector.is_pooled() => None,
+            // A pooler does not forward notifications; `capabilities` reports that.
+            Listen::SameUrl | Listen::Never => return,
+        };
+        let task = listen(server, self.connector.clone(), self.waiters.clone());
+        self.listener.spawn(task);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiters_are_lost_when_three_heartbeats_in_a_row_miss_them() {
+        let mut missing = Missing::default();
+        // How many of two waiters a heartbeat finds in the queue, and whether that means a loss.
+        let beats = [
+            (1, false),
+            (1, false),
+            (2, false),
+            (1, false),
+            (0, false),
+            (1, true),
+            (1, false),
+            (1, false),
+            (1, true),
+        ];
+        for (n, (queued, lost)) in beats.into_iter().enumerate() {
+            assert_eq!(missing.are_lost(queued, 2), lost, "beat {n}");
+        }
+    }
+}

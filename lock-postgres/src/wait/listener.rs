@@ -1,0 +1,293 @@
+//! The waiters of this process, and the connection on which they are notified.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use lock_core::{
+    HoldId,
+    backend::{backoff, timeout},
+};
+use parking_lot::Mutex;
+use sqlx::{
+    AssertSqlSafe, Row,
+    postgres::{PgConnectOptions, PgListener, PgPoolOptions},
+};
+use tokio::sync::Notify;
+use uuid::Uuid;
+
+use crate::{
+    connection::{Connector, Session, metrics, with_defaults},
+    ops::request::hold_id,
+};
+
+/// The waiters of this process, for all its handles on a store.
+#[derive(Debug, Default)]
+pub(crate) struct Waiters {
+    waiters: Mutex<HashMap<HoldId, Waiter>>,
+    /// The last waiters that were withdrawn, oldest first.
+    withdrawn: Mutex<VecDeque<HoldId>>,
+    /// How many waiters are certainly in the queue.
+    waiting: AtomicUsize,
+    /// Wakes the batcher: a waiter was notified, or a heartbeat has become urgent.
+    changed: Notify,
+    /// Whether notifications may have been missed, since the listening connection was replaced.
+    missed: AtomicBool,
+    listening: AtomicBool,
+    /// The listening connection was lost, which may be the first sign of a fail-over.
+    lost: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Waiter {
+    /// Its position in the queue after the last attempt; `None` until it has one.
+    position: Option<u32>,
+    notified: bool,
+    /// Whether it wants to share the lock.
+    shares: bool,
+    wake: Arc<Notify>,
+}
+
+impl Waiter {
+    fn notify(&mut self) {
+        self.notified = true;
+        self.wake.notify_one();
+    }
+}
+
+/// Up to this position in the queue, waiters that want to share a lock poll if they cannot be notified.
+const MAX_POLLING: u32 = 8;
+
+impl Waiters {
+    /// Adds a waiter. Call this before its request, since a notification may overtake the answer.
+    pub(crate) fn register(&self, hold: HoldId) {
+        self.waiters.lock().entry(hold).or_default();
+    }
+
+    /// Records that the claim is in the queue.
+    pub(crate) fn queued(&self, hold: HoldId, position: u32) {
+        if let Some(waiter) = self.waiters.lock().get_mut(&hold)
+            && waiter.position.replace(position).is_none()
+        {
+            self.waiting.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Removes a claim that is no longer in the queue.
+    pub(crate) fn remove(&self, hold: HoldId) {
+        if let Some(waiter) = self.waiters.lock().remove(&hold)
+            && waiter.position.is_some()
+        {
+            self.waiting.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Records that a release has found the claim in the queue, or nowhere.
+    pub(crate) fn note_withdrawn(&self, hold: HoldId) {
+        const REMEMBERED: usize = 64;
+        let mut withdrawn = self.withdrawn.lock();
+        if withdrawn.len() == REMEMBERED {
+            withdrawn.pop_front();
+        }
+        withdrawn.push_back(hold);
+    }
+
+    pub(crate) fn was_withdrawn(&self, hold: HoldId) -> bool {
+        self.withdrawn.lock().contains(&hold)
+    }
+
+    /// Notifies a waiter that it may try again.
+    pub(crate) fn notify(&self, hold: HoldId) {
+        if let Some(waiter) = self.waiters.lock().get_mut(&hold) {
+            waiter.notify();
+        }
+        self.changed.notify_one();
+    }
+
+    /// Records that the claim is in the queue, and wants to share the lock.
+    pub(crate) fn shares(&self, hold: HoldId, position: u32) {
+        self.queued(hold, position);
+        if let Some(waiter) = self.waiters.lock().get_mut(&hold) {
+            (waiter.position, waiter.shares) = (Some(position), true);
+        }
+    }
+
+    /// Notifies the first waiters that want to share a lock: a heartbeat reports only locks that are free.
+    pub(crate) fn notify_sharers(&self) {
+        let mut waiters = self.waiters.lock();
+        let polls = |waiter: &&mut Waiter| {
+            waiter.shares && waiter.position.is_some_and(|at| at <= MAX_POLLING)
+        };
+        waiters.values_mut().filter(polls).for_each(Waiter::notify);
+    }
+
+    pub(crate) fn notify_all(&self) {
+        self.waiters.lock().values_mut().for_each(Waiter::notify);
+        self.changed.notify_one();
+    }
+
+    /// Whether the next attempt of a waiter may wait for a batch: it was not notified, and is not first.
+    pub(crate) fn may_wait(&self, hold: HoldId) -> bool {
+        match self.waiters.lock().get_mut(&hold) {
+            Some(waiter) => {
+                let notified = std::mem::take(&mut waiter.notified);
+                !notified && waiter.position.is_some_and(|position| position > 1)
+            }
+            None => false,
+        }
+    }
+
+    /// Whether a waiter has its position in the queue; `None` if the claim is not a waiter.
+    pub(crate) fn is_queued(&self, hold: HoldId) -> Option<bool> {
+        Some(self.waiters.lock().get(&hold)?.position.is_some())
+    }
+
+    pub(crate) fn is_notified(&self, hold: HoldId) -> bool {
+        let waiters = self.waiters.lock();
+        waiters.get(&hold).is_none_or(|waiter| waiter.notified)
+    }
+
+    /// The number of waiters in the queue.
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiting.load(Ordering::Relaxed)
+    }
+
+    /// Returns when the waiter is notified, or at once if it is not registered.
+    pub(crate) async fn notified(&self, hold: HoldId) {
+        let wake = |waiter: &Waiter| waiter.wake.clone();
+        let wake = self.waiters.lock().get(&hold).map(wake);
+        if let Some(wake) = wake {
+            wake.notified().await;
+        }
+    }
+
+    pub(crate) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    pub(crate) fn take_missed(&self) -> bool {
+        self.missed.swap(false, Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_listening(&self) -> bool {
+        self.listening.load(Ordering::Relaxed)
+    }
+
+    fn set_listening(&self, listening: bool) {
+        self.listening.store(listening, Ordering::Relaxed);
+        self.missed.store(true, Ordering::Relaxed);
+        self.changed.notify_one();
+        if !listening {
+            self.lost.notify_one();
+        }
+    }
+
+    pub(crate) async fn lost_listener(&self) {
+        self.lost.notified().await;
+    }
+}
+
+/// Listens on the channel of this process until it is dropped: at one of `hosts`, or at the server that
+/// gets the requests.
+pub(crate) async fn listen(
+    hosts: Option<Vec<PgConnectOptions>>,
+    connector: Arc<Connector>,
+    waiters: Arc<Waiters>,
+) {
+    let channel = format!("distlock_{}", connector.process.simple());
+    let can_move = connector.primary.can_move() || hosts.as_ref().is_some_and(|all| all.len() > 1);
+    let mut primary = connector.primary.changes();
+    let mut failures = 0;
+    let mut attempts = 0;
+    loop {
+        let host = match &hosts {
+            Some(hosts) => hosts[attempts % hosts.len()].clone(),
+            None => connector.primary.host(),
+        };
+        let lost = match subscribe(with_defaults(host), &channel).await {
+            // Only the server that gets the requests sends notifications.
+            Ok((_, server)) if can_move && !connector.primary.is_at(&server) => None,
+            Ok((mut listener, server)) => {
+                failures = 0;
+                metrics::connected("listen");
+                waiters.set_listening(true);
+                let lost = loop {
+                    let notification = tokio::select! {
+                        notification = listener.try_recv() => notification,
+                        _ = primary.wait_for(|found| !found.is(&server)), if can_move => Ok(None),
+                    };
+                    match notification {
+                        Ok(Some(notification)) => {
+                            // Anybody may notify, and it is only a hint: ignores garbage.
+                            if let Ok(hold) = notification.payload().parse() {
+                                waiters.notify(hold_id(&hold));
+                            }
+                        }
+                        Ok(None) => break None,
+                        Err(why) => break Some(why),
+                    }
+                };
+                waiters.set_listening(false);
+                lost
+            }
+            Err(why) => Some(why),
+        };
+        tracing::debug!(
+            ?lost,
+            "the listening connection is lost; until it is replaced, waiters poll"
+        );
+        attempts += 1;
+        failures += 1;
+        let pause = backoff(failures, Duration::from_millis(50), Duration::from_secs(3));
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Whether a notification from `session` arrives at one of `hosts`: the address to listen on may belong to a
+/// pooler, or lead to another database.
+pub(crate) async fn arrives(hosts: &[PgConnectOptions], session: &mut Session) -> bool {
+    const LIMIT: Duration = Duration::from_secs(2);
+    let channel = format!("distlock_{}", Uuid::new_v4().simple());
+    for host in hosts {
+        let subscribed = subscribe(with_defaults(host.clone()), &channel);
+        let Ok(Ok((mut listener, _))) = timeout(LIMIT, subscribed).await else {
+            continue;
+        };
+        let notify = AssertSqlSafe(format!("NOTIFY {channel}"));
+        let sent = sqlx::raw_sql(notify).execute(&mut session.connection).await;
+        if sent.is_ok() && matches!(timeout(LIMIT, listener.try_recv()).await, Ok(Ok(Some(_)))) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Opens a listening connection. Returns also when its server was started.
+async fn subscribe(
+    options: PgConnectOptions,
+    channel: &str,
+) -> Result<(PgListener, String), sqlx::Error> {
+    // The driver needs a pool for a listener; this one has only its connection.
+    let pool = PgPoolOptions::new()
+        .max_connections(1)
+        .acquire_timeout(Duration::from_secs(5))
+        .idle_timeout(None)
+        .max_lifetime(None)
+        .test_before_acquire(false)
+        .connect_lazy_with(options.extra_float_digits(None)); // which poolers refuse
+    let mut listener = PgListener::connect_with(&pool).await?;
+    listener.eager_reconnect(false);
+    // The connection may be idle for hours. Keep-alives end the session if the client has vanished.
+    let settings = "SET idle_session_timeout = 0; SET tcp_keepalives_idle = 60;
+        SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 6;
+        SELECT extract(epoch FROM pg_postmaster_start_time())::text";
+    let rows = sqlx::raw_sql(settings).fetch_all(&mut listener).await?;
+    let started = rows.first().ok_or(sqlx::Error::RowNotFound)?.try_get(0)?;
+    listener.listen(channel).await?;
+    Ok((listener, started))
+}

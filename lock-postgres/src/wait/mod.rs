@@ -1,0 +1,4 @@
+//! Waiting for a lock: the queue and its notifications.
+
+pub(crate) mod heartbeat;
+pub(crate) mod listener;

@@ -1,0 +1,447 @@
+//! The URL and the options of a store.
+
+use std::{
+    fmt,
+    panic::{RefUnwindSafe, UnwindSafe},
+    sync::Arc,
+    time::Duration,
+};
+
+use lock_core::{
+    DistributedLock, Error, Result, StoreError,
+    backend::{Boxed, Credentials},
+};
+use redis::{Client, ConnectionInfo, io::tcp::TcpSettings};
+
+use crate::{
+    RedisLock,
+    connection::server::Server,
+    error::store_error,
+    settings,
+    topology::{sentinel::Sentinels, uptime::Voter},
+    url::{self, Watched},
+};
+
+/// A builder for a [`RedisLock`], returned by [`RedisLock::builder`].
+///
+/// # Examples
+///
+/// ```no_run
+/// use std::time::Duration;
+/// use lock_redis::RedisLock;
+///
+/// # async fn example() -> lock_core::Result<()> {
+/// let store = RedisLock::builder("redis://:secret@127.0.0.1/2")?
+///     .prefix("billing")
+///     .operation_timeout(Duration::from_secs(2))
+///     .connect()
+///     .await?;
+/// # Ok(()) }
+/// ```
+#[must_use]
+#[derive(Clone)]
+pub struct RedisLockBuilder {
+    client: Client,
+    /// The Sentinels in the URL, if any.
+    watched: Option<Watched>,
+    /// The nodes of a cluster or the independent servers in the URL, if any.
+    nodes: Vec<(String, u16)>,
+    /// The login for each of `nodes`; empty if all have the client's.
+    logins: Vec<ConnectionInfo>,
+    /// The parameters of the URL that have no effect.
+    ignored: Vec<String>,
+    /// Whether `nodes` are independent servers.
+    is_redlock: bool,
+    credentials: Option<Credentials>,
+    options: Options,
+}
+
+// Only the function for the credentials keeps this from being automatic. It is called, but never changed.
+impl UnwindSafe for RedisLockBuilder {}
+impl RefUnwindSafe for RedisLockBuilder {}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Options {
+    pub(crate) prefix: String,
+    pub(crate) operation_timeout: Duration,
+    pub(crate) claim_window: Duration,
+    pub(crate) token_retention: Duration,
+    pub(crate) acks: u32,
+    pub(crate) max_ttl: Duration,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            prefix: "distlock".to_owned(),
+            operation_timeout: settings::OPERATION_TIMEOUT.default,
+            claim_window: settings::CLAIM_WINDOW.default,
+            token_retention: settings::TOKEN_RETENTION.default,
+            acks: settings::ACKS.default as u32,
+            max_ttl: settings::MAX_TTL.default,
+        }
+    }
+}
+
+impl fmt::Debug for RedisLockBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Not the client: it contains the password.
+        f.debug_struct("RedisLockBuilder")
+            .field("options", &self.options)
+            .finish()
+    }
+}
+
+impl RedisLockBuilder {
+    pub(crate) fn from_url(url: &str) -> Result<Self> {
+        let url::Target {
+            info,
+            watched,
+            nodes,
+            logins,
+            is_redlock,
+            acks,
+            max_ttl,
+            ignored,
+        } = url::parse(url).map_err(|why| Error::InvalidConfig {
+            // Not the URL: it may contain a password.
+            what: format!("the Redis URL cannot be used: {why}"),
+        })?;
+        let tcp = TcpSettings::default().set_nodelay(true);
+        let client = Client::open(info.set_tcp_settings(tcp)).map_err(|why| unusable(&why))?;
+        let mut builder = Self::with_client(client);
+        builder.watched = watched;
+        builder.nodes = nodes;
+        builder.is_redlock = is_redlock;
+        (builder.logins, builder.ignored) = (logins, ignored);
+        builder.options.acks = acks;
+        builder.options.max_ttl = max_ttl.unwrap_or(builder.options.max_ttl);
+        Ok(builder)
+    }
+
+    pub(crate) fn with_client(client: Client) -> Self {
+        Self {
+            client,
+            watched: None,
+            nodes: Vec::new(),
+            logins: Vec::new(),
+            ignored: Vec::new(),
+            is_redlock: false,
+            credentials: None,
+            options: Options::default(),
+        }
+    }
+
+    /// Sets the prefix of all keys and channels. The default is `distlock`.
+    ///
+    /// It must be 1 to 100 bytes without braces or control characters. Locks with different
+    /// prefixes or databases are isolated.
+    pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.options.prefix = prefix.into();
+        self
+    }
+
+    /// Sets the timeout for one command, including connecting. The default is 3 s, and the minimum
+    /// is 1 ms.
+    ///
+    /// A connection that times out is closed, and the next command opens a new one. Keep this below
+    /// the client's operation timeout (5 s by default) and well below the TTL.
+    pub fn operation_timeout(mut self, limit: Duration) -> Self {
+        self.options.operation_timeout = limit;
+        self
+    }
+
+    /// Sets how long a released lock is reserved for the first waiter. The default is 2 s, and the
+    /// minimum is 1 ms.
+    ///
+    /// A hung waiter delays the queue by this long. A waiter whose process has exited does not
+    /// delay it.
+    pub fn claim_window(mut self, window: Duration) -> Self {
+        self.options.claim_window = window;
+        self
+    }
+
+    /// Sets how long the server keeps a lock's last token. The default is 2 hours, and the minimum
+    /// is 1 s.
+    ///
+    /// Tokens follow the server's clock, so the last one matters only if that clock is set back:
+    /// tokens keep increasing if the step is shorter than this time. It costs one small key for
+    /// each lock used within this time.
+    pub fn token_retention(mut self, time: Duration) -> Self {
+        self.options.token_retention = time;
+        self
+    }
+
+    /// Sets how many replicas must acknowledge each grant and renewal, like `?acks=1` in the URL.
+    /// The default is 0.
+    ///
+    /// A lock survives a failover to a replica that has acknowledged it. That is certain only if
+    /// all replicas must acknowledge, in which case no lock can be acquired while one is
+    /// unreachable. Too few acknowledgments are a transient error.
+    pub fn acks(mut self, replicas: u32) -> Self {
+        self.options.acks = replicas;
+        self
+    }
+
+    /// Sets the maximum TTL on independent servers (`redlock://`), like `?max_ttl=SECONDS` in the
+    /// URL. The default is 60 s, and the minimum is 1 s.
+    ///
+    /// A restarted server may have forgotten locks, so its grants do not count for this long. All
+    /// clients must use the same value.
+    pub fn max_ttl(mut self, longest: Duration) -> Self {
+        self.options.max_ttl = longest;
+        self
+    }
+
+    /// Returns the number of acknowledgments and the maximum TTL, as the URL or the setters give them.
+    #[doc(hidden)]
+    pub fn url_options(&self) -> (u32, Duration) {
+        (self.options.acks, self.options.max_ttl)
+    }
+
+    /// Sets a function that provides the user and password for each new connection, overriding
+    /// those in the URL.
+    ///
+    /// Use it for short-lived tokens, such as those from a cloud identity service. It runs as part
+    /// of connecting, so it must return within the operation timeout. After a transient error it is
+    /// called again.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use lock_core::StoreError;
+    /// # async fn new_token() -> Result<String, std::io::Error> { Ok(String::new()) }
+    /// # async fn example() -> lock_core::Result<()> {
+    /// let store = lock_redis::RedisLock::builder("redis://127.0.0.1/")?
+    ///     .credentials(|| async {
+    ///         let token = new_token().await;
+    ///         let token = token.map_err(|why| StoreError::transient(why.to_string()))?;
+    ///         Ok(("app".to_owned(), token))
+    ///     })
+    ///     .connect()
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn credentials<F>(mut self, provider: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<(String, String), StoreError>> + Send + 'static,
+    {
+        self.credentials = Some(Arc::new(move || Box::pin(provider())));
+        self
+    }
+
+    /// Sets PEM certificates for `rediss://` URLs: a CA to trust instead of the system roots, and a
+    /// client certificate with its key.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the certificates are invalid or the URL does not use
+    /// TLS.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, certificates: redis::TlsCertificates) -> Result<Self> {
+        let info = self.client.get_connection_info().clone();
+        self.client =
+            Client::build_with_tls(info, certificates).map_err(|why| Error::InvalidConfig {
+                what: format!("the certificates cannot be used: {}", reason(&why)),
+            })?;
+        Ok(self)
+    }
+
+    /// Connects, and logs a warning if the server's settings weaken the guarantees.
+    ///
+    /// For a `rediss://` URL, rustls needs a process-wide crypto provider. This installs `ring` if
+    /// there is none; to use another provider, install it first.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::InvalidConfig`] if an option is out of range, or the URL names independent
+    ///   servers, which require [`open`](Self::open).
+    /// * [`Error::Store`] if the server is unreachable, rejects the user or is too old.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn connect(self) -> Result<RedisLock> {
+        self.connect_boxed().await
+    }
+
+    fn connect_boxed(self) -> Boxed<Result<RedisLock>> {
+        Box::pin(self.connect_here())
+    }
+
+    async fn connect_here(self) -> Result<RedisLock> {
+        if self.is_redlock {
+            return Err(Error::InvalidConfig {
+                what: "for several independent servers, use `open` instead of `connect`".into(),
+            });
+        }
+        let (server, nodes, options) = self.servers()?;
+        let opened = match nodes.is_empty() {
+            true => RedisLock::open(server, options).await,
+            false => RedisLock::open_cluster(nodes, options).await,
+        };
+        opened.map_err(not_connected)
+    }
+
+    /// Like [`connect`](Self::connect), but also accepts independent servers, a majority of which
+    /// must grant a lock (Redlock).
+    ///
+    /// Their URL is `redlock://[user:password@]host[:port],host[:port],host[:port][/database]`, or
+    /// `redlocks://…` for TLS. Alternatively, every host has its own `[user]:password@`. All
+    /// clients must list the same servers in the same order.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`connect`](Self::connect). Also fails if no majority of the servers is reachable.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn open(self) -> Result<Arc<dyn DistributedLock>> {
+        self.open_boxed().await
+    }
+
+    fn open_boxed(self) -> Boxed<Result<Arc<dyn DistributedLock>>> {
+        Box::pin(self.open_here())
+    }
+
+    async fn open_here(self) -> Result<Arc<dyn DistributedLock>> {
+        if !self.is_redlock {
+            return Ok(Arc::new(self.connect().await?));
+        }
+        let (_, servers, options) = self.servers()?;
+        let all = RedisLock::open_all(servers, options).await;
+        Ok(Arc::new(all.map_err(not_connected)?))
+    }
+
+    /// The first server of the URL, and all of them if it has several.
+    fn servers(self) -> Result<(Server, Vec<Server>, Options)> {
+        self.options.check()?;
+        for parameter in &self.ignored {
+            tracing::warn!(
+                parameter,
+                "the Redis URL has an unknown parameter, which is ignored"
+            );
+        }
+        #[cfg(feature = "tls")]
+        if matches!(
+            self.client.get_connection_info().addr(),
+            redis::ConnectionAddr::TcpTls { .. }
+        ) && rustls::crypto::CryptoProvider::get_default().is_none()
+        {
+            // redis-rs uses the provider of the process, and panics if there is none.
+            let _ = rustls::crypto::ring::default_provider().install_default();
+        }
+        let limit = self.options.operation_timeout;
+        let sentinels = match &self.watched {
+            Some(watched) => {
+                let master = self.client.get_connection_info();
+                let sentinels = Sentinels::new(watched, master, limit);
+                Some(sentinels.map_err(|why| unusable(&why))?)
+            }
+            None => None,
+        };
+        let server = Server::new(
+            self.client.get_connection_info().clone(),
+            sentinels,
+            self.credentials,
+            limit,
+            self.options.acks,
+        );
+        let voter = Voter::new(&self.options.prefix, self.options.max_ttl);
+        let named = self.nodes.iter().enumerate().map(|(index, (host, port))| {
+            let node = server.node(host, *port);
+            match self.logins.get(index) {
+                _ if !self.is_redlock => node,
+                Some(login) => node.with_login_of(login).into_voter(voter.clone()),
+                None => node.into_voter(voter.clone()),
+            }
+        });
+        let named = named.collect();
+        Ok((server, named, self.options))
+    }
+}
+
+fn unusable(why: &redis::RedisError) -> Error {
+    Error::InvalidConfig {
+        what: format!("the Redis server cannot be used: {}", reason(why)),
+    }
+}
+
+fn not_connected(source: StoreError) -> Error {
+    Error::Store {
+        operation: "connect",
+        key: None,
+        source,
+    }
+}
+
+fn reason(why: &redis::RedisError) -> String {
+    store_error(why).to_string()
+}
+
+impl Options {
+    fn check(&self) -> Result<()> {
+        let prefix = &self.prefix;
+        let bad = |c: char| c.is_control() || matches!(c, '{' | '}');
+        if prefix.is_empty() || prefix.len() > 100 || prefix.contains(bad) {
+            let what = format!(
+                "the prefix is {prefix:?}; it must have 1 to 100 bytes, without braces and control \
+                 characters"
+            );
+            return Err(Error::InvalidConfig { what });
+        }
+        settings::OPERATION_TIMEOUT.check(self.operation_timeout)?;
+        settings::CLAIM_WINDOW.check(self.claim_window)?;
+        settings::TOKEN_RETENTION.check(self.token_retention)?;
+        settings::MAX_TTL.check(self.max_ttl)?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_stay_out_of_debug_and_errors() {
+        let builder = RedisLockBuilder::from_url("redis://me:hunter2@127.0.0.1:1/0").unwrap();
+        assert!(!format!("{builder:?}").contains("hunter2"));
+        for url in [
+            "redis://me:hunter2@127.0.0.1:x/0",
+            "redis://:hunter2@h/x",
+            "hunter2",
+        ] {
+            let why = RedisLockBuilder::from_url(url).unwrap_err();
+            assert!(matches!(why, Error::InvalidConfig { .. }), "{why}");
+            assert!(!format!("{why} {why:?}").contains("hunter2"), "{why:?}");
+        }
+    }
+
+    /// A process has one crypto provider, and the application may want to choose it.
+    #[cfg(feature = "tls")]
+    #[tokio::test]
+    async fn no_provider_is_installed_without_tls() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("redis://{}", silent.local_addr().unwrap());
+        let builder = RedisLockBuilder::from_url(&url).unwrap();
+        let builder = builder.operation_timeout(Duration::from_millis(50));
+        builder.connect().await.unwrap_err();
+        assert!(rustls::crypto::CryptoProvider::get_default().is_none());
+    }
+
+    #[test]
+    fn impossible_options_are_refused() {
+        let check = |change: fn(&mut Options)| {
+            let mut options = Options::default();
+            change(&mut options);
+            options.check().is_err()
+        };
+        assert!(!check(|_| {}));
+        assert!(check(|o| o.prefix = "{x}".into()));
+        assert!(check(|o| o.prefix = String::new()));
+        assert!(check(|o| o.operation_timeout = Duration::ZERO));
+        assert!(check(|o| o.claim_window = Duration::MAX));
+        assert!(check(|o| o.token_retention = Duration::from_millis(1)));
+    }
+}

@@ -1,0 +1,57 @@
+//! Sending a command over a connection.
+
+use redis::{Cmd, RedisError, Value};
+use tokio::select;
+
+use crate::{
+    connection::server::{Link, Server},
+    topology::sentinel::Sentinels,
+};
+
+impl Link {
+    pub(crate) fn is_at_latest(&self, sentinels: &Sentinels) -> bool {
+        let master = self.master.as_ref();
+        master.is_some_and(|master| sentinels.is_latest(master))
+    }
+
+    /// Sends a command, and waits until `acks` replicas have acknowledged it. Returns how many have.
+    /// Fails as soon as another server becomes master.
+    pub(crate) async fn send(
+        &mut self,
+        command: &Cmd,
+        acks: u32,
+        server: &Server,
+    ) -> Result<(Value, u32), RedisError> {
+        if self.master.is_none() && acks == 0 {
+            return Ok((self.connection.send_packed_command(command).await?, 0));
+        }
+        let sent = Box::pin(async {
+            if acks == 0 {
+                return Ok((self.connection.send_packed_command(command).await?, 0));
+            }
+            let limit = server.operation_timeout() / 2;
+            self.acks
+                .send(&mut self.connection, command, acks, limit)
+                .await
+        });
+        select! {
+            answer = sent => answer,
+            () = server.replaced(self.master.as_ref()) => {
+                Err(std::io::Error::other("another server is master now").into())
+            }
+        }
+    }
+
+    /// Sends a command to a node to which the slot is being moved. Nobody else may use this connection,
+    /// since ASKING applies to the next command.
+    pub(crate) async fn ask(
+        &mut self,
+        command: &Cmd,
+        acks: u32,
+        server: &Server,
+    ) -> Result<(Value, u32), RedisError> {
+        let asking = redis::cmd("ASKING");
+        self.connection.send_packed_command(&asking).await?;
+        self.send(command, acks, server).await
+    }
+}

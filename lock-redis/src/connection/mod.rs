@@ -1,0 +1,351 @@
+//! The connection that all commands of a handle share.
+
+pub(crate) mod acks;
+pub(crate) mod dial;
+pub(crate) mod link;
+pub(crate) mod metrics;
+pub(crate) mod server;
+
+use std::{
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    time::{Duration, Instant},
+};
+
+use futures_util::FutureExt;
+use lock_core::{StoreError, StoreErrorKind, backend::timeout};
+use parking_lot::Mutex;
+use redis::{Cmd, Value};
+use tokio::{select, sync::watch, time::sleep};
+
+use crate::{
+    connection::{
+        dial::backoff,
+        server::{Link, Server},
+    },
+    error::{Failure, Refusal},
+    ops::scripts::Lua,
+};
+
+/// How long a connection that was idle may take to answer before it is replaced.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A connection that is opened on first use, on the runtime that needs it, and replaced when it breaks,
+/// hangs or leads to the wrong server.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    server: Server,
+    current: Mutex<Option<Open>>,
+    connecting: tokio::sync::Mutex<Failures>,
+    /// The number of the latest connection.
+    opened: watch::Sender<u64>,
+    /// Whether EVALSHA_RO cannot be used: by an older server, or by a user without the right to it.
+    is_older: AtomicBool,
+    /// When the connection was opened or last carried a reply.
+    active: Mutex<Instant>,
+    closed: AtomicBool,
+}
+
+#[derive(Clone, Debug)]
+struct Open {
+    number: u64,
+    link: Link,
+}
+
+#[derive(Debug)]
+pub(crate) struct Reply {
+    pub(crate) value: Value,
+    /// The error to report if too few replicas have acknowledged a grant.
+    pub(crate) missing: Option<StoreError>,
+    /// Whether the command was sent before on a connection that broke, and so may have been applied
+    /// twice.
+    pub(crate) resent: bool,
+}
+
+/// The failures to connect since the last success.
+#[derive(Debug, Default)]
+struct Failures {
+    count: u32,
+    last: Option<(Instant, StoreErrorKind, String)>,
+}
+
+impl Connection {
+    pub(crate) fn new(server: Server) -> Self {
+        Self {
+            server,
+            current: Mutex::new(None),
+            connecting: tokio::sync::Mutex::default(),
+            opened: watch::Sender::default(),
+            is_older: AtomicBool::new(false),
+            active: Mutex::new(Instant::now()),
+            closed: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn server(&self) -> &Server {
+        &self.server
+    }
+
+    /// The number of the latest connection; it grows whenever one was replaced.
+    pub(crate) fn opened(&self) -> watch::Receiver<u64> {
+        self.opened.subscribe()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
+    }
+
+    /// Closes the connection; later commands fail.
+    pub(crate) fn close(&self) {
+        self.closed.store(true, Ordering::Release);
+        *self.current.lock() = None;
+    }
+
+    /// Returns when requests reach another server than before. With Sentinels, it connects to a new
+    /// master at once; otherwise the next request finds out.
+    pub(crate) async fn server_changed(&self) {
+        let follow = async {
+            let Some(sentinels) = self.server.sentinels() else {
+                return std::future::pending().await;
+            };
+            loop {
+                sentinels.replaced(sentinels.latest().as_ref()).await;
+                let mut failures = 0;
+                while !self.is_closed() && self.ready().await.is_err() {
+                    failures += 1;
+                    sleep(backoff(failures)).await;
+                }
+            }
+        };
+        select! {
+            () = self.server.changed() => {}
+            () = follow => {}
+        }
+    }
+
+    /// Makes sure that the server can be reached.
+    pub(crate) async fn ready(&self) -> Result<(), StoreError> {
+        self.open().await.map(drop)
+    }
+
+    /// Runs a script. `fill` adds its keys and arguments; it is called again if the server does not know
+    /// the script.
+    pub(crate) async fn run(
+        &self,
+        script: &Lua,
+        fill: impl Fn(&mut Cmd),
+    ) -> Result<Reply, Failure> {
+        // From Redis 7.0 on, a user who may only read can run a script that only reads.
+        if script.only_reads && !self.is_older.load(Ordering::Relaxed) {
+            let read = self.run_by(["EVALSHA_RO", "EVAL_RO"], script, &fill);
+            match Box::pin(read).await {
+                Err(why) if why.is(Refusal::NoCommand) => {}
+                answer => return answer,
+            }
+        }
+        let answer = self.run_by(["EVALSHA", "EVAL"], script, fill).await;
+        if script.only_reads && answer.is_ok() {
+            self.is_older.store(true, Ordering::Relaxed);
+        }
+        answer
+    }
+
+    async fn run_by(
+        &self,
+        [by_hash, by_text]: [&str; 2],
+        script: &Lua,
+        fill: impl Fn(&mut Cmd),
+    ) -> Result<Reply, Failure> {
+        let command = |name: &str, body: &str| {
+            let mut command = Cmd::with_capacity(12, 512);
+            command.arg(name).arg(body);
+            fill(&mut command);
+            command
+        };
+        let acks = if script.grants { self.server.acks() } else { 0 };
+        match self.send(&command(by_hash, &script.sha), acks).await {
+            Err(failure) if failure.is(Refusal::NoScript) => {
+                let command = command(by_text, &script.text);
+                Box::pin(self.send(&command, acks)).await
+            }
+            answer => answer,
+        }
+    }
+
+    /// Sends a command and awaits its reply for the operation time-out at most.
+    pub(crate) async fn call(&self, command: &Cmd) -> Result<Value, Failure> {
+        Ok(self.send(command, 0).await?.value)
+    }
+
+    async fn send(&self, command: &Cmd, acks: u32) -> Result<Reply, Failure> {
+        let limit = self.server.operation_timeout();
+        // A firewall may have dropped an idle connection silently.
+        let may_be_dead = self.active.lock().elapsed() >= limit;
+        let is_open = || self.current.lock().as_ref().map(|open| open.number);
+        let mut idle = may_be_dead.then(is_open).flatten();
+        let mut resent = false;
+        loop {
+            let limit = idle.map_or(limit, |_| limit.min(IDLE_TIMEOUT));
+            let used = AtomicU64::new(0);
+            if let Ok(answer) = timeout(limit, self.exchange(command, acks, &used, resent)).await {
+                *self.active.lock() = Instant::now();
+                return answer;
+            }
+            // The connection may be half-open, so the next command opens a new one.
+            self.discard(used.into_inner());
+            if idle.take().is_none() {
+                return Err(Failure::broken(self.server.no_answer()));
+            }
+            resent = true;
+        }
+    }
+
+    /// Sends a command, and sends it again over a new connection if the first one breaks or leads to a
+    /// server that was demoted: every command of this crate may be repeated.
+    async fn exchange(
+        &self,
+        command: &Cmd,
+        acks: u32,
+        used: &AtomicU64,
+        mut resent: bool,
+    ) -> Result<Reply, Failure> {
+        const TRIES: u32 = 4;
+        for tries in 1.. {
+            let mut open = self.open().await.map_err(Failure::broken)?;
+            used.store(open.number, Ordering::Relaxed);
+            // Boxed, like `reopen`.
+            let sent = Box::pin(open.link.send(command, acks, &self.server));
+            let answer = sent.await;
+            let answer = answer.and_then(|(value, found)| Ok((value.extract_error()?, found)));
+            let why = match answer {
+                Ok((value, found)) => {
+                    return Ok(Reply {
+                        value,
+                        missing: (found < acks).then(|| too_few(found, acks)),
+                        resent,
+                    });
+                }
+                Err(why) => why,
+            };
+            let failure = Failure::from(why.clone());
+            let is_demoted = match failure.refusal {
+                Some(Refusal::Demoted) => true,
+                Some(Refusal::Asked) if let Some(node) = self.server.ask_target(&why) => {
+                    return ask(&node, command, acks).boxed().await;
+                }
+                // A node that was demoted answers this, too.
+                Some(Refusal::Moved) if !self.server.is_node() => {
+                    let role = Box::pin(self.server.check_role(&mut open.link.connection));
+                    role.await.is_err()
+                }
+                _ => false,
+            };
+            if failure.broken || is_demoted {
+                self.discard(open.number);
+            }
+            if !(why.is_io_error() || is_demoted) || tries == TRIES {
+                return Err(failure);
+            }
+            resent |= !is_demoted;
+            // Many commands may have been in flight on the broken connection: spread them.
+            sleep((Duration::from_millis(5) * tries).mul_f64(fastrand::f64())).await;
+        }
+        unreachable!("the last try returns")
+    }
+
+    async fn open(&self) -> Result<Open, StoreError> {
+        loop {
+            let open = match self.usable()? {
+                Some(open) => open,
+                // Boxed, so that the future of every request stays small.
+                None => self.reopen().boxed().await?,
+            };
+            match self.server.sentinels().filter(|it| it.is_promoting()) {
+                Some(sentinels) => sentinels.promoted().boxed().await,
+                None => return Ok(open),
+            }
+        }
+    }
+
+    async fn reopen(&self) -> Result<Open, StoreError> {
+        let started = Instant::now();
+        let mut failures = self.connecting.lock().await;
+        if let Some(open) = self.usable()? {
+            return Ok(open);
+        }
+        if let Some((at, kind, why)) = &failures.last
+            && *at >= started
+        {
+            // Another task has failed to connect while this one waited for its turn.
+            return Err(StoreError::new(*kind, why.clone()));
+        }
+        sleep(failures.pause()).await;
+        match self.server.connect().await {
+            Ok(link) => {
+                *failures = Failures::default();
+                let open = Open {
+                    number: *self.opened.borrow() + 1,
+                    link,
+                };
+                *self.current.lock() = Some(open.clone());
+                *self.active.lock() = Instant::now();
+                self.opened.send_replace(open.number);
+                // The handle may have been closed in the meantime.
+                self.usable().map(|_| open)
+            }
+            Err(why) => {
+                failures.count += 1;
+                failures.last = Some((Instant::now(), why.kind(), why.to_string()));
+                Err(why)
+            }
+        }
+    }
+
+    fn usable(&self) -> Result<Option<Open>, StoreError> {
+        if self.is_closed() {
+            *self.current.lock() = None;
+            return Err(StoreError::closed());
+        }
+        let mut current = self.current.lock();
+        if let Some(sentinels) = self.server.sentinels() {
+            sentinels.listen();
+            // The former master may still answer.
+            current.take_if(|open| !open.link.is_at_latest(sentinels));
+        }
+        Ok(current.clone())
+    }
+
+    /// Discards a connection, unless it was already replaced.
+    fn discard(&self, number: u64) {
+        let mut current = self.current.lock();
+        if current.as_ref().is_some_and(|open| open.number == number) {
+            *current = None;
+        }
+    }
+}
+
+/// Sends a command to the node to which its slot is being moved, over a separate connection.
+async fn ask(node: &Server, command: &Cmd, acks: u32) -> Result<Reply, Failure> {
+    let mut link = node.connect().await?;
+    let (value, found) = link.ask(command, acks, node).await?;
+    Ok(Reply {
+        value: value.extract_error()?,
+        missing: (found < acks).then(|| too_few(found, acks)),
+        resent: false,
+    })
+}
+
+fn too_few(found: u32, acks: u32) -> StoreError {
+    StoreError::transient(format!(
+        "only {found} of {acks} replicas have acknowledged the lock in time"
+    ))
+}
+
+impl Failures {
+    /// How long to wait before the next attempt to connect.
+    fn pause(&self) -> Duration {
+        let Some((at, ..)) = &self.last else {
+            return Duration::ZERO;
+        };
+        backoff(self.count).saturating_sub(at.elapsed())
+    }
+}

@@ -1,0 +1,210 @@
+//! The commands that contain many requests, and their replies.
+
+use std::{cmp::Ordering, num::NonZeroU32, sync::Arc};
+
+use lock_core::{Asker, Claim, Ttl};
+use redis::{Cmd, Value};
+
+use crate::{
+    ops::scripts::{Lua, Scripts},
+    record::{self, Part, add_keys, text},
+};
+
+/// What a batch may contain.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    pub(crate) claim: Claim,
+    pub(crate) verb: Verb,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Verb {
+    Release,
+    Acquire(Ttl),
+    /// Releases a shared lock.
+    Leave,
+    /// Acquires a shared lock with so many permits, as long as no more than the limit are in use.
+    Join {
+        ttl: Ttl,
+        permits: NonZeroU32,
+        limit: NonZeroU32,
+    },
+}
+
+impl Verb {
+    pub(crate) fn is_shared(self) -> bool {
+        matches!(self, Self::Leave | Self::Join { .. })
+    }
+}
+
+/// How names and askers are written in the keys and arguments of a store.
+#[derive(Clone, Debug)]
+pub(crate) struct Format {
+    pub(crate) prefix: String,
+    /// Whether the user may notify waiters.
+    pub(crate) can_notify: bool,
+}
+
+/// Requests that one script serves.
+pub(crate) trait Batch {
+    fn script(scripts: &Scripts) -> &Lua;
+
+    /// The order in which the script takes its requests.
+    fn order(a: &Request, b: &Request) -> Ordering;
+
+    /// Adds the keys and arguments.
+    fn fill(format: &Format, command: &mut Cmd, requests: &[&Request]);
+
+    /// For each request the reply that its own script would give; `None` if it has to be sent alone. No
+    /// answers if the reply cannot be read.
+    fn answers(reply: Value, requests: &[&Request]) -> Option<Vec<Option<Value>>>;
+}
+
+/// Locks with a single owner; see batch.lua.
+pub(crate) enum Exclusive {}
+
+impl Batch for Exclusive {
+    fn script(scripts: &Scripts) -> &Lua {
+        &scripts.batch
+    }
+
+    fn order(a: &Request, b: &Request) -> Ordering {
+        let is_attempt = |request: &Request| request.verb != Verb::Release;
+        is_attempt(a).cmp(&is_attempt(b))
+    }
+
+    fn fill(format: &Format, command: &mut Cmd, requests: &[&Request]) {
+        let releases = requests.partition_point(|request| request.verb == Verb::Release);
+        command.arg(releases + 2 * (requests.len() - releases));
+        for (index, request) in requests.iter().enumerate() {
+            let parts: &[Part] = if index < releases {
+                &[Part::Claim]
+            } else {
+                &[Part::Claim, Part::Token]
+            };
+            add_keys(command, &format.prefix, &request.claim.key, parts);
+        }
+        command.arg(releases);
+        let mut previous = Previous::default();
+        for request in requests {
+            command.arg(&record::id(&request.claim)[..]);
+            if let Verb::Acquire(ttl) = request.verb {
+                previous.add(format, command, ttl.as_millis(), &request.claim.asker);
+            }
+        }
+    }
+
+    fn answers(reply: Value, requests: &[&Request]) -> Option<Vec<Option<Value>>> {
+        let Value::Array(answers) = reply else {
+            return None;
+        };
+        let answers = answers.into_iter().map(|answer| match answer {
+            Value::Int(1) => Some(Value::Int(0)),
+            Value::Int(_) => None,
+            token => Some(token),
+        });
+        (answers.len() == requests.len()).then(|| answers.collect())
+    }
+}
+
+/// Locks with several owners; see group_batch.lua.
+pub(crate) enum Shared {}
+
+impl Shared {
+    /// The requests of each lock.
+    fn locks<'a, 'b>(
+        requests: &'a [&'b Request],
+    ) -> impl Iterator<Item = &'a [&'b Request]> + Clone {
+        requests.chunk_by(|a, b| a.claim.key == b.claim.key)
+    }
+}
+
+impl Batch for Shared {
+    fn script(scripts: &Scripts) -> &Lua {
+        &scripts.group_batch
+    }
+
+    fn order(a: &Request, b: &Request) -> Ordering {
+        let is_join = |request: &Request| request.verb != Verb::Leave;
+        let keys = a.claim.key.cmp(&b.claim.key);
+        keys.then_with(|| is_join(a).cmp(&is_join(b)))
+    }
+
+    fn fill(format: &Format, command: &mut Cmd, requests: &[&Request]) {
+        let locks = Self::locks(requests);
+        command.arg(locks.clone().count() * Part::GROUP_WITHOUT_QUEUE.len());
+        for lock in locks.clone() {
+            let key = &lock[0].claim.key;
+            add_keys(command, &format.prefix, key, &Part::GROUP_WITHOUT_QUEUE);
+        }
+        let mut previous = Previous::default();
+        for lock in locks {
+            let leaves = lock.partition_point(|request| request.verb == Verb::Leave);
+            command.arg(leaves).arg(lock.len() - leaves);
+            for Request { claim, verb } in lock {
+                command.arg(claim.owner.to_string());
+                if let Verb::Join {
+                    ttl,
+                    permits,
+                    limit,
+                } = verb
+                {
+                    command.arg(format!("{}:{permits}:{limit}\n", claim.hold));
+                    previous.add(format, command, ttl.as_millis(), &claim.asker);
+                } else {
+                    command.arg(claim.hold.to_string());
+                }
+            }
+        }
+    }
+
+    fn answers(reply: Value, requests: &[&Request]) -> Option<Vec<Option<Value>>> {
+        let Value::Array(replies) = reply else {
+            return None;
+        };
+        let mut answers = Vec::with_capacity(requests.len());
+        for (reply, lock) in replies.iter().zip(Self::locks(requests)) {
+            let Value::Array(parts) = reply else {
+                return None;
+            };
+            let [done, token, founder] = parts.as_slice() else {
+                return None;
+            };
+            let joined = || {
+                Value::Array(vec![
+                    Value::Int(1),
+                    token.clone(),
+                    founder.clone(),
+                    Value::Int(1),
+                ])
+            };
+            let done = text(done)?.bytes().zip(lock);
+            answers.extend(done.map(|(done, request)| match (done, request.verb) {
+                (b'0', _) => None,
+                (_, Verb::Leave) => Some(Value::Int(0)),
+                _ => Some(joined()),
+            }));
+        }
+        (answers.len() == requests.len()).then_some(answers)
+    }
+}
+
+/// The ttl and the asker of the previous attempt, for which an empty argument stands.
+#[derive(Default)]
+struct Previous<'a>(Option<(u64, &'a Arc<Asker>)>);
+
+impl<'a> Previous<'a> {
+    fn add(&mut self, format: &Format, command: &mut Cmd, ttl: u64, asker: &'a Arc<Asker>) {
+        let previous = self.0.replace((ttl, asker));
+        if previous.is_some_and(|(previous, _)| previous == ttl) {
+            command.arg("");
+        } else {
+            command.arg(ttl);
+        }
+        if previous.is_some_and(|(_, previous)| Arc::ptr_eq(previous, asker)) {
+            command.arg("");
+        } else {
+            command.arg(record::asker(asker, format.can_notify));
+        }
+    }
+}

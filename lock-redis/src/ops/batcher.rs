@@ -1,0 +1,193 @@
+//! Runs the scripts of the verbs, and sends attempts and releases in batches when there are many.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::future::{BoxFuture, join_all};
+use lock_core::{
+    LockKey, StoreError,
+    backend::{self, QueuedRequest, Transport},
+};
+use redis::{Cmd, Value};
+use tokio::join;
+
+use crate::{
+    connection::{Connection, Reply},
+    error::{Failure, Refusal, unexpected_reply},
+    ops::{
+        batch::{Batch, Exclusive, Format, Request, Shared},
+        scripts::{Lua, Scripts},
+    },
+    record::{Part, add_keys},
+};
+
+pub(crate) type Batcher = backend::Batcher<Commands>;
+
+#[derive(Debug)]
+pub(crate) struct Commands {
+    pub(crate) connection: Connection,
+    pub(crate) scripts: Arc<Scripts>,
+    pub(crate) format: Format,
+    /// Whether a script may use the keys of several locks: not in a cluster. That may only turn out
+    /// later.
+    pub(crate) may_batch: Arc<AtomicBool>,
+}
+
+impl Commands {
+    fn may_batch(&self) -> bool {
+        self.may_batch.load(Ordering::Relaxed)
+    }
+
+    /// Runs a script that returns an answer for each of several locks, in their order. `fill` adds keys
+    /// and arguments for some of them.
+    pub(crate) async fn run_for_each<T: Sync>(
+        &self,
+        script: &Lua,
+        locks: &[T],
+        fill: impl Fn(&mut Cmd, &[T]) + Sync,
+    ) -> Vec<Result<Value, Failure>> {
+        /// With so many locks, a script takes some milliseconds.
+        const MOST: usize = 1000;
+        let share = if self.may_batch() { MOST } else { 1 };
+        let batches = locks.chunks(share).map(async |batch| {
+            let why = match self.run_for(script, batch, &fill).await {
+                Ok(answers) => return answers.into_iter().map(Ok).collect(),
+                Err(why) => why,
+            };
+            if why.is(Refusal::CrossSlot) && batch.len() > 1 {
+                self.may_batch.store(false, Ordering::Relaxed);
+                let alone = batch.chunks(1).map(|one| self.run_for(script, one, &fill));
+                let answers = join_all(alone).await.into_iter();
+                return answers.map(|answer| Ok(answer?.remove(0))).collect();
+            }
+            vec![Err(why); batch.len()]
+        });
+        join_all(batches).await.into_iter().flatten().collect()
+    }
+
+    async fn run_for<T>(
+        &self,
+        script: &Lua,
+        locks: &[T],
+        fill: impl Fn(&mut Cmd, &[T]),
+    ) -> Result<Vec<Value>, Failure> {
+        let run = self.connection.run(script, |command| fill(command, locks));
+        let reply = run.await?;
+        match (reply.value, reply.missing) {
+            (_, Some(missing)) => Err(missing.into()),
+            (Value::Array(answers), _) if answers.len() == locks.len() => Ok(answers),
+            (reply, _) => Err(unexpected_reply(&reply).into()),
+        }
+    }
+
+    /// Runs a script for one lock. `fill` adds the arguments.
+    ///
+    /// Boxed, so that the future of a verb stays small: larger ones take the allocator's slow path.
+    pub(crate) fn run<'a>(
+        &'a self,
+        script: &'a Lua,
+        key: &'a LockKey,
+        parts: &'a [Part],
+        fill: impl Fn(&mut Cmd) + Send + Sync + 'a,
+    ) -> BoxFuture<'a, Result<Reply, Failure>> {
+        Box::pin(self.connection.run(script, move |command| {
+            command.arg(parts.len());
+            add_keys(command, &self.format.prefix, key, parts);
+            fill(command);
+        }))
+    }
+
+    async fn send_as<B: Batch>(&self, mut batch: Vec<QueuedRequest<Self>>) {
+        if batch.is_empty() {
+            return;
+        }
+        batch.sort_by(|a, b| B::order(&a.request, &b.request));
+        let requests: Vec<&Request> = batch.iter().map(|queued| &queued.request).collect();
+        let sent = self.connection.run(B::script(&self.scripts), |command| {
+            B::fill(&self.format, command, &requests);
+        });
+        let answer = sent.await.map(|reply| {
+            let answers = B::answers(reply.value, &requests);
+            (answers, reply.missing, reply.resent)
+        });
+        match answer {
+            Ok((Some(answers), missing, resent)) => {
+                for (queued, answer) in batch.into_iter().zip(answers) {
+                    match answer {
+                        Some(value) => queued.answer(Ok(Reply {
+                            value,
+                            missing: missing.clone(),
+                            resent,
+                        })),
+                        None => queued.send_alone(resent),
+                    }
+                }
+            }
+            Err(why) if why.error.is_transient() => {
+                for queued in batch {
+                    queued.answer(Err(why.clone()));
+                }
+            }
+            // A single request may have caused the error.
+            answer => {
+                if answer.is_err_and(|why| why.is(Refusal::CrossSlot)) {
+                    self.may_batch.store(false, Ordering::Relaxed);
+                }
+                for queued in batch {
+                    queued.send_alone(false);
+                }
+            }
+        }
+    }
+}
+
+impl Transport for Commands {
+    type Request = Request;
+    type Answer = Reply;
+    type Error = Failure;
+
+    const BATCH_FROM: usize = 16;
+
+    fn may_queue(&self, _: &Request, _: &VecDeque<QueuedRequest<Self>>) -> bool {
+        self.may_batch()
+    }
+
+    /// Half of all requests, so that the server works on one half while this process works on the other.
+    fn take_batch(
+        &self,
+        queue: &mut VecDeque<QueuedRequest<Self>>,
+        in_flight: usize,
+    ) -> Vec<QueuedRequest<Self>> {
+        /// While a script runs, the server does nothing else.
+        const MOST: usize = 64;
+        let half = (in_flight + queue.len()).div_ceil(2);
+        queue.drain(..half.min(MOST).min(queue.len())).collect()
+    }
+
+    async fn send_batch(&self, batch: Vec<QueuedRequest<Self>>) {
+        let is_shared = |queued: &QueuedRequest<Self>| queued.request.verb.is_shared();
+        let (shared, exclusive) = batch.into_iter().partition(is_shared);
+        join!(
+            self.send_as::<Exclusive>(exclusive),
+            self.send_as::<Shared>(shared)
+        );
+    }
+
+    fn mark_repeated(reply: &mut Reply) {
+        reply.resent = true;
+    }
+
+    fn operation_timeout(&self) -> Duration {
+        self.connection.server().operation_timeout()
+    }
+
+    fn no_answer(&self) -> StoreError {
+        self.connection.server().no_answer()
+    }
+}

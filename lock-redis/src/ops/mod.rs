@@ -1,0 +1,8 @@
+//! The operations on locks.
+
+pub(crate) mod batch;
+pub(crate) mod batcher;
+pub(crate) mod exclusive;
+pub(crate) mod migrating;
+pub(crate) mod scripts;
+pub(crate) mod shared;

@@ -1,0 +1,465 @@
+//! Finds the master with Sentinels, and notices when that changes.
+//!
+//! All Sentinels are asked at the same time, and the answer with the latest failover counts: one that was cut
+//! off may still name the former master. While a store is in use, it also listens to all of them, because only
+//! the one that leads a failover knows of it at first.
+//!
+//! In a planned failover the old master keeps accepting writes that the promoted replica never gets. So requests
+//! pause from the start of a failover until the new master is known.
+
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, future::join_all};
+use lock_core::{Finding, StoreError, StoreErrorKind};
+use parking_lot::Mutex;
+use redis::{
+    Client, ConnectionAddr, ConnectionInfo, RedisError, Value,
+    aio::{MultiplexedConnection, PubSubStream},
+};
+use tokio::{
+    sync::watch,
+    task::JoinHandle,
+    time::{Instant, sleep, timeout, timeout_at},
+};
+
+use crate::{
+    connection::dial::{address, backoff, reach, with_host, without_timeouts},
+    record::{entry, text},
+    topology::quorum,
+    url::Watched,
+};
+
+/// The events of a failover ("Pub/Sub messages" in Sentinel's manual). The leader sends the last one only after it
+/// has reconfigured all replicas.
+const EVENTS: [&str; 3] = ["+try-failover", "+promoted-slave", "+switch-master"];
+
+/// How often a Sentinel is also asked while the store listens to it: notifications can be lost.
+const CHECK: Duration = Duration::from_secs(10);
+
+/// How often a Sentinel is asked if the user may not subscribe.
+const POLL: Duration = Duration::from_millis(100);
+
+/// The longest pause for one failover. The leader notices the promotion with its next INFO, which it sends every
+/// second (`sentinelSendPeriodicCommands` in `sentinel.c`); a failover that is stuck must not stop renewals.
+const MAX_PAUSE: Duration = Duration::from_millis(2500);
+
+/// The master after the fail-over with this number.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Master {
+    host: String,
+    port: u16,
+    epoch: u64,
+}
+
+impl Master {
+    /// Its address, with the settings of `sentinel` for TLS.
+    pub(crate) fn address(&self, sentinel: &ConnectionAddr) -> ConnectionAddr {
+        with_host(sentinel, &self.host, self.port)
+    }
+}
+
+/// What one Sentinel says.
+struct Report {
+    master: Master,
+    /// Whether it leads a failover, and has not seen the promotion yet.
+    is_promoting: bool,
+    /// `down-after-milliseconds`; `None` if the user may not run SENTINEL MASTER.
+    down_after: Option<Duration>,
+}
+
+impl Report {
+    /// Reads the replies to SENTINEL MASTER and SENTINEL GET-MASTER-ADDR-BY-NAME, of which the user may lack one.
+    ///
+    /// The client specification prescribes the second for the address. Until all replicas follow, the leader's
+    /// first reply has the old address with the new epoch (`sentinelGetCurrentMasterAddress` in `sentinel.c`).
+    fn read(details: &Value, address: &Value) -> Option<Self> {
+        let field = |name| entry(Some(details), name);
+        let (host, port) = match address.as_sequence() {
+            Some([host, port]) => (text(host)?, text(port)?),
+            _ => (field("ip")?, field("port")?),
+        };
+        let number = |name| field(name)?.parse().ok();
+        let is_before_promotion = |state| !["reconf_slaves", "update_config"].contains(&state);
+        Some(Self {
+            master: Master {
+                host: host.to_owned(),
+                port: port.parse().ok()?,
+                epoch: number("config-epoch").unwrap_or(0),
+            },
+            is_promoting: field("failover-state").is_some_and(is_before_promotion),
+            down_after: number("down-after-milliseconds").map(Duration::from_millis),
+        })
+    }
+}
+
+/// What the Sentinels have said.
+#[derive(Default)]
+struct Known {
+    master: Option<Master>,
+    /// The Sentinel that is promoting a replica, and until when requests wait for that.
+    promotion: Option<(usize, Instant)>,
+}
+
+impl Known {
+    fn set_master(&mut self, master: &Master) {
+        if self.master.as_ref() != Some(master) {
+            (self.master, self.promotion) = (Some(master.clone()), None);
+        }
+    }
+
+    fn set_promotion(&mut self, sentinel: usize, report: &Report) {
+        if report.is_promoting && self.master.as_ref() == Some(&report.master) {
+            let pause = || (sentinel, Instant::now() + MAX_PAUSE);
+            self.promotion.get_or_insert_with(pause);
+        } else {
+            self.promotion.take_if(|(leader, _)| *leader == sentinel);
+        }
+    }
+
+    fn epoch(&self) -> u64 {
+        self.master.as_ref().map_or(0, |master| master.epoch)
+    }
+
+    fn paused_until(&self) -> Option<Instant> {
+        let until = self.promotion.map(|(_, until)| until);
+        until.filter(|until| *until > Instant::now())
+    }
+}
+
+impl fmt::Display for Master {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.host, self.port)
+    }
+}
+
+/// The Sentinels of one master.
+#[derive(Clone)]
+pub(crate) struct Sentinels(Arc<Shared>);
+
+impl fmt::Display for Sentinels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0.known.borrow().master {
+            Some(master) => write!(f, "{master}, the master {}", self.0.name),
+            None => write!(f, "the master {}", self.0.name),
+        }
+    }
+}
+
+struct Shared {
+    name: String,
+    clients: Vec<Client>,
+    limit: Duration,
+    known: watch::Sender<Known>,
+    listener: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        if let Some(listener) = self.listener.get_mut() {
+            listener.abort();
+        }
+    }
+}
+
+impl Sentinels {
+    /// The Sentinels are reached with the settings of `server`; each request may take `limit`.
+    pub(crate) fn new(
+        watched: &Watched,
+        server: &ConnectionInfo,
+        limit: Duration,
+    ) -> Result<Self, RedisError> {
+        let mut login = redis::RedisConnectionInfo::default();
+        if let Some(user) = &watched.user {
+            login = login.set_username(user);
+        }
+        if let Some(password) = &watched.password {
+            login = login.set_password(password);
+        }
+        let clients = watched.sentinels.iter().map(|sentinel| {
+            let (ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. }) =
+                sentinel
+            else {
+                return Err(std::io::Error::other("a Sentinel has no Unix socket").into());
+            };
+            let sentinel = Master {
+                host: host.clone(),
+                port: *port,
+                epoch: 0,
+            };
+            let info = server.clone().set_addr(sentinel.address(server.addr()));
+            Client::open(info.set_redis_settings(login.clone()))
+        });
+        Ok(Self(Arc::new(Shared {
+            name: watched.name.clone(),
+            clients: clients.collect::<Result<_, _>>()?,
+            limit,
+            known: watch::Sender::default(),
+            listener: Mutex::default(),
+        })))
+    }
+
+    pub(crate) fn latest(&self) -> Option<Master> {
+        self.0.known.borrow().master.clone()
+    }
+
+    /// Whether this is the latest known master.
+    pub(crate) fn is_latest(&self, master: &Master) -> bool {
+        self.0.known.borrow().master.as_ref() == Some(master)
+    }
+
+    /// Returns when another server than this one is master.
+    pub(crate) async fn replaced(&self, master: Option<&Master>) {
+        let mut latest = self.0.known.subscribe();
+        let changed = latest.wait_for(|known| known.master.as_ref() != master);
+        if changed.await.is_err() {
+            std::future::pending().await
+        }
+    }
+
+    /// Whether requests must wait for [`promoted`](Self::promoted).
+    pub(crate) fn is_promoting(&self) -> bool {
+        self.0.known.borrow().paused_until().is_some()
+    }
+
+    /// Returns when a failover has a new master, was aborted, or has taken too long.
+    pub(crate) async fn promoted(&self) {
+        let mut known = self.0.known.subscribe();
+        let until = known.borrow().paused_until();
+        if let Some(until) = until {
+            let over = known.wait_for(|known| known.promotion.is_none());
+            timeout_at(until, over).await.ok();
+        }
+    }
+
+    /// Listens to the Sentinels on this runtime, unless that happens already.
+    pub(crate) fn listen(&self) {
+        let mut listener = self.0.listener.lock();
+        if listener.as_ref().is_none_or(JoinHandle::is_finished) {
+            let each =
+                (0..self.0.clients.len()).map(|index| listen(Arc::downgrade(&self.0), index));
+            let all = join_all(each);
+            *listener = Some(tokio::spawn(async move { drop(all.await) }));
+        }
+    }
+
+    /// Asks the Sentinels for the master. A majority decides, or fewer if the others do not answer soon.
+    ///
+    /// # Errors
+    ///
+    /// When none answers, or none knows this master or the last failover.
+    pub(crate) async fn master(&self) -> Result<Master, StoreError> {
+        self.0.master().await
+    }
+
+    /// Whether there are enough of them to elect a new master, and how a failover would go.
+    pub(crate) async fn examine(&self) -> Vec<Finding> {
+        let (shared, all) = (&*self.0, self.0.clients.len());
+        let reports = join_all(shared.ask_all()).await;
+        let reports: Vec<_> = reports.into_iter().flatten().collect();
+        let what = format!(
+            "{} of {all} Sentinels know the master {}",
+            reports.len(),
+            shared.name
+        );
+        let mut findings = vec![if reports.len() > all / 2 && all > 1 {
+            Finding::ok("sentinel", what)
+        } else {
+            let meaning = "a failover needs a majority of the Sentinels; name all of them";
+            Finding::warning("sentinel", what, meaning)
+        }];
+        let subscriptions = reports.iter().map(|(index, _)| shared.subscribe(*index));
+        if let Some(error) = join_all(subscriptions)
+            .await
+            .into_iter()
+            .find_map(Result::err)
+        {
+            findings.push(Finding::warning(
+                "sentinel",
+                format!("the user cannot subscribe to the Sentinels ({error})"),
+                "clients poll them instead, and may be late to a planned failover; grant +subscribe and allchannels",
+            ));
+        }
+        let down_after = reports.iter().filter_map(|(_, report)| report.down_after);
+        findings.push(match down_after.max() {
+            // The election and the promotion take about a second each.
+            Some(time) => {
+                Finding::failover(time + Duration::from_secs(2), "down-after-milliseconds")
+            }
+            None => Finding::warning(
+                "sentinel",
+                "the state of a failover is unknown",
+                "clients cannot pause for one, or tell the latest; grant +sentinel|master",
+            ),
+        });
+        findings
+    }
+}
+
+impl Shared {
+    async fn master(&self) -> Result<Master, StoreError> {
+        let latest = |reports: &[(usize, Report)]| {
+            let masters = reports.iter().map(|(_, report)| &report.master);
+            masters.max_by_key(|master| master.epoch).cloned()
+        };
+        let before = self.known.borrow().epoch();
+        let mut reports = quorum::answers(self.ask_all()).await?;
+        if latest(&reports).is_some_and(|master| master.epoch < before) {
+            // The one that knows better may only be slow.
+            reports = quorum::successes(join_all(self.ask_all()).await)?;
+        }
+        let (count, all) = (reports.len(), self.clients.len());
+        let master =
+            latest(&reports).ok_or_else(|| StoreError::transient("there is no Sentinel"))?;
+        // A majority is right even with an older epoch: the Sentinels may have been reset.
+        if master.epoch < before && count <= all / 2 {
+            return Err(StoreError::transient(format!(
+                "only {count} of {all} Sentinels answer, and they have missed the last failover"
+            )));
+        }
+        self.known.send_modify(|known| {
+            // Otherwise a listener has heard of a failover meanwhile.
+            if known.epoch() <= before.max(master.epoch) {
+                known.set_master(&master);
+            }
+            for (sentinel, report) in &reports {
+                known.set_promotion(*sentinel, report);
+            }
+        });
+        Ok(self.known.borrow().master.clone().unwrap_or(master))
+    }
+
+    /// Asks each Sentinel over a new connection.
+    fn ask_all(
+        &self,
+    ) -> impl Iterator<Item = impl Future<Output = Result<(usize, Report), StoreError>>> {
+        let asked = (0..self.clients.len())
+            .map(move |index| async move { Ok((index, self.ask(index, &mut None).await?)) });
+        asked.collect::<Vec<_>>().into_iter()
+    }
+
+    /// Asks a Sentinel, and opens `connection` first if there is none.
+    async fn ask(
+        &self,
+        index: usize,
+        connection: &mut Option<MultiplexedConnection>,
+    ) -> Result<Report, StoreError> {
+        let (client, at) = (&self.clients[index], self.describe(index));
+        let mut questions = redis::pipe();
+        for question in ["MASTER", "GET-MASTER-ADDR-BY-NAME"] {
+            questions.cmd("SENTINEL").arg(question).arg(&self.name);
+        }
+        let asked = reach(&at, self.limit, async {
+            let config = without_timeouts();
+            let connection = match connection {
+                Some(connection) => connection,
+                None => connection.insert(
+                    client
+                        .get_multiplexed_async_connection_with_config(&config)
+                        .await?,
+                ),
+            };
+            let mut replies = connection
+                .send_packed_commands(&questions, 0, 2)
+                .await?
+                .into_iter();
+            let [details, address] = [(); 2].map(|()| replies.next().unwrap_or(Value::Nil));
+            match Report::read(&details, &address) {
+                Some(report) => Ok(Some(report)),
+                None => details.extract_error().map(|_| None),
+            }
+        });
+        match asked.await {
+            Ok(report) => {
+                report.ok_or_else(|| StoreError::transient(format!("unexpected answer from {at}")))
+            }
+            Err(why) if why.to_string().contains("No such master") => Err(StoreError::new(
+                StoreErrorKind::Permanent,
+                format!("{at} knows no master named {}", self.name),
+            )),
+            Err(why) => Err(why),
+        }
+    }
+
+    async fn subscribe(&self, index: usize) -> Result<PubSubStream, StoreError> {
+        let subscribed = async {
+            let mut subscription = self.clients[index].get_async_pubsub().await?;
+            for event in EVENTS {
+                subscription.subscribe(event).await?;
+            }
+            Ok(subscription.into_on_message())
+        };
+        reach(&self.describe(index), self.limit, subscribed).await
+    }
+
+    fn describe(&self, index: usize) -> String {
+        let at = address(self.clients[index].get_connection_info().addr());
+        format!("the Sentinel at {at}")
+    }
+
+    /// Applies one Sentinel's report. Returns `false` if it names another master without a later epoch.
+    fn update(&self, sentinel: usize, report: &Report) -> bool {
+        let (master, mut agrees) = (&report.master, true);
+        self.known.send_modify(|known| {
+            match &known.master {
+                Some(latest) if latest.epoch >= master.epoch => {
+                    agrees = (&latest.host, latest.port) == (&master.host, master.port);
+                }
+                latest => {
+                    if latest.is_some() {
+                        tracing::info!(%master, name = self.name, "another server is master");
+                    }
+                    known.set_master(master);
+                }
+            }
+            known.set_promotion(sentinel, report);
+        });
+        agrees
+    }
+}
+
+/// Listens to one Sentinel until the store is gone.
+async fn listen(sentinels: Weak<Shared>, index: usize) {
+    let mut failures = 0_u32;
+    while let Err(why) = listen_to(&sentinels, index).await {
+        failures = failures.saturating_add(1);
+        tracing::debug!(%why, "the subscription to a Sentinel broke");
+        sleep(backoff(failures)).await;
+    }
+}
+
+async fn listen_to(sentinels: &Weak<Shared>, index: usize) -> Result<(), StoreError> {
+    let Some(shared) = sentinels.upgrade() else {
+        return Ok(());
+    };
+    let mut events = match shared.subscribe(index).await {
+        Err(why) if why.is_transient() => return Err(why),
+        // The restricted user of Sentinel's manual may not subscribe.
+        subscribed => subscribed.ok(),
+    };
+    drop(shared);
+    let (mut connection, mut disputed) = (None, None);
+    while let Some(shared) = sentinels.upgrade() {
+        // After the subscription, so that no change is missed.
+        let report = shared.ask(index, &mut connection).await?;
+        if !shared.update(index, &report) && disputed.as_ref() != Some(&report.master) {
+            // It lags behind, or the Sentinels have lost their epoch; all of them together can tell.
+            shared.master().await?;
+            disputed = events.is_none().then_some(report.master);
+        }
+        drop(shared);
+        match &mut events {
+            Some(events) => {
+                connection = None;
+                if let Ok(None) = timeout(CHECK, events.next()).await {
+                    return Err(StoreError::transient("the Sentinel closed the connection"));
+                }
+            }
+            None => sleep(POLL).await,
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,469 @@
+//! Wakes waiters: one subscription for all waiters of a store.
+
+use std::{
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use lock_core::{Busy, HoldId, OwnerId, StoreError};
+use parking_lot::Mutex;
+use tokio::{
+    select,
+    sync::{Notify, watch},
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    connection::{
+        Connection,
+        dial::backoff,
+        server::{Link, Server},
+    },
+    wait::waiters::{Notifications, Waiters},
+};
+
+/// How long a subscription stays open after the last waiter has gone.
+const LINGER: Duration = Duration::from_secs(3);
+/// How often a quiet subscription is checked.
+const HEARTBEAT: Duration = Duration::from_secs(5);
+/// How often a waiter tries again that cannot be notified.
+const POLL: Duration = Duration::from_millis(500);
+/// How long the first acquisition that has to queue waits for the subscription.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Up to this position in the queue, waiters try again when the holder's lease ends.
+const MAX_WATCHING: u32 = 32;
+
+/// Wakes the waiters of one store.
+///
+/// The subscription is opened for the first waiter, and closed soon after the last one has gone.
+#[derive(Debug)]
+pub(crate) struct Wakeup {
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    server: Server,
+    /// The number of the connection for commands. The subscription has to lead to the same server, so it
+    /// is replaced with that connection.
+    commands: watch::Receiver<u64>,
+    /// The channel to which scripts publish notifications for this store.
+    channel: String,
+    claim_window: Duration,
+    waiters: Waiters,
+    state: Mutex<State>,
+    subscription: watch::Sender<Subscription>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    listener: Option<JoinHandle<()>>,
+    waiting: usize,
+    /// When there was last a waiter.
+    used: Option<Instant>,
+    closed: bool,
+}
+
+/// The state of the subscription.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Subscription {
+    /// The number of the open subscription, from 1 on; `None` while there is none.
+    open: Option<u64>,
+    opened: u64,
+    failed: u64,
+}
+
+impl Wakeup {
+    pub(crate) fn new(
+        commands: &Connection,
+        channel: String,
+        claim_window: Duration,
+        waiters: Waiters,
+    ) -> Self {
+        Self {
+            shared: Arc::new(Shared {
+                server: commands.server().clone(),
+                commands: commands.opened(),
+                channel,
+                claim_window,
+                waiters,
+                state: Mutex::default(),
+                subscription: watch::Sender::default(),
+            }),
+        }
+    }
+
+    pub(crate) fn channel(&self) -> &str {
+        &self.shared.channel
+    }
+
+    /// The number of the open subscription.
+    pub(crate) fn open(&self) -> Option<u64> {
+        self.shared.subscription.borrow().open
+    }
+
+    /// Opens a subscription if there is none, and returns its number.
+    ///
+    /// `None` if that takes too long; then waiters have to poll.
+    pub(crate) async fn listen(&self) -> Option<u64> {
+        let mut subscription = self.shared.subscription.subscribe();
+        let failed = subscription.borrow_and_update().failed;
+        self.start();
+        let settled = subscription
+            .wait_for(|subscription| subscription.open.is_some() || subscription.failed > failed);
+        timeout(SUBSCRIBE_TIMEOUT, settled).await.ok()?.ok()?.open
+    }
+
+    /// Records that a waiter has joined the queue while subscription `open` was there. If that has been
+    /// replaced, a notification may be lost, so the waiter tries again at once.
+    pub(crate) fn queued(&self, hold: HoldId, open: Option<u64>) {
+        self.shared.state.lock().used = Some(Instant::now());
+        if open.is_some() && self.open() != open {
+            self.shared.waiters.notify(hold);
+        }
+    }
+
+    /// Returns when the hold should try again.
+    pub(crate) async fn wait(&self, hold: HoldId, busy: &Busy) {
+        let Some(registration) = self.register(hold) else {
+            return;
+        };
+        let mut subscription = self.shared.subscription.subscribe();
+        let known = subscription.borrow_and_update().open;
+        self.start();
+        let expiry = sleep(match known {
+            Some(_) if registration.will_be_notified => self.expiry(hold, busy),
+            _ => POLL / 2 + jitter(250 + self.waiting()),
+        });
+        tokio::pin!(expiry);
+        loop {
+            select! {
+                biased;
+                () = registration.notifications.try_again.notified() => return,
+                () = registration.notifications.near_front.notified() => {
+                    let hung = self.shared.claim_window + jitter(100);
+                    let at = tokio::time::Instant::now() + hung;
+                    if at < expiry.deadline() {
+                        expiry.as_mut().reset(at);
+                    }
+                }
+                changed = subscription.changed() => {
+                    let now = subscription.borrow_and_update().open;
+                    if changed.is_err() {
+                        return;
+                    }
+                    if now.is_some() && now != known {
+                        // Notifications may be lost, so all waiters try again, but not all at once.
+                        sleep(jitter(self.waiting())).await;
+                        return;
+                    }
+                    if now.is_none() {
+                        let at = tokio::time::Instant::now() + POLL + jitter(1000);
+                        if at < expiry.deadline() {
+                            expiry.as_mut().reset(at);
+                        }
+                    }
+                }
+                () = &mut expiry => return,
+            }
+        }
+    }
+
+    /// When to try again without a notification: a lease that ends without a release sends none. The first
+    /// waiter tries first, and the others soon after, in case that it is dead.
+    ///
+    /// Neither does a waiter that dies. While a group holds the lock, no release may come to skip it, so the
+    /// shared waiters behind it check within the claim window; `enter/slow.lua` then removes it.
+    fn expiry(&self, hold: HoldId, busy: &Busy) -> Duration {
+        match busy.position {
+            Some(position @ 1..=MAX_WATCHING) => {
+                let behind = u64::from(position.min(21)) - 1;
+                let holder = busy.holder.as_ref();
+                let may_join = holder.is_some_and(|holder| holder.owner == OwnerId::GROUP)
+                    && self.shared.waiters.is_shared(hold);
+                let mut pause = busy.remaining;
+                if may_join && behind > 0 {
+                    pause = pause.min(POLL.max(self.shared.claim_window / 2));
+                }
+                pause + Duration::from_millis(100 * behind + 2) + jitter(behind.min(1) * 50)
+            }
+            // The caller's own timer is enough.
+            _ => Duration::from_secs(24 * 60 * 60),
+        }
+    }
+
+    /// Call this before a request whose reply may contain a notification. If the result is dropped before
+    /// [`Expected::arrived`], all waiters try again.
+    pub(crate) fn expect(&self) -> Expected<'_> {
+        Expected {
+            wakeup: self,
+            has_arrived: false,
+        }
+    }
+
+    /// Handles a notification that came with a reply.
+    pub(crate) fn on_notification(&self, notification: &[u8]) {
+        self.shared.on_notification(notification);
+    }
+
+    /// The number of waiters, but a thousand at most.
+    fn waiting(&self) -> u64 {
+        self.shared.state.lock().waiting.min(1000) as u64
+    }
+
+    /// Registers a waiter; `None` if the store is closed.
+    fn register(&self, hold: HoldId) -> Option<Registration> {
+        let mut state = self.shared.state.lock();
+        if state.closed {
+            return None;
+        }
+        state.waiting += 1;
+        let (notifications, will_be_notified) = self.shared.waiters.notifications(hold);
+        Some(Registration {
+            shared: self.shared.clone(),
+            notifications,
+            will_be_notified,
+        })
+    }
+
+    /// Starts the listener if there is none.
+    fn start(&self) {
+        let mut state = self.shared.state.lock();
+        state.used = Some(Instant::now());
+        let runs = state
+            .listener
+            .as_ref()
+            .is_some_and(|task| !task.is_finished());
+        if !state.closed && !runs {
+            self.shared
+                .subscription
+                .send_modify(|subscription| subscription.open = None);
+            state.listener = Some(tokio::spawn(listen(Listener {
+                shared: Arc::downgrade(&self.shared),
+                server: self.shared.server.clone(),
+                commands: self.shared.commands.clone(),
+                channel: self.shared.channel.clone(),
+                open: None,
+            })));
+        }
+    }
+
+    /// Ends the subscription; waiters return.
+    pub(crate) fn close(&self) {
+        let mut state = self.shared.state.lock();
+        state.closed = true;
+        if let Some(listener) = state.listener.take() {
+            listener.abort();
+        }
+        drop(state);
+        self.shared.waiters.notify_all();
+        self.shared
+            .subscription
+            .send_modify(|subscription| subscription.open = None);
+    }
+}
+
+impl Drop for Wakeup {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+/// A reply in flight that may contain a notification.
+#[derive(Debug)]
+pub(crate) struct Expected<'a> {
+    wakeup: &'a Wakeup,
+    has_arrived: bool,
+}
+
+impl Expected<'_> {
+    pub(crate) fn arrived(mut self) {
+        self.has_arrived = true;
+    }
+}
+
+impl Drop for Expected<'_> {
+    fn drop(&mut self) {
+        if !self.has_arrived {
+            self.wakeup.shared.waiters.notify_all();
+        }
+    }
+}
+
+/// Counts a waiter until it is dropped.
+struct Registration {
+    shared: Arc<Shared>,
+    notifications: Arc<Notifications>,
+    will_be_notified: bool,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        let mut state = self.shared.state.lock();
+        state.waiting -= 1;
+        state.used = Some(Instant::now());
+    }
+}
+
+impl State {
+    fn is_idle(&self) -> bool {
+        self.waiting == 0 && self.used.is_none_or(|used| used.elapsed() >= LINGER)
+    }
+}
+
+impl Shared {
+    /// Reads a notification: `HOLD` for the waiter that is next, `+HOLD` for those near the front,
+    /// separated by spaces. Ignores everything else, and what version 0.1 adds after a `=`: that is the
+    /// grant, but a former master may have sent it, so the waiter asks the server.
+    fn on_notification(&self, notification: &[u8]) {
+        for word in std::str::from_utf8(notification)
+            .unwrap_or_default()
+            .split(' ')
+        {
+            let word = word.split('=').next().unwrap_or_default();
+            let (hold, is_near) = match word.strip_prefix('+') {
+                Some(hold) => (hold, true),
+                None => (word, false),
+            };
+            match hold.parse() {
+                Ok(hold) if is_near => self.waiters.notify_near_front(hold),
+                Ok(hold) => self.waiters.notify(hold),
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+/// The task that has the subscription. Its reference to the store is weak, so that the store can be
+/// dropped.
+struct Listener {
+    shared: Weak<Shared>,
+    server: Server,
+    commands: watch::Receiver<u64>,
+    channel: String,
+    /// The number of the subscription that it has opened. It is marked as closed when the task ends, for
+    /// example with its runtime.
+    open: Option<u64>,
+}
+
+async fn listen(mut listener: Listener) {
+    let mut failures = 0;
+    loop {
+        let why = match listener.subscribed(&mut failures).await {
+            Ok(()) => return,
+            Err(why) => why,
+        };
+        let Some(shared) = listener.shared.upgrade() else {
+            return;
+        };
+        // A permanent error stays until somebody changes a setting, so it is retried less often.
+        failures += if why.is_transient() { 1 } else { 20 };
+        tracing::debug!(%why, failures, "the subscription for notifications broke");
+        shared.subscription.send_modify(|subscription| {
+            subscription.open = None;
+            subscription.failed += 1;
+        });
+        if shared.state.lock().is_idle() {
+            return;
+        }
+        drop(shared);
+        sleep(backoff(failures) * (1 + failures / 20)).await;
+    }
+}
+
+impl Listener {
+    /// Keeps a subscription open until there are no waiters.
+    async fn subscribed(&mut self, failures: &mut u32) -> Result<(), StoreError> {
+        let mut last = None;
+        loop {
+            self.commands.borrow_and_update();
+            let ended = Arc::new(Notify::new());
+            let (shared, end) = (self.shared.clone(), ended.clone());
+            let on_message = move |message: Option<&[u8]>| match (message, shared.upgrade()) {
+                (Some(message), Some(shared)) => shared.on_notification(message),
+                (Some(_), None) => {}
+                (None, _) => end.notify_one(),
+            };
+            let subscription = self.server.subscribe(&self.channel, on_message);
+            let link = subscription.await?;
+            *failures = 0;
+            if let Some(shared) = self.shared.upgrade() {
+                shared.subscription.send_modify(|subscription| {
+                    subscription.opened += 1;
+                    subscription.open = Some(subscription.opened);
+                    self.open = subscription.open;
+                });
+            }
+            // The previous connection stays until now: without a subscriber, the server would take the
+            // waiters of this store for dead.
+            drop(last.replace(link.clone()));
+            if self.keep(link, &ended).await? == Ended::Idle {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns when this subscription is no longer needed, or has to move to another server.
+    async fn keep(&mut self, mut link: Link, ended: &Notify) -> Result<Ended, StoreError> {
+        let mut checked = Instant::now();
+        loop {
+            select! {
+                () = ended.notified() => {
+                    return Err(StoreError::transient("the server closed the connection"));
+                }
+                moved = self.commands.changed() => {
+                    return Ok(moved.map_or(Ended::Idle, |()| Ended::Moved));
+                }
+                () = self.server.replaced(link.master.as_ref()) => return Ok(Ended::Moved),
+                () = sleep(LINGER / 2) => {}
+            }
+            let Some(shared) = self.shared.upgrade() else {
+                return Ok(Ended::Idle);
+            };
+            {
+                let mut state = shared.state.lock();
+                if state.is_idle() {
+                    // Under the lock, so that `start` sees either an open subscription or that this task
+                    // has ended.
+                    state.listener = None;
+                    shared
+                        .subscription
+                        .send_modify(|subscription| subscription.open = None);
+                    return Ok(Ended::Idle);
+                }
+            }
+            drop(shared);
+            if checked.elapsed() >= HEARTBEAT {
+                // A server that was demoted keeps the connection, but grants no more locks.
+                self.server.check_role(&mut link.connection).await?;
+                checked = Instant::now();
+            }
+        }
+    }
+}
+
+/// Why a working subscription was closed.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Ended {
+    Idle,
+    Moved,
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.subscription.send_if_modified(|subscription| {
+                let mine = subscription.open.is_some() && subscription.open == self.open;
+                if mine {
+                    subscription.open = None;
+                }
+                mine
+            });
+        }
+    }
+}
+
+fn jitter(most_millis: u64) -> Duration {
+    Duration::from_millis(most_millis).mul_f64(fastrand::f64())
+}

@@ -1,0 +1,85 @@
+//! The state of the file, and what that means for the guarantees.
+
+pub(crate) mod version;
+
+use lock_core::{Finding, StoreError};
+use sqlx::{Row, query};
+
+use crate::{
+    connection::{Connection, File},
+    disk,
+    wait::{inotify::FileWatch, waiters::inotify_failure},
+};
+
+/// All findings for an operator.
+///
+/// # Errors
+///
+/// When the file cannot be read.
+pub(crate) async fn findings(file: &File, reader: &Connection) -> Result<Vec<Finding>, StoreError> {
+    let path = file.path.display();
+    let version: String = value(reader, "SELECT sqlite_version()").await?;
+    let mut findings = vec![if version::loses_writes(&version) {
+        Finding::warning(
+            "version",
+            format!("SQLite {version} is built in, {}", version::FAULT),
+            version::FIX,
+        )
+    } else {
+        Finding::ok("version", format!("SQLite {version} is built in"))
+    }];
+    findings.push(match disk::network(&file.path) {
+        Some(name) => Finding::warning(
+            "disk",
+            format!("the file {path} is on a network file system ({name})"),
+            "locks hold between the processes of one machine at best; put it on a local disk",
+        ),
+        None if !cfg!(target_os = "linux") => Finding::note(
+            "disk",
+            format!("the file is {path}, on a file system of unknown kind"),
+            "make sure that it is a local disk",
+        ),
+        None => Finding::ok("disk", format!("the file is {path}")),
+    });
+    let sound: String = value(reader, "PRAGMA quick_check(1)").await?;
+    findings.push(match sound.as_str() {
+        "ok" => Finding::ok("integrity", "the file is sound"),
+        damage => Finding::failure(
+            "integrity",
+            format!("the file is damaged ({damage})"),
+            "nothing is guaranteed; stop all programs that use it, and delete it",
+        ),
+    });
+    findings.push(Finding::note(
+        "persistence",
+        "locks survive the end of every process",
+        "a loss of power may cost the last changes, but ends their holders as well",
+    ));
+    findings.push(match disk::may_write(&file.path) {
+        Ok(()) => Finding::ok("rights", "this user may write the file"),
+        Err(why) => Finding::failure(
+            "rights",
+            format!("this user may not write the file ({why})"),
+            "locks can be inspected, but not acquired",
+        ),
+    });
+    findings.push(notifications(file));
+    Ok(findings)
+}
+
+fn notifications(file: &File) -> Finding {
+    match FileWatch::start(&file.path, |_| false) {
+        Ok(_) => Finding::ok("notifications", "inotify can watch the file"),
+        Err(error) => inotify_failure(&error).unwrap_or_else(|| {
+            let meaning = "waiters poll the file every `poll_interval`";
+            Finding::note("notifications", "this system has no inotify", meaning)
+        }),
+    }
+}
+
+async fn value(reader: &Connection, sql: &'static str) -> Result<String, StoreError> {
+    let row = reader.row(query(sql)).await?;
+    let row = row.ok_or_else(|| StoreError::permanent("SQLite gave no row"))?;
+    row.try_get(0)
+        .map_err(|why| StoreError::permanent("SQLite gave an unexpected row").with_source(why))
+}

@@ -1,0 +1,4 @@
+//! The operations on locks.
+
+pub(crate) mod shared;
+pub(crate) mod statements;

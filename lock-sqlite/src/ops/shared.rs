@@ -1,0 +1,316 @@
+//! Locks that several owners hold together.
+//!
+//! A group is in the row of its lock, which then has a reserved owner: for version 0.1, which has no
+//! groups, somebody holds the lock. The row is written only if it has not changed since it was read.
+
+use std::{
+    collections::BTreeMap,
+    num::NonZeroU32,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use lock_core::{
+    Asker, Busy, Claim, DistributedLock, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo,
+    LockKey, Member, Membership, Mode, Moment, OwnerId, SharedRenewal, StoreError,
+    backend::{
+        Change, FRONT, Focus, Group, GroupMember, GroupRecord, LockState, Outcome, Rows, Update,
+        Written, may_be_member, shared_asker,
+    },
+};
+use serde::Deserialize;
+use sqlx::{query, sqlite::SqliteRow};
+
+use crate::{
+    SqliteLock,
+    connection::Connection,
+    error::foreign_value,
+    ops::statements::{CLEAR_LIMIT, HAS_SHARING, IN_GROUP, LOAD, SET_LIMIT, STORE},
+    record::{self, Foreign, get},
+    wait::waiters::Waiters,
+};
+
+/// Reads and writes the rows of shared locks.
+#[derive(Debug)]
+pub(crate) struct GroupRows {
+    pub(crate) writer: Connection,
+    pub(crate) waiters: Arc<Waiters>,
+}
+
+/// The columns of a row that must be unchanged when it is written.
+pub(crate) struct OldRow {
+    token: i64,
+    owner: Option<String>,
+    holds: String,
+    expires: i64,
+    revocation: Option<String>,
+}
+
+fn moment(millis: i64) -> Moment {
+    Moment::from_nanos(u64::try_from(millis).unwrap_or(0).saturating_mul(1_000_000))
+}
+
+fn millis(moment: Moment) -> i64 {
+    (moment.as_nanos() / 1_000_000) as i64
+}
+
+fn read(row: &SqliteRow) -> Result<(LockState, OldRow), Foreign> {
+    let now: i64 = get(row, "now")?;
+    let old = OldRow {
+        // Without a row: no later row has these values.
+        token: get::<Option<i64>>(row, "token")?.unwrap_or(-1),
+        owner: get(row, "owner")?,
+        holds: get::<Option<String>>(row, "holds")?.unwrap_or_default(),
+        expires: get::<Option<i64>>(row, "expires")?.unwrap_or(-1),
+        revocation: get(row, "revocation")?,
+    };
+    let last: i64 = get(row, "last_token")?;
+    let next_token = FencingToken::new((now * 1000).max(last + 1) as u64);
+    let next_token = next_token.ok_or_else(|| Foreign(format!("the token {last}")))?;
+    let group = match &old.owner {
+        Some(owner) => Some(read_group(row, owner, &old.holds)?),
+        None => None,
+    };
+    let waiters = json(&get::<String>(row, "waiters")?)?;
+    let limit = NonZeroU32::new(get::<Option<u32>>(row, "permit_limit")?.unwrap_or(0));
+    let queued = get(row, "queued")?;
+    let state = LockState::new(moment(now), next_token, group, waiters, queued, limit);
+    Ok((state, old))
+}
+
+/// The group of a row. An exclusive lock is a group with one member.
+fn read_group(row: &SqliteRow, owner: &str, holds: &str) -> Result<Group, Foreign> {
+    let owner = record::id(owner)?;
+    let since = moment(get(row, "since")?);
+    let mut group = Group::new(record::token(row)?, owner, since);
+    group.revocation = record::revocation(row)?;
+    if owner == OwnerId::GROUP {
+        json::<GroupRecord>(holds)?.restore(&mut group);
+        return Ok(group);
+    }
+    let holds = holds.split_whitespace().map(str::parse);
+    let holds: Result<Vec<HoldId>, _> = holds.collect();
+    let holds = holds.map_err(|_| Foreign("the holds of a lock".to_owned()))?;
+    group.members.push(GroupMember {
+        owner,
+        holds: holds
+            .into_iter()
+            .map(|hold| (hold, Mode::Exclusive))
+            .collect(),
+        asker: record::asker(row, "label", "host", "pid")?,
+        since,
+        expires: moment(get(row, "expires")?),
+        write_leases: BTreeMap::new(),
+        revocation: group.revocation.clone(),
+    });
+    Ok(group)
+}
+
+/// The owner, the holds and the asker of a row; those of an exclusive lock are as in version 0.1.
+fn columns(group: &Group) -> Result<(OwnerId, String, Arc<Asker>), Foreign> {
+    let first = group.members.first();
+    let first = first.ok_or_else(|| Foreign("a group without members".to_owned()))?;
+    let Some(record) = GroupRecord::of(group) else {
+        let holds = first.holds.iter().map(|(hold, _)| format!("{hold} "));
+        return Ok((first.owner, holds.collect(), first.asker.clone()));
+    };
+    let mut text = serde_json::to_string(&record).map_err(|why| Foreign(why.to_string()))?;
+    // The table accepts only the length of a list of ids.
+    let rest = text.chars().count() % 33;
+    text.extend(std::iter::repeat_n(' ', (33 - rest) % 33));
+    Ok((OwnerId::GROUP, text, shared_asker(&first.asker)))
+}
+
+fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, Foreign> {
+    serde_json::from_str(text).map_err(|why| Foreign(format!("the record of a group ({why})")))
+}
+
+/// A lock whose holder and waiters are all exclusive.
+fn exclusive(info: LockInfo) -> GroupInfo {
+    let members = info.holder.into_iter().map(|it| {
+        let mut member = Member::new(
+            it.owner,
+            it.asker,
+            Mode::Exclusive,
+            it.held_for,
+            it.remaining,
+        );
+        member.holds = it.holds;
+        member
+    });
+    let waiters = info.waiters.into_iter();
+    let waiters = waiters.map(|waiter| GroupWaiter::new(waiter, Mode::Exclusive));
+    GroupInfo::new(members.collect(), waiters.collect(), None)
+}
+
+/// Loads a lock. `focus.owners` is not needed: each process notifies its own waiters.
+async fn load(
+    connection: &Connection,
+    key: &LockKey,
+    focus: Option<Focus>,
+) -> Result<(LockState, OldRow), StoreError> {
+    let front = if focus.is_some() { FRONT as i64 } else { -1 };
+    let holds = serde_json::json!(focus.unwrap_or_default().holds).to_string();
+    let statement = query(LOAD).bind(key.as_str().to_owned());
+    let row = connection.row(statement.bind(front).bind(holds)).await?;
+    let row = row.ok_or_else(|| StoreError::transient("the file has no clock"))?;
+    read(&row).map_err(|why| foreign_value(&connection.file().path, &why.0))
+}
+
+#[async_trait]
+impl Rows for GroupRows {
+    type Version = OldRow;
+
+    async fn load(
+        &self,
+        key: &LockKey,
+        focus: Option<Focus>,
+    ) -> Result<(LockState, OldRow), StoreError> {
+        load(&self.writer, key, focus).await
+    }
+
+    async fn store_if_unchanged(
+        &self,
+        key: &LockKey,
+        old: OldRow,
+        Update { before, state, .. }: Update<'_>,
+    ) -> Result<(Written, bool), StoreError> {
+        let foreign = |why: Foreign| foreign_value(&self.writer.file().path, &why.0);
+        let statement = query(STORE).bind(key.as_str().to_owned());
+        let statement = match &state.group {
+            Some(group) => {
+                let (owner, holds, asker) = columns(group).map_err(foreign)?;
+                statement
+                    .bind(group.token.as_u64() as i64)
+                    .bind(Some(owner.to_string()))
+                    .bind(holds)
+                    .bind(asker.label().map(str::to_owned))
+                    .bind(asker.host().to_owned())
+                    .bind(asker.pid())
+                    .bind(millis(group.since))
+                    .bind(millis(group.expires()))
+                    .bind(group.revocation.as_deref().map(str::to_owned))
+            }
+            None => statement
+                .bind(old.token)
+                .bind(None::<String>)
+                .bind(String::new())
+                .bind(None::<String>)
+                .bind(String::new())
+                .bind(0)
+                .bind(millis(state.now))
+                .bind(millis(state.now))
+                .bind(None::<String>),
+        };
+        let statement = statement
+            .bind(old.token)
+            .bind(old.owner)
+            .bind(old.holds)
+            .bind(old.expires)
+            .bind(old.revocation);
+        if self.writer.row(statement).await?.is_none() {
+            return Ok((Written::Changed, false));
+        }
+        let after = state.group.iter().flat_map(Group::modes);
+        if after.ne(before.into_iter().flat_map(Group::modes)) {
+            self.waiters.request_check();
+        }
+        Ok((Written::Done, false))
+    }
+
+    fn timeout(&self) -> Duration {
+        self.writer.file().busy_timeout
+    }
+}
+
+impl SqliteLock {
+    /// One attempt in any mode, for a lock that may have a group.
+    pub(crate) async fn enter(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<Result<Membership, Busy>, StoreError> {
+        loop {
+            let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
+            let busy = match self.groups.change(&claim.key, enter).await? {
+                Outcome::Member(membership) => {
+                    if self.waiters.left(claim) {
+                        self.leave_queue(claim).await;
+                        self.waiters.request_check();
+                    }
+                    return Ok(Ok(membership));
+                }
+                Outcome::Busy { busy, .. } => busy,
+                _ => Busy::default(),
+            };
+            if !claim.queue {
+                return Ok(Err(busy));
+            }
+            self.enqueue(claim, mode).await?;
+            let focus = Focus::on([claim].into_iter());
+            let (state, _) = load(&self.writer, &claim.key, Some(focus)).await?;
+            // A member may have left before the claim was in the queue.
+            if !state.admits(claim, mode) {
+                return Ok(Err(state.busy(claim, mode)));
+            }
+        }
+    }
+
+    /// Extends the lease of one hold, and downgrades it if `mode` is smaller.
+    pub(crate) async fn renew_member(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedRenewal, StoreError> {
+        self.groups.renew(claim, mode, self.ttl(claim)).await
+    }
+
+    /// Whether an exclusive claim that was not found may be the hold of a member.
+    pub(crate) async fn is_in_group(&self, claim: &Claim) -> Result<bool, StoreError> {
+        if !may_be_member(claim) {
+            return Ok(false);
+        }
+        let statement = query(IN_GROUP)
+            .bind(claim.key.as_str().to_owned())
+            .bind(claim.hold.to_string())
+            .bind(claim.owner.to_string());
+        Ok(self.reader.row(statement).await?.is_some())
+    }
+
+    pub(crate) async fn group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
+        // An inspection changes nothing, so it does not add the tables for shared locks.
+        let can_share = self.can_share.load(Ordering::Acquire);
+        if !can_share && self.reader.row(query(HAS_SHARING)).await?.is_none() {
+            return Ok(self.inspect(key).await?.map(exclusive).unwrap_or_default());
+        }
+        Ok(load(&self.reader, key, None).await?.0.info())
+    }
+
+    pub(crate) async fn limit(
+        &self,
+        key: &LockKey,
+        limit: Option<NonZeroU32>,
+    ) -> Result<(), StoreError> {
+        let key = key.as_str().to_owned();
+        let statement = match limit {
+            Some(limit) => query(SET_LIMIT).bind(key).bind(limit.get()),
+            None => query(CLEAR_LIMIT).bind(key),
+        };
+        self.writer.rows(statement).await?;
+        self.waiters.request_check();
+        Ok(())
+    }
+
+    /// Notifies the waiters of this process that may enter; returns how long until that may change.
+    pub(crate) async fn notify_next(&self, key: &LockKey) -> Result<Option<Duration>, StoreError> {
+        let (state, _) = load(&self.reader, key, Some(Focus::default())).await?;
+        for queued in state.next() {
+            self.waiters.notify(queued.seq);
+        }
+        for member in state.group.iter().flat_map(|group| &group.members) {
+            self.waiters.notify_owner(key, member.owner, member.mode());
+        }
+        Ok(state.next_change())
+    }
+}

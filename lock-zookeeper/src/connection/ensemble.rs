@@ -1,0 +1,338 @@
+//! Connecting to the members of an ensemble, and learning which sessions they grant.
+
+use std::{
+    pin::pin,
+    thread,
+    time::{Duration, Instant},
+};
+
+use futures_util::{
+    StreamExt,
+    future::{Either, select},
+    stream::FuturesUnordered,
+};
+use lock_core::{
+    StoreError,
+    backend::{backoff, timeout},
+};
+use tokio::{
+    net::TcpStream,
+    runtime::{Builder, Handle},
+    sync::oneshot,
+    time::sleep,
+};
+use zookeeper_client::{Client, Connector, Error, SaslOptions};
+
+use crate::{builder::ZooKeeperLockBuilder, error::store_error};
+
+/// The lengths that are requested to learn the shortest and the longest possible session. A shorter one would end
+/// whenever a busy machine stands still for a moment.
+const SHORT: Duration = Duration::from_secs(4);
+const LONG: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The members of an ensemble, and the thread that serves the connections to them.
+#[derive(Debug)]
+pub(crate) struct Ensemble {
+    pub(crate) options: ZooKeeperLockBuilder,
+    thread: Thread,
+}
+
+/// The lengths of sessions that all members grant.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    pub(crate) shortest: Duration,
+    pub(crate) longest: Duration,
+}
+
+/// What a member that serves clients has reported.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Member {
+    /// The lowest byte of its `myid`.
+    pub(crate) id: u8,
+    /// Its `maxSessionTimeout`.
+    pub(crate) longest: Duration,
+}
+
+impl Ensemble {
+    pub(crate) fn new(options: ZooKeeperLockBuilder) -> Result<Self, StoreError> {
+        let thread = Thread::start()?;
+        Ok(Self { options, thread })
+    }
+
+    /// The runtime for timers that must run even if the application blocks its own.
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.thread.runtime
+    }
+
+    /// How long a member may be silent before the client goes on without it.
+    fn hedge_delay(&self) -> Duration {
+        self.options.operation_timeout / 10
+    }
+
+    /// Asks all members for their limits, and checks that they form one ensemble. Members that answer much later than
+    /// the first are left out.
+    pub(crate) async fn limits(&self) -> Result<Limits, StoreError> {
+        let members = self.options.members.iter();
+        let probes = members.map(|name| async move { (name.as_str(), self.probe(name).await) });
+        let mut probes: FuturesUnordered<_> = probes.collect();
+        let mut errors = Vec::new();
+        let (first, mut longest) = loop {
+            match probes.next().await {
+                Some((name, Ok(member))) => break (name, member.longest),
+                Some((_, Err(error))) => errors.push(error),
+                None => return Err(combine(errors)),
+            }
+        };
+        let mut others = Vec::new();
+        let stragglers = async {
+            while let Some((name, probed)) = probes.next().await {
+                if let Ok(member) = probed {
+                    longest = longest.min(member.longest);
+                    others.push(name);
+                }
+            }
+        };
+        timeout(self.hedge_delay(), stragglers).await.ok();
+        let connector = self.connector(SHORT).with_detached();
+        let session = self.connect_to(first, connector).await?;
+        let shortest = session.session_timeout().min(longest);
+        self.check_members(session, first, &others).await?;
+        Ok(Limits { shortest, longest })
+    }
+
+    /// Opens a session on one member, and closes it again.
+    pub(crate) async fn probe(&self, member: &str) -> Result<Member, StoreError> {
+        let session = self.connect_to(member, self.connector(LONG)).await?;
+        Ok(Member {
+            // `SessionTrackerImpl.initializeNextSessionId` in the server's source.
+            id: session.session_id().0.to_be_bytes()[0],
+            longest: session.session_timeout(),
+        })
+    }
+
+    /// Fails if the members are of different ensembles: each would grant the same locks. Only the members of its own
+    /// ensemble know a session. One that is late to answer is not checked.
+    async fn check_members(
+        &self,
+        session: Client,
+        first: &str,
+        others: &[&str],
+    ) -> Result<(), StoreError> {
+        let (session, mut seen) = (session.into_session(), Instant::now());
+        for member in others {
+            let connector = self.connector(SHORT).with_detached();
+            let connector = connector.with_session(session.clone());
+            let begin = Instant::now();
+            let resumed = self.try_connect(connector, self.options.address(member));
+            match timeout(self.hedge_delay(), resumed).await {
+                Ok(Ok(_)) => seen = begin,
+                // Unless this machine stood still for so long that it has ended.
+                Ok(Err(Error::SessionExpired)) if seen.elapsed() < SHORT / 2 => {
+                    return Err(StoreError::permanent(format!(
+                        "{first} and {member} belong to different ensembles of ZooKeeper, so each would grant the \
+                         same locks; name the members of one"
+                    )));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a session of at least this length that moves between all members.
+    ///
+    /// The client picks a member at random, which may hang. So further tries start while earlier ones are pending.
+    pub(crate) async fn connect(&self, length: Duration) -> Result<Client, StoreError> {
+        let connector = self
+            .connector(length)
+            // Leaves time to repeat a request on a new connection.
+            .with_connection_timeout(self.options.operation_timeout / 2)
+            // When this process ends, its locks stay held until their leases end.
+            .with_detached();
+        let addresses = self.repeated_addresses(length);
+        let is_hedged = self.options.members.len() > 1;
+        let mut error = self.no_answer(&self.options.members.join(","));
+        let connecting = async {
+            let mut tries = FuturesUnordered::new();
+            loop {
+                if is_hedged || tries.is_empty() {
+                    tries.push(self.try_connect(connector.clone(), addresses.clone()));
+                }
+                let mut pause = pin!(sleep(self.hedge_delay()));
+                let Either::Left((Some(tried), _)) = select(tries.next(), &mut pause).await else {
+                    continue;
+                };
+                match tried {
+                    Ok(session) if session.session_timeout() >= length => return Ok(session),
+                    Ok(session) => {
+                        error = StoreError::transient(format!(
+                            "a member of ZooKeeper grants a session of {:?} instead of {length:?}; set the same \
+                             maxSessionTimeout on all members",
+                            session.session_timeout()
+                        ));
+                    }
+                    Err(Error::NoHosts | Error::Timeout) => error = self.unreachable(),
+                    Err(error) => return Err(store_error(error)),
+                }
+                pause.await;
+            }
+        };
+        // A little less than the operation timeout, so that the caller gets the reason.
+        let limit = self.options.operation_timeout - self.hedge_delay() / 2;
+        timeout(limit, connecting).await.unwrap_or(Err(error))
+    }
+
+    /// The members, repeated so that the client keeps trying to reconnect about once a second.
+    ///
+    /// zookeeper-client has no setting for that. It doubles its pause after each pass through the list, without a
+    /// limit, but within a pass it waits 50 ms times the index (`IterableEndpoints::timeout` in its source). Two passes
+    /// through n entries thus take n² × 50 ms, and must cover the 7/5 of a session after which it gives up.
+    fn repeated_addresses(&self, length: Duration) -> String {
+        /// The first pass has no pauses, and the longest pause of later ones grows with the list.
+        const MAX_ENTRIES: u64 = 64;
+        let entries = (length.as_secs() * 28).isqrt().clamp(1, MAX_ENTRIES) as usize;
+        let members = &self.options.members;
+        let entries = entries.next_multiple_of(members.len());
+        let repeated = members.iter().cycle().take(entries);
+        let addresses: Vec<_> = repeated.map(|name| self.options.address(name)).collect();
+        addresses.join(",")
+    }
+
+    /// Opens a session that stays on one member.
+    ///
+    /// A member that accepts connections gets further tries. It closes them during an election, and sometimes during a
+    /// SASL login: the client sends its first SASL request without waiting for the session (`start_once` in its
+    /// source), and a server with Netty may answer that one first.
+    async fn connect_to(&self, member: &str, connector: Connector) -> Result<Client, StoreError> {
+        const PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(400)];
+        let mut error = self.no_answer(member);
+        let connecting = async {
+            let mut failures = 0;
+            loop {
+                let address = self.options.address(member);
+                match self.try_connect(connector.clone(), address).await {
+                    Ok(session) => return Ok(session),
+                    Err(Error::NoHosts | Error::Timeout) => error = self.diagnose(member).await?,
+                    Err(error) => return Err(store_error(error)),
+                }
+                failures += 1;
+                sleep(backoff(failures, PAUSES[0], PAUSES[1])).await;
+            }
+        };
+        let connected = timeout(self.options.operation_timeout, connecting).await;
+        connected.unwrap_or(Err(error))
+    }
+
+    /// Tries each address once. Dropping the future stops that.
+    async fn try_connect(&self, connector: Connector, addresses: String) -> Result<Client, Error> {
+        let (mut reply, answer) = oneshot::channel();
+        self.runtime().spawn(async move {
+            let connecting = pin!(connector.connect(&addresses));
+            let connected = match select(connecting, pin!(reply.closed())).await {
+                Either::Left((connected, _)) => connected,
+                Either::Right(_) => return,
+            };
+            reply.send(connected).ok();
+        });
+        answer.await.unwrap_or(Err(Error::ClientClosed))
+    }
+
+    fn connector(&self, length: Duration) -> Connector {
+        #[allow(unused_mut, reason = "only TLS changes it")]
+        let mut connector = Client::connector()
+            .with_session_timeout(length)
+            // Otherwise the client leaves a silent member only after two fifths of the session.
+            .with_connection_timeout(self.options.operation_timeout)
+            .with_fail_eagerly();
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.options.tls {
+            connector = connector.with_tls(tls.options.clone());
+        }
+        match &self.options.login {
+            Some(login) if login.is_sasl => {
+                let (user, password) = (login.user.clone(), login.password.clone());
+                connector.with_sasl(SaslOptions::digest_md5(user, password))
+            }
+            Some(login) => {
+                let login = format!("{}:{}", login.user, login.password);
+                connector.with_auth("digest", login.as_bytes())
+            }
+            None => connector,
+        }
+    }
+
+    /// Why a member has not granted a session, which zookeeper-client only logs: `Ok` if another try may succeed
+    /// soon, and `Err` if not.
+    async fn diagnose(&self, member: &str) -> Result<StoreError, StoreError> {
+        if let Err(error) = TcpStream::connect(member).await {
+            let message = format!("ZooKeeper cannot be reached at {member}");
+            return Err(StoreError::transient(message).with_source(error));
+        }
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.options.tls
+            && let Some(error) = tls.refusal(member).await
+        {
+            return if error.is_transient() {
+                Ok(error)
+            } else {
+                Err(error)
+            };
+        }
+        Ok(StoreError::transient(format!(
+            "ZooKeeper at {member} accepts connections but grants no session: {NO_SESSION}"
+        )))
+    }
+
+    fn unreachable(&self) -> StoreError {
+        let members = self.options.members.join(",");
+        StoreError::transient(format!(
+            "ZooKeeper cannot be reached at {members}: it is down, {NO_SESSION}"
+        ))
+    }
+
+    fn no_answer(&self, members: &str) -> StoreError {
+        let limit = self.options.operation_timeout;
+        StoreError::transient(format!(
+            "ZooKeeper at {members} did not answer within {limit:?}"
+        ))
+    }
+}
+
+/// A server closes new connections without a reply in both cases.
+const NO_SESSION: &str =
+    "it has no quorum, or this machine has used up the connections that maxClientCnxns allows";
+
+/// One error for those of all members. A permanent one decides.
+fn combine(mut errors: Vec<StoreError>) -> StoreError {
+    let permanent = errors.iter().position(|error| !error.is_transient());
+    if let Some(index) = permanent.or((errors.len() == 1).then_some(0)) {
+        return errors.swap_remove(index);
+    }
+    let messages: Vec<_> = errors.iter().map(StoreError::to_string).collect();
+    StoreError::transient(messages.join("; "))
+}
+
+/// A thread with a runtime of its own. It ends when this is dropped.
+#[derive(Debug)]
+struct Thread {
+    runtime: Handle,
+    _end: oneshot::Sender<()>,
+}
+
+impl Thread {
+    fn start() -> Result<Self, StoreError> {
+        let failed = |why| StoreError::transient("no thread for the sessions").with_source(why);
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(failed)?;
+        let handle = runtime.handle().clone();
+        let (end, ended) = oneshot::channel();
+        thread::Builder::new()
+            .name("distlock-zookeeper".to_owned())
+            .spawn(move || runtime.block_on(ended).unwrap_or_default())
+            .map_err(failed)?;
+        Ok(Self {
+            runtime: handle,
+            _end: end,
+        })
+    }
+}

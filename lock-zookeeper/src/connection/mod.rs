@@ -1,0 +1,8 @@
+//! Sessions and connections to the ensemble.
+
+pub(crate) mod clock;
+pub(crate) mod ensemble;
+pub(crate) mod pacing;
+pub(crate) mod session;
+#[cfg(feature = "tls")]
+pub(crate) mod tls;

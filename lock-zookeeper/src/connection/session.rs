@@ -1,0 +1,318 @@
+//! The sessions of a store: which one gets a new node, and when one is closed.
+
+use std::{
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use lock_core::{StoreError, backend::KeyBatcher};
+use parking_lot::Mutex;
+use tokio::{runtime::Handle, time::sleep};
+use zookeeper_client::{Acls, Client, SessionState};
+
+use crate::{
+    builder::ZooKeeperLockBuilder,
+    connection::{
+        ensemble::{Ensemble, Limits},
+        pacing::Pacer,
+    },
+    error::{repeat_if_disconnected, store_error},
+};
+
+/// The server ends a session in one transaction with the paths of all its nodes (`CloseSessionTxn`). If that exceeds
+/// `jute.maxbuffer`, just under 1 MB by default, members cannot read it from the leader or from their own logs
+/// (ZOOKEEPER-4306).
+const MAX_PATH_BYTES: usize = 512 * 1024;
+
+/// The default TTL of a client. The first session fits it, so that most processes need no second one.
+pub(crate) const USUAL_LEASE: Duration = Duration::from_secs(30);
+
+/// Up to this many sessions fit their leases exactly. Each needs a connection, of which a server allows 60 per address
+/// by default (`maxClientCnxns`), so further leases get sessions that are up to twice as long.
+const EXACT_SESSIONS: usize = 3;
+
+/// How long a session without nodes stays open, unless it is the last one.
+const IDLE: Duration = Duration::from_secs(5);
+
+/// The sessions of a store.
+#[derive(Debug)]
+pub(crate) struct Sessions {
+    pub(crate) ensemble: Ensemble,
+    pub(crate) limits: Limits,
+    /// The followers report their sessions to the leader twice a tick, so it may end one up to that much earlier than
+    /// its last contact allows (`Learner.ping` and `LearnerHandler` in the server's source).
+    tick: Duration,
+    /// The longest lease that a session outlives.
+    pub(crate) longest: Duration,
+    open: Arc<Mutex<Vec<Session>>>,
+    opening: KeyBatcher<Duration, (), ()>,
+    /// By session id.
+    syncs: Arc<KeyBatcher<i64, (), ()>>,
+}
+
+#[derive(Debug)]
+struct Session {
+    client: Client,
+    pacer: Pacer,
+    /// The length that was requested. A member may have granted more.
+    length: Duration,
+    usage: Arc<Mutex<Usage>>,
+    /// Whether it was opened before any lease needed it, and has never had a node.
+    is_spare: bool,
+}
+
+#[derive(Debug)]
+struct Usage {
+    path_bytes: usize,
+    changed: Instant,
+}
+
+/// Room for one node in a session. Keep it for as long as the node may exist.
+#[derive(Debug)]
+pub(crate) struct Slot {
+    pub(crate) session: Client,
+    pub(crate) pacer: Pacer,
+    usage: Arc<Mutex<Usage>>,
+    path_bytes: usize,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut usage = self.usage.lock();
+        usage.path_bytes -= self.path_bytes;
+        usage.changed = Instant::now();
+    }
+}
+
+impl Sessions {
+    /// Learns the limits of the ensemble. Sessions are opened when they are needed.
+    pub(crate) async fn open(options: ZooKeeperLockBuilder) -> Result<Self, StoreError> {
+        let ensemble = Ensemble::new(options)?;
+        let limits = ensemble.limits().await?;
+        let (tick, open) = (tick(limits), Arc::default());
+        ensemble.runtime().spawn(close_idle(Arc::downgrade(&open)));
+        Ok(Self {
+            ensemble,
+            limits,
+            tick,
+            longest: limits.longest - tick,
+            open,
+            opening: KeyBatcher::default(),
+            syncs: Arc::default(),
+        })
+    }
+
+    pub(crate) fn operation_timeout(&self) -> Duration {
+        self.ensemble.options.operation_timeout
+    }
+
+    /// The permissions on new nodes: for the user, or for everybody if there is no login.
+    pub(crate) fn acls(&self) -> Acls<'static> {
+        match self.has_user() {
+            true => Acls::creator_all(),
+            false => Acls::anyone_all(),
+        }
+    }
+
+    pub(crate) fn has_user(&self) -> bool {
+        self.ensemble.options.login.is_some()
+    }
+
+    /// As [`Ensemble::runtime`].
+    pub(crate) fn runtime(&self) -> &Handle {
+        self.ensemble.runtime()
+    }
+
+    /// Reserves room for a node in a session that outlives a lease. `path` is without the sequence number.
+    ///
+    /// # Errors
+    ///
+    /// When no member can be reached.
+    pub(crate) async fn reserve(
+        self: &Arc<Self>,
+        lease: Duration,
+        path: &str,
+    ) -> Result<Arc<Slot>, StoreError> {
+        // With the sequence number and the length prefix.
+        let path_bytes = path.len() + 11 + 4;
+        loop {
+            match self.try_reserve(self.length_for(lease), path_bytes) {
+                Ok(slot) => return Ok(Arc::new(slot)),
+                Err(length) => self.add(length, Some(path_bytes)).await?,
+            }
+        }
+    }
+
+    /// Reserves room in an open session, or returns the length of the session to open.
+    fn try_reserve(&self, needed: Duration, path_bytes: usize) -> Result<Slot, Duration> {
+        let mut open = self.open.lock();
+        open.retain(Session::is_alive);
+        let in_use = open.iter().filter(|session| !session.is_spare).count();
+        let (length, tolerated) = match in_use < EXACT_SESSIONS {
+            true => (needed, needed),
+            false => (self.round_up(needed), 2 * needed),
+        };
+        let fitting = open.iter_mut().filter(|session| {
+            (needed..=tolerated).contains(&session.length) && session.has_room(path_bytes)
+        });
+        let session = fitting.min_by_key(|it| it.length).ok_or(length)?;
+        session.is_spare = false;
+        session.usage.lock().path_bytes += path_bytes;
+        Ok(Slot {
+            session: session.client.clone(),
+            pacer: session.pacer.clone(),
+            usage: session.usage.clone(),
+            path_bytes,
+        })
+    }
+
+    /// The shortest session that outlives a lease.
+    fn length_for(&self, lease: Duration) -> Duration {
+        let ticks = (lease + self.tick).as_nanos();
+        let ticks = ticks.div_ceil(self.tick.as_nanos().max(1));
+        let length = self.tick * u32::try_from(ticks).unwrap_or(u32::MAX);
+        length.clamp(self.limits.shortest, self.limits.longest)
+    }
+
+    /// The next of the lengths that result from halving the longest session.
+    fn round_up(&self, needed: Duration) -> Duration {
+        let mut length = self.limits.longest;
+        while length / 2 >= needed {
+            length /= 2;
+        }
+        // The protocol counts milliseconds.
+        Duration::from_millis(length.as_millis() as u64).max(needed)
+    }
+
+    /// Opens a session for a node with `path_bytes`, or for reads, unless a concurrent call has opened one.
+    async fn add(
+        self: &Arc<Self>,
+        length: Duration,
+        path_bytes: Option<usize>,
+    ) -> Result<(), StoreError> {
+        let sessions = self.clone();
+        let open = move |calls: Vec<()>| {
+            let sessions = sessions.clone();
+            async move {
+                let fits = |session: &Session| {
+                    let has_room = session.has_room(path_bytes.unwrap_or(0));
+                    session.is_alive() && session.length == length && has_room
+                };
+                if !sessions.open.lock().iter().any(fits) {
+                    let client = sessions.ensemble.connect(length).await?;
+                    let session = Session::new(client, length, path_bytes.is_none());
+                    let mut open = sessions.open.lock();
+                    open.retain(|session| !session.is_spare);
+                    open.push(session);
+                }
+                Ok(calls)
+            }
+        };
+        self.opening.send(length, (), open).await
+    }
+
+    /// Whether a session outlives a lease, or is the longest that there is.
+    pub(crate) fn outlasts(&self, session: &Client, lease: Duration) -> bool {
+        session.session_timeout() >= lease.min(self.longest) + self.tick
+    }
+
+    /// Any session, for requests that no lease depends on.
+    pub(crate) async fn any(self: &Arc<Self>) -> Result<Client, StoreError> {
+        loop {
+            if let Some(session) = self.best_open() {
+                return Ok(session);
+            }
+            self.add(self.length_for(USUAL_LEASE), None).await?;
+        }
+    }
+
+    /// An open session, preferably one that is connected.
+    pub(crate) fn best_open(&self) -> Option<Client> {
+        let open = self.open.lock();
+        let alive = open.iter().filter(|session| session.is_alive());
+        let clients = alive.map(|session| &session.client);
+        let best = clients.min_by_key(|client| client.state() != SessionState::SyncConnected);
+        best.cloned()
+    }
+
+    /// Any session, to read the latest state: its member may be behind the others, and catches up first (`sync`).
+    /// That also replaces a dead connection before a request that cannot be repeated.
+    pub(crate) async fn latest(self: &Arc<Self>) -> Result<Client, StoreError> {
+        repeat_if_disconnected(|| async {
+            let session = self.any().await?;
+            self.sync(&session).await?;
+            Ok(session)
+        })
+        .await
+    }
+
+    /// Lets the member of a session catch up with the leader. Concurrent calls share the next request that starts.
+    pub(crate) async fn sync(&self, session: &Client) -> Result<(), StoreError> {
+        let (syncs, session) = (self.syncs.clone(), session.clone());
+        let id = session.session_id().0;
+        let sync = move |calls: Vec<()>| {
+            let session = session.clone();
+            async move { session.sync("/").await.map(|()| calls).map_err(store_error) }
+        };
+        // On the sessions' runtime, so that a caller whose own is blocked delays no other.
+        let synced = async move { syncs.send(id, (), sync).await };
+        let synced = self.runtime().spawn(synced).await;
+        synced.unwrap_or_else(|_| Err(StoreError::closed()))
+    }
+}
+
+impl Session {
+    fn new(client: Client, length: Duration, is_spare: bool) -> Self {
+        let usage = Usage {
+            path_bytes: 0,
+            changed: Instant::now(),
+        };
+        Self {
+            client,
+            pacer: Pacer::default(),
+            length,
+            usage: Arc::new(Mutex::new(usage)),
+            is_spare,
+        }
+    }
+
+    fn is_alive(&self) -> bool {
+        !self.client.state().is_terminated()
+    }
+
+    fn has_room(&self, path_bytes: usize) -> bool {
+        let used = self.usage.lock().path_bytes;
+        used == 0 || used + path_bytes <= MAX_PATH_BYTES
+    }
+
+    fn is_idle(&self) -> bool {
+        let usage = self.usage.lock();
+        usage.path_bytes == 0 && usage.changed.elapsed() >= IDLE
+    }
+}
+
+/// Estimates `tickTime`, which the server does not report. Sessions last 2 to 20 ticks unless `minSessionTimeout` or
+/// `maxSessionTimeout` is set (the administrator's guide). Either may be, so the longest session never lowers the
+/// estimate below the server's built-in tick.
+fn tick(limits: Limits) -> Duration {
+    const BUILT_IN: Duration = Duration::from_secs(3);
+    let tick = (limits.shortest / 2).min((limits.longest / 20).max(BUILT_IN));
+    Duration::from_millis(tick.as_millis() as u64)
+}
+
+/// Closes the connections of idle sessions, which then expire. One session stays open for the next request.
+async fn close_idle(open: Weak<Mutex<Vec<Session>>>) {
+    loop {
+        sleep(IDLE / 5).await;
+        let Some(open) = open.upgrade() else { return };
+        let mut open = open.lock();
+        open.retain(Session::is_alive);
+        open.sort_by_cached_key(|session| session.usage.lock().changed);
+        let mut left = open.len();
+        open.retain(|session| {
+            let closes = left > 1 && session.is_idle();
+            left -= usize::from(closes);
+            !closes
+        });
+    }
+}

@@ -1,0 +1,255 @@
+//! The verbs for operators.
+
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use lock_core::{
+    FencingToken, Holder, LockInfo, LockKey, LockPage, OwnerId, Page, Result, StoreError, Waiter,
+    backend::shared_asker,
+};
+use zookeeper_client::{Client, Error, Stat};
+
+use crate::{
+    error::store_error,
+    ops::{
+        foreign,
+        snapshot::{Queue, read},
+    },
+    record::{self, Data, Node, lock_path, to_bytes},
+    store::Shared,
+};
+
+impl Shared {
+    /// A lock that seems free is an error if another library is using it.
+    pub(crate) async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
+        let session = self.sessions.latest().await?;
+        let info = self.describe(&session, key).await?;
+        if info.is_none() {
+            let lock = lock_path(&self.root, key);
+            let queue = read(&session, &lock).await.map_err(store_error)?;
+            foreign::check(&session, &lock, &queue).await?;
+        }
+        Ok(info)
+    }
+
+    async fn describe(
+        &self,
+        session: &Client,
+        key: &LockKey,
+    ) -> Result<Option<LockInfo>, StoreError> {
+        let lock = lock_path(&self.root, key);
+        loop {
+            let queue = read(session, &lock).await.map_err(store_error)?;
+            if queue.owner().is_none() {
+                return Ok(None);
+            }
+            let waiters = queue.waiters().iter().map(|node| async {
+                let found = read_data(session, &format!("{lock}/{}", node.name)).await?;
+                Ok(found.map(|(data, stat)| self.waiter(node, &data, &stat)))
+            });
+            let (holder, waiters) =
+                join(self.holder(session, &lock, &queue), join_all(waiters)).await;
+            let Some(holder) = holder? else {
+                continue; // it has just gone
+            };
+            let waiters = waiters.into_iter();
+            let waiters = waiters.collect::<Result<Vec<_>, StoreError>>()?;
+            return Ok(Some(LockInfo {
+                key: key.clone(),
+                holder: Some(holder),
+                waiters: waiters.into_iter().flatten().collect(),
+            }));
+        }
+    }
+
+    pub(crate) async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
+        let session = self.sessions.latest().await?;
+        let names = match session.list_children(&self.root).await {
+            Err(Error::NoNode) => Vec::new(),
+            names => names.map_err(store_error)?,
+        };
+        let after = page.cursor.unwrap_or_default();
+        let keys = names.iter().filter_map(|name| record::lock_of(name));
+        let mut keys: Vec<_> = keys
+            .filter(|key| key.as_str().starts_with(prefix) && key.as_str() > after.as_str())
+            .collect();
+        keys.sort();
+        let limit = page.limit.max(1);
+        let next = keys.get(limit).and(keys.get(limit - 1));
+        let next = next.map(|key| key.as_str().to_owned());
+        keys.truncate(limit);
+        let locks = join_all(keys.iter().map(|key| self.describe(&session, key))).await;
+        let locks = locks.into_iter().collect::<Result<Vec<_>, _>>()?;
+        Ok(LockPage {
+            locks: locks.into_iter().flatten().collect(),
+            next,
+        })
+    }
+
+    pub(crate) async fn force_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+    ) -> Result<bool, StoreError> {
+        let session = self.sessions.latest().await?;
+        let lock = lock_path(&self.root, key);
+        loop {
+            let queue = read(&session, &lock).await.map_err(store_error)?;
+            let holder = self.holder(&session, &lock, &queue).await?;
+            let Some(holder) = holder else {
+                if queue.owner().is_some() {
+                    continue; // it has just gone, and somebody else is next
+                }
+                return Ok(false);
+            };
+            if token.is_some_and(|token| token != holder.token) {
+                return Ok(false);
+            }
+            let mut end = session.new_multi_writer();
+            // A hold that enters or moves meanwhile would otherwise keep the grant.
+            let unchanged = end.add_check_version(&lock, queue.version);
+            unchanged.map_err(store_error)?;
+            for node in queue.holders() {
+                let path = format!("{lock}/{}", node.name);
+                end.add_delete(&path, None).map_err(store_error)?;
+            }
+            match end.commit().await.map_err(Error::from) {
+                Ok(_) => return Ok(true),
+                Err(Error::NoNode | Error::BadVersion | Error::RuntimeInconsistent) => {}
+                Err(why) => return Err(store_error(why)),
+            }
+        }
+    }
+
+    pub(crate) async fn request_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+        reason: &str,
+    ) -> Result<bool, StoreError> {
+        let session = self.sessions.latest().await?;
+        let lock = lock_path(&self.root, key);
+        let queue = read(&session, &lock).await.map_err(store_error)?;
+        let holder = self.holder(&session, &lock, &queue).await?;
+        if holder.is_none_or(|holder| token.is_some_and(|token| token != holder.token)) {
+            return Ok(false);
+        }
+        let mut asked = false;
+        for node in queue.holders() {
+            let path = format!("{lock}/{}", node.name);
+            while let Some((mut own, stat)) = read_data(&session, &path).await? {
+                if own.revocation.is_none() {
+                    own.revocation = Some(reason.into());
+                    let written = session.set_data(&path, &to_bytes(&own), Some(stat.version));
+                    match written.await {
+                        // It was renewed meanwhile, or is gone.
+                        Err(Error::BadVersion | Error::NoNode) => continue,
+                        written => drop(written.map_err(store_error)?),
+                    }
+                }
+                asked = true;
+                break;
+            }
+        }
+        Ok(asked)
+    }
+
+    /// The holder of a lock; `None` when the first node has just gone.
+    pub(crate) async fn holder(
+        &self,
+        session: &Client,
+        lock: &str,
+        queue: &Queue,
+    ) -> Result<Option<Holder>, StoreError> {
+        self.holder_from(session, lock, queue, usize::MAX).await
+    }
+
+    /// As [`holder`](Self::holder), from the first `count` holders. If there are more, any of them may have a full lease left.
+    pub(crate) async fn holder_from(
+        &self,
+        session: &Client,
+        lock: &str,
+        queue: &Queue,
+        count: usize,
+    ) -> Result<Option<Holder>, StoreError> {
+        let nodes = queue.holders().iter().take(count);
+        let nodes = nodes
+            .map(|node| async move { read_data(session, &format!("{lock}/{}", node.name)).await });
+        let nodes = join_all(nodes)
+            .await
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()?;
+        let left = |(data, stat): &(Data, Stat)| {
+            if queue.holders().len() > count {
+                return Duration::from_millis(data.ttl);
+            }
+            self.remaining(data, stat)
+        };
+        let remaining = nodes.iter().flatten().map(left).max();
+        let (Some(owner), Some((first, stat))) = (queue.owner(), nodes.iter().flatten().next())
+        else {
+            return Ok(None);
+        };
+        let (owner, asker, holds) = match queue.is_shared() {
+            true => (OwnerId::GROUP, shared_asker(&first.asker), 1),
+            false => (owner, first.asker.clone(), queue.holds(owner)),
+        };
+        Ok(Some(Holder {
+            owner,
+            asker,
+            token: token(queue.token.unwrap_or(stat.czxid))?,
+            holds,
+            held_for: self.age(first, stat),
+            remaining: remaining.unwrap_or_default(),
+            revocation: nodes
+                .iter()
+                .flatten()
+                .find_map(|(data, _)| data.revocation.clone()),
+        }))
+    }
+
+    /// How much of a node's lease is left at most.
+    pub(crate) fn remaining(&self, data: &Data, stat: &Stat) -> Duration {
+        let ttl = Duration::from_millis(data.ttl);
+        match ttl.saturating_sub(self.clock.since(stat.mtime)) {
+            // A waiter whose turn has just come, or a dead process: the node lasts as long as its session, whose last
+            // contact is unknown.
+            Duration::ZERO => ttl,
+            left => left,
+        }
+    }
+
+    /// How long a node has held its lock, or has waited for it if it still does.
+    pub(crate) fn age(&self, data: &Data, stat: &Stat) -> Duration {
+        let waited = Duration::from_millis(data.waited.unwrap_or(0));
+        self.clock.since(stat.ctime).saturating_sub(waited)
+    }
+
+    fn waiter(&self, node: &Node, data: &Data, stat: &Stat) -> Waiter {
+        Waiter {
+            owner: node.owner,
+            asker: data.asker.clone(),
+            waiting_for: self.age(data, stat),
+        }
+    }
+}
+
+/// Reads the data of a claim's node; `None` when it is gone.
+pub(crate) async fn read_data(
+    session: &Client,
+    path: &str,
+) -> Result<Option<(Data, Stat)>, StoreError> {
+    match session.get_data(path).await {
+        Ok((data, stat)) => match serde_json::from_slice(&data) {
+            Ok(data) => Ok(Some((data, stat))),
+            Err(_) => Err(foreign::error(path)),
+        },
+        Err(Error::NoNode) => Ok(None),
+        Err(why) => Err(store_error(why)),
+    }
+}
+
+pub(crate) fn token(zxid: i64) -> Result<FencingToken, StoreError> {
+    let token = u64::try_from(zxid).ok().and_then(FencingToken::new);
+    token.ok_or_else(|| StoreError::permanent("ZooKeeper has no transaction id for the lock"))
+}

@@ -1,0 +1,135 @@
+//! Locks that several owners hold together.
+
+use std::{collections::HashMap, num::NonZeroU32};
+
+use futures_util::future::join_all;
+use lock_core::{
+    Claim, GroupInfo, LockKey, Membership, Mode, OwnerId, Renewal, Result, SharedRenewal,
+    StoreError,
+};
+use zookeeper_client::{CreateMode, Error};
+
+use crate::{
+    error::store_error,
+    ops::{
+        admin::{read_data, token},
+        attempt::downgrade,
+        foreign,
+        snapshot::read,
+    },
+    record::{LIMIT, Node, claim_path, lock_path},
+    store::{Shared, remove},
+};
+
+impl Shared {
+    /// Extends the lease of one hold, and downgrades it if `mode` is smaller.
+    pub(crate) async fn renew_member(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedRenewal, StoreError> {
+        let lock = lock_path(&self.root, &claim.key);
+        loop {
+            let (ttl, revocation) = match self.renew(claim, mode).await? {
+                Renewal::Renewed { ttl, revocation } => (ttl, revocation),
+                Renewal::Gone { taken_over } => return Ok(SharedRenewal::Gone { taken_over }),
+            };
+            // The session that has just renewed the hold sees its own write.
+            let id = claim_path(&lock, claim);
+            let Some(own) = self.claims.get(&id) else {
+                continue;
+            };
+            let queue = self.read_queue(&own.session, &lock).await?;
+            if !downgrade(&own.session, &lock, &queue, claim, mode).await? {
+                continue;
+            }
+            let first = queue.holders().first();
+            let created = match (queue.token, first) {
+                (Some(created), _) => created,
+                (None, Some(first)) if own.name() == first.name => own.created,
+                (None, _) => continue,
+            };
+            let founder = queue.founder().unwrap_or(claim.owner);
+            let holds = queue.holds(claim.owner);
+            let mut membership = Membership::new(ttl, holds, token(created)?, founder);
+            membership.revocation = revocation;
+            return Ok(SharedRenewal::Renewed(membership));
+        }
+    }
+
+    /// All holders and waiters of a lock.
+    pub(crate) async fn group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
+        let session = self.sessions.latest().await?;
+        let lock = lock_path(&self.root, key);
+        loop {
+            let queue = read(&session, &lock).await.map_err(store_error)?;
+            if queue.owner().is_none() {
+                foreign::check(&session, &lock, &queue).await?;
+            }
+            let nodes = queue.holders().iter().chain(queue.waiters());
+            let found = nodes.map(async |node: &Node| {
+                let found = read_data(&session, &format!("{lock}/{}", node.name)).await?;
+                let Some((data, stat)) = found else {
+                    return Ok::<_, StoreError>(None);
+                };
+                let (age, left) = (self.age(&data, &stat), self.remaining(&data, &stat));
+                let seen = (data.asker, age, left);
+                Ok(Some((node.name.clone(), seen)))
+            });
+            let found = join_all(found).await.into_iter();
+            let found = found.collect::<Result<Option<HashMap<_, _>>, _>>()?;
+            // One of them has just gone.
+            let Some(found) = found else { continue };
+            return Ok(queue.state(|node| found[&node.name].clone()).info());
+        }
+    }
+
+    /// Ends all holds of an owner. Returns whether it had any.
+    pub(crate) async fn end_member(
+        &self,
+        key: &LockKey,
+        owner: OwnerId,
+    ) -> Result<bool, StoreError> {
+        let session = self.sessions.latest().await?;
+        let lock = lock_path(&self.root, key);
+        let queue = read(&session, &lock).await.map_err(store_error)?;
+        let own = queue.holders().iter().filter(|node| node.owner == owner);
+        let own: Vec<_> = own.collect();
+        remove(&session, &lock, &own).await?;
+        Ok(!own.is_empty())
+    }
+
+    /// Sets the limit that replaces those of all claims on a lock, or removes it. It is in the name of a persistent
+    /// node, so that waiters notice a change like that of a claim.
+    pub(crate) async fn set_limit(
+        &self,
+        key: &LockKey,
+        limit: Option<NonZeroU32>,
+    ) -> Result<(), StoreError> {
+        let session = self.sessions.latest().await?;
+        let lock = lock_path(&self.root, key);
+        loop {
+            self.create_lock(&session, &lock).await?;
+            let before = match session.get_children(&lock).await {
+                Err(Error::NoNode) => continue,
+                before => before.map_err(store_error)?.0,
+            };
+            let mut change = session.new_multi_writer();
+            for name in before.iter().filter(|name| name.starts_with(LIMIT)) {
+                let path = format!("{lock}/{name}");
+                change.add_delete(&path, None).map_err(store_error)?;
+            }
+            if let Some(limit) = limit {
+                let node = CreateMode::Persistent.with_acls(self.sessions.acls());
+                let created = change.add_create(&format!("{lock}/{LIMIT}{limit}"), &[], &node);
+                created.map_err(store_error)?;
+            }
+            match change.commit().await.map_err(Error::from) {
+                Ok(_) => return Ok(()),
+                // Somebody else has set one.
+                Err(Error::NoNode | Error::NodeExists | Error::RuntimeInconsistent) => {}
+                Err(why) => return Err(store_error(why)),
+            }
+        }
+    }
+}

@@ -1,0 +1,408 @@
+//! The holders and the waiters of a lock, from the names of its nodes.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    num::NonZeroU32,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use futures_util::future::try_join_all;
+use lock_core::{
+    Asker, Claim, FencingToken, HoldId, Mode, Moment, OwnerId, StoreError,
+    backend::{Group, GroupMember, LockState, Queued, fits, permits},
+};
+use zookeeper_client::{Client, Error, Stat};
+
+use crate::{
+    error::store_error,
+    ops::foreign,
+    record::{Entries, LIMIT, Node},
+    store::Shared,
+};
+
+/// The claims on a lock, as they were read at one moment.
+#[derive(Debug, Default)]
+pub(crate) struct Queue {
+    /// In the order of arrival.
+    nodes: Vec<Node>,
+    /// Further nodes of claims that have more than one.
+    doubles: Vec<Node>,
+    /// How many of `nodes` hold the lock; they come first.
+    holders: usize,
+    /// The token of a grant that was entered again; otherwise the first node has it.
+    pub(crate) token: Option<i64>,
+    /// The owner that was granted that token.
+    founder: Option<OwnerId>,
+    /// The modes of downgraded holders, which replace those in their names.
+    pub(crate) modes: BTreeMap<String, (NonZeroU32, NonZeroU32)>,
+    /// The limit that replaces those of the claims.
+    pub(crate) limit: Option<NonZeroU32>,
+    /// The names of children that distlock did not create.
+    pub(crate) unknown: Vec<String>,
+    /// Whether the lock's own data is another library's, such as the limit of a kazoo semaphore.
+    pub(crate) has_foreign_data: bool,
+    /// The version of the lock's own data.
+    pub(crate) version: i32,
+    /// The version of the list of its nodes.
+    pub(crate) children: i32,
+    /// The same queue for the rules that all stores share, without the data of its nodes.
+    rules: OnceLock<LockState>,
+}
+
+/// The children of a lock.
+#[derive(Debug, Default)]
+pub(crate) struct Children {
+    /// In the order of arrival, except for those that are [unnumbered](Node::is_unnumbered), which come last.
+    nodes: Vec<Node>,
+    limit: Option<NonZeroU32>,
+    unknown: Vec<String>,
+}
+
+impl Children {
+    pub(crate) fn new(names: Vec<String>) -> Self {
+        let mut children = Self::default();
+        for name in names {
+            if let Some(limit) = name.strip_prefix(LIMIT) {
+                children.limit = children.limit.or(limit.parse().ok());
+            } else if let Some(node) = Node::read(&name) {
+                children.nodes.push(node);
+            } else {
+                children.unknown.push(name);
+            }
+        }
+        let nodes = &mut children.nodes;
+        nodes.sort_by_key(|node| node.sequence.cast_unsigned());
+        children
+    }
+
+    /// Whether the names alone give the order.
+    pub(crate) fn is_ordered(&self) -> bool {
+        !self
+            .nodes
+            .iter()
+            .rev()
+            .nth(1)
+            .is_some_and(Node::is_unnumbered)
+    }
+
+    /// Orders unnumbered nodes by the transactions that created them; `false` if one has gone meanwhile.
+    async fn break_ties(&mut self, session: &Client, lock: &str) -> Result<bool, Error> {
+        if self.is_ordered() {
+            return Ok(true);
+        }
+        let numbered = self.nodes.partition_point(|node| !node.is_unnumbered());
+        let tied = &mut self.nodes[numbered..];
+        let stats = tied.iter().map(|node| async move {
+            let stat = session.check_stat(&format!("{lock}/{}", node.name)).await?;
+            Ok::<_, Error>(stat.map(|stat| (node.name.clone(), stat.czxid)))
+        });
+        let created: Option<HashMap<_, _>> = try_join_all(stats).await?.into_iter().collect();
+        let Some(created) = created else {
+            return Ok(false);
+        };
+        tied.sort_by_key(|node| created[&node.name]);
+        Ok(true)
+    }
+}
+
+impl Queue {
+    /// The first node has the lock, unless it was entered again: then the lock belongs to all nodes that have
+    /// entered, as long as one of them exists.
+    pub(crate) fn new(children: Children, entries: &Entries, lock: &Stat) -> Self {
+        let mut nodes = children.nodes;
+        for node in &mut nodes {
+            if let Some((permits, limit)) = entries.modes.get(&node.name) {
+                node.mode = Mode::shared(*permits, *limit);
+            }
+        }
+        let list: HashSet<_> = entries.nodes.iter().collect();
+        let has_entered = |node: &Node| list.contains(&node.name);
+        // The sort is stable: the waiters stay in order.
+        nodes.sort_by_cached_key(|node| !has_entered(node));
+        let entered = nodes.iter().filter(|node| has_entered(node)).count();
+        let mut seen = HashSet::new();
+        let (nodes, doubles): (Vec<_>, _) = nodes.into_iter().partition(|node| {
+            let is_first = seen.insert((node.owner, node.hold));
+            is_first || has_entered(node)
+        });
+        Self {
+            holders: entered.max(1).min(nodes.len()),
+            token: (entered > 0).then_some(entries.token),
+            founder: entries.founder.filter(|_| entered > 0),
+            modes: entries.modes.clone(),
+            limit: children.limit,
+            unknown: children.unknown,
+            has_foreign_data: false,
+            nodes,
+            doubles,
+            version: lock.version,
+            children: lock.cversion,
+            rules: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn holders(&self) -> &[Node] {
+        &self.nodes[..self.holders]
+    }
+
+    pub(crate) fn waiters(&self) -> &[Node] {
+        &self.nodes[self.holders..]
+    }
+
+    pub(crate) fn owner(&self) -> Option<OwnerId> {
+        Some(self.nodes.first()?.owner)
+    }
+
+    /// The nodes of a claim: more than one if a node was requested twice.
+    pub(crate) fn nodes_of(&self, claim: &Claim) -> Vec<&Node> {
+        let all = self.nodes.iter().chain(&self.doubles);
+        all.filter(|node| node.is_of(claim)).collect()
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        let mut all = self.nodes.iter().chain(&self.doubles);
+        all.any(|node| node.name == name)
+    }
+
+    /// Fails if writing the list of holders would overwrite another library's data.
+    pub(crate) fn check_writable(&self, lock: &str) -> Result<(), StoreError> {
+        match self.has_foreign_data {
+            true => Err(foreign::error(lock)),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether a node is one of the holders'.
+    pub(crate) fn is_held_by(&self, name: &str) -> bool {
+        self.holders().iter().any(|node| node.name == name)
+    }
+
+    /// Whether the claim of a node has the lock, or may enter now.
+    pub(crate) fn is_turn_of(&self, name: &str) -> bool {
+        let Some(index) = self.waiters().iter().position(|node| node.name == name) else {
+            return self.is_held_by(name);
+        };
+        let holders = self.holders().iter().map(|node| node.mode);
+        let ahead = self.waiters()[..index].iter().map(|node| node.mode);
+        fits(holders, ahead, self.waiters()[index].mode, self.limit)
+    }
+
+    /// The queue position of a waiter, from 1, and the node before it.
+    pub(crate) fn position(&self, claim: &Claim) -> Option<(u32, &Node)> {
+        let index = self.waiters().iter().position(|node| node.is_of(claim))?;
+        Some((index as u32 + 1, &self.nodes[self.holders + index - 1]))
+    }
+
+    /// The owner that was granted the token of the lock.
+    pub(crate) fn founder(&self) -> Option<OwnerId> {
+        self.founder.or_else(|| self.owner())
+    }
+
+    /// Whether several owners may hold the lock together.
+    pub(crate) fn is_shared(&self) -> bool {
+        let mut holders = self.holders().iter();
+        self.holders > 0 && !holders.any(|node| node.mode.is_exclusive())
+    }
+
+    /// How many holds an owner has. A hold that two processes have requested has two nodes.
+    pub(crate) fn holds(&self, owner: OwnerId) -> u32 {
+        count(self.holders().iter().filter(|node| node.owner == owner))
+    }
+
+    /// Whether a claim may enter now, next to the holders and the waiters ahead of it.
+    pub(crate) fn admits(&self, claim: &Claim, mode: Mode) -> bool {
+        self.rules().admits(claim, mode)
+    }
+
+    /// The waiters that may enter now.
+    pub(crate) fn next(&self) -> impl Iterator<Item = &Queued> {
+        let has_waiters = !self.waiters().is_empty();
+        has_waiters
+            .then(|| self.rules().next())
+            .into_iter()
+            .flatten()
+    }
+
+    fn rules(&self) -> &LockState {
+        self.rules.get_or_init(|| {
+            let asker = Asker::new(None, "unknown".to_owned(), 0);
+            let asker = Arc::new(asker.unwrap_or_else(|_| unreachable!("the name is valid")));
+            self.state(|_| (asker.clone(), Duration::ZERO, Duration::from_secs(1)))
+        })
+    }
+
+    /// The queue in the form in which all stores decide. `data` returns for each node who asks, since how long, and
+    /// what is left of its lease.
+    pub(crate) fn state(
+        &self,
+        data: impl Fn(&Node) -> (Arc<Asker>, Duration, Duration),
+    ) -> LockState {
+        const NOW: Moment = Moment::from_nanos(1 << 62);
+        const NO_TOKEN: FencingToken = FencingToken::new(1).expect("it is not 0");
+        let members = self.holders().iter().map(|node| {
+            let (asker, held, left) = data(node);
+            GroupMember {
+                owner: node.owner,
+                holds: vec![(node.hold, node.mode)],
+                asker,
+                since: NOW - held,
+                expires: NOW + left.max(Duration::from_millis(1)),
+                write_leases: BTreeMap::new(),
+                revocation: None,
+            }
+        });
+        let group = |founder| Group::new(NO_TOKEN, founder, NOW).with_members(members);
+        let group = self.founder().map(group);
+        let waiters = self.waiters().iter().zip(1..).map(|(node, seq)| {
+            let (asker, waited, _) = data(node);
+            let since = NOW - waited;
+            Queued {
+                seq,
+                owner: node.owner,
+                hold: node.hold,
+                permits: permits(node.mode),
+                asker,
+                since: (since.as_nanos() / 1_000_000) as i64,
+                alive_until: i64::MAX,
+                position: None,
+            }
+        });
+        LockState::new(NOW, NO_TOKEN, group, waiters.collect(), 0, self.limit)
+    }
+
+    /// How many holds the owner has besides that of a claim.
+    pub(crate) fn other_holds(&self, claim: &Claim) -> u32 {
+        let holders = self
+            .holders()
+            .iter()
+            .filter(|node| node.owner == claim.owner);
+        count(holders.filter(|node| !node.is_of(claim)))
+    }
+}
+
+fn count<'a>(nodes: impl Iterator<Item = &'a Node>) -> u32 {
+    let mut holds: Vec<_> = nodes.map(|node| node.hold).collect();
+    holds.sort_unstable_by_key(HoldId::as_u128);
+    holds.dedup();
+    holds.len() as u32
+}
+
+impl Shared {
+    /// As [`read`], but concurrent calls share a read: the next one that starts.
+    pub(crate) async fn read_queue(
+        &self,
+        session: &Client,
+        lock: &str,
+    ) -> Result<Arc<Queue>, StoreError> {
+        let (session, lock) = (session.clone(), lock.to_owned());
+        let key = (session.session_id().0, lock.clone());
+        let serve = move |calls: Vec<()>| {
+            let (session, lock) = (session.clone(), lock.clone());
+            async move {
+                let queue = Arc::new(read(&session, &lock).await.map_err(store_error)?);
+                Ok(vec![queue; calls.len()])
+            }
+        };
+        self.reads.send(key, (), serve).await
+    }
+}
+
+/// Reads the queue of a lock as it was at one moment: the list of nodes that have entered again is in the data of the
+/// lock, so both must belong together. A lock without a node is free.
+pub(crate) async fn read(session: &Client, lock: &str) -> Result<Queue, Error> {
+    loop {
+        let (names, stat) = match session.get_children(lock).await {
+            Err(Error::NoNode) => return Ok(Queue::default()),
+            answer => answer?,
+        };
+        let mut children = Children::new(names);
+        if !children.break_ties(session, lock).await? {
+            continue;
+        }
+        if stat.data_length == 0 {
+            return Ok(Queue::new(children, &Entries::default(), &stat));
+        }
+        match session.get_data(lock).await {
+            Ok((data, now)) if now.mzxid == stat.mzxid => {
+                let entries = serde_json::from_slice(&data);
+                return Ok(Queue {
+                    has_foreign_data: entries.is_err(),
+                    ..Queue::new(children, &entries.unwrap_or_default(), &stat)
+                });
+            }
+            Ok(_) | Err(Error::NoNode) => {}
+            Err(why) => return Err(why),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lock_core::{Asker, Ttl};
+
+    use super::*;
+
+    #[test]
+    fn the_first_node_holds_unless_the_lock_was_entered_again() {
+        let owners: Vec<_> = (0..3).map(|_| OwnerId::random()).collect();
+        let name = |owner: usize, number: u32| {
+            format!("{}-{}-{number:010}", owners[owner], HoldId::random())
+        };
+        let nodes = [name(0, 1), name(1, 2), name(0, 3), name(2, 4)];
+        let entries = Entries {
+            token: 7,
+            nodes: vec![nodes[0].clone(), nodes[2].clone()],
+            ..Entries::default()
+        };
+        let lock = Stat {
+            czxid: 0,
+            mzxid: 0,
+            pzxid: 0,
+            ctime: 0,
+            mtime: 0,
+            version: 0,
+            cversion: 0,
+            aversion: 0,
+            ephemeral_owner: 0,
+            data_length: 0,
+            num_children: 0,
+        };
+        // Which nodes are left, whether the lock was entered again, and who holds it and waits.
+        let cases = [
+            (vec![], true, vec![], vec![]),
+            (vec![3, 2, 1, 0], false, vec![0], vec![1, 2, 3]),
+            (vec![0, 1, 2, 3], true, vec![0, 2], vec![1, 3]),
+            (vec![1, 2, 3], true, vec![2], vec![1, 3]),
+            (vec![1, 2, 3], false, vec![1], vec![2, 3]),
+            (vec![1, 3], true, vec![1], vec![3]),
+        ];
+        for (left, entered, holders, waiters) in cases {
+            let names = Children::new(left.iter().map(|node| nodes[*node].clone()).collect());
+            let none = Entries::default();
+            let queue = Queue::new(names, if entered { &entries } else { &none }, &lock);
+            let of = |part: &[Node]| -> Vec<_> {
+                let index = |node: &Node| nodes.iter().position(|name| *name == node.name);
+                part.iter().filter_map(index).collect()
+            };
+            assert_eq!(of(queue.holders()), holders, "{left:?} {entered}");
+            assert_eq!(of(queue.waiters()), waiters, "{left:?} {entered}");
+            let token = entered && [0, 2].contains(holders.first().unwrap_or(&1));
+            assert_eq!(queue.token, token.then_some(7));
+        }
+        let queue = Queue::new(Children::new(nodes.to_vec()), &entries, &lock);
+        for (waiter, position, before) in [(3, 2, 1), (1, 1, 2)] {
+            let node = Node::read(&nodes[waiter]).unwrap();
+            let claim = Claim {
+                key: "l".parse().unwrap(),
+                owner: node.owner,
+                hold: node.hold,
+                ttl: Ttl::MAX,
+                queue: true,
+                asker: Asker::this_process(None).unwrap().into(),
+            };
+            let (found, next) = queue.position(&claim).unwrap();
+            assert_eq!((found, &next.name), (position, &nodes[before]));
+        }
+    }
+}
