@@ -342,12 +342,13 @@ impl Agenda {
             .min()
             .unwrap_or(Moment::NEVER);
         self.asleep_until = next;
+        let is_renewable = |held: &&Arc<Held>| !held.manual && held.check_lost(now).is_none();
         Round {
             finished: self.closing
                 && self.due.is_empty()
                 && self.withdrawals.is_empty()
                 && self.withdrawing == 0,
-            connect: connect.and_then(|_| self.locks().find(|held| !held.manual).cloned()),
+            connect: connect.and_then(|_| self.locks().find(is_renewable).cloned()),
             renew,
             withdraw,
             next,

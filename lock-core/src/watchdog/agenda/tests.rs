@@ -337,3 +337,11 @@ fn a_lock_with_manual_renewal_is_not_renewed_to_warm_up_the_connection() {
     let connect = agenda.round(NOW + 3 * SECOND).connect;
     assert_eq!(connect.map(|held| held.id), Some(0));
 }
+
+#[test]
+fn a_lost_lock_is_not_renewed_to_warm_up_the_connection() {
+    let mut agenda = Agenda::default();
+    let (held, _) = watch(&mut agenda, 0, NOW, 30 * SECOND);
+    held.gone(true, NOW);
+    assert!(agenda.round(NOW + 3 * SECOND).connect.is_none());
+}
