@@ -103,9 +103,10 @@ async fn a_row_lets_the_newest_ticket_pass() {
     let pass = async |ticket: Ticket, commits: bool| {
         let mut transaction = pool.begin().await.unwrap();
         let passed = fence.pass(&mut transaction, "42", &ticket).await;
-        match commits {
-            true => transaction.commit().await.unwrap(),
-            false => transaction.rollback().await.unwrap(),
+        if commits {
+            transaction.commit().await.unwrap()
+        } else {
+            transaction.rollback().await.unwrap()
         }
         passed
     };

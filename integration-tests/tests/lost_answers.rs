@@ -385,9 +385,10 @@ impl Stage {
     }
 
     fn mode(&self, who: Who) -> Mode {
-        match self.readers.contains(&who) {
-            true => Mode::READ,
-            false => Mode::Exclusive,
+        if self.readers.contains(&who) {
+            Mode::READ
+        } else {
+            Mode::Exclusive
         }
     }
 
@@ -486,9 +487,10 @@ impl Stage {
                 })
             }
             Verb::Release => {
-                let release = match self.readers.contains(&Caller) {
-                    true => store.release_shared(&claim).await,
-                    false => store.release(&claim).await,
+                let release = if self.readers.contains(&Caller) {
+                    store.release_shared(&claim).await
+                } else {
+                    store.release(&claim).await
                 };
                 release.map(|release| format!("{release:?}"))
             }

@@ -164,9 +164,10 @@ pub(crate) fn warn(json: bool, message: impl Display) {
 
 /// Writes a line for people, or an object with one member, to stderr.
 pub(crate) fn tell(json: bool, what: &str, message: impl Display) {
-    match json {
-        true => note(json, what, message),
-        false => note(json, what, format!("{what}: {message}")),
+    if json {
+        note(json, what, message)
+    } else {
+        note(json, what, format!("{what}: {message}"))
     }
 }
 

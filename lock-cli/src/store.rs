@@ -41,7 +41,7 @@ impl Store {
         }
         loader = loader.environment("DISTLOCK");
         match &global.store {
-            // Often another variable was not set. The default store would then exclude nobody on other
+            // Often another variable was not set. The default store would then not exclude processes on other
             // machines.
             Some(url) if url.is_empty() => {
                 return Err(usage("the URL in DISTLOCK_URL or --store is empty"));

@@ -163,9 +163,10 @@ fn json_keeps_its_members() {
 /// The object on stdout, or the one on stderr when it is an error.
 fn json(place: &Place, args: &str) -> Value {
     let ended = output(&mut place.distlock(&format!("--json {args}")));
-    let text = match ended.status.success() {
-        true => &ended.stdout,
-        false => &ended.stderr,
+    let text = if ended.status.success() {
+        &ended.stdout
+    } else {
+        &ended.stderr
     };
     serde_json::from_slice(text).expect(args)
 }

@@ -17,7 +17,9 @@ use metrics::{
 };
 use tracing::{Span, debug_span, field};
 
-use crate::{Busy, Error, LockGuard, LockKey, LostReason, Moment, Release, Renewal, StoreError};
+use crate::{
+    Busy, Error, FencingToken, LockKey, LostReason, Moment, OwnerId, Release, Renewal, StoreError,
+};
 
 /// The instruments of one client, or of one lock of a client that labels by key.
 #[derive(Debug)]
@@ -204,20 +206,28 @@ impl Acquiring {
         self.span.clone()
     }
 
-    pub(crate) fn finished(mut self, result: &Result<LockGuard, Error>) {
-        if let Ok(guard) = result {
-            self.span.record("owner", field::display(guard.owner()));
-            self.span.record("token", field::display(guard.token()));
+    /// Records a grant; without attempts, it was reentrant.
+    pub(crate) fn granted(
+        mut self,
+        owner: OwnerId,
+        token: FencingToken,
+        attempts: u32,
+        waited: Duration,
+    ) {
+        self.span.record("owner", field::display(owner));
+        self.span.record("token", field::display(token));
+        self.outcome = Outcome::Entered;
+        if attempts > 0 {
+            self.metrics.wait.record(waited);
+            self.outcome = Outcome::Granted;
         }
-        self.outcome = match result {
-            Ok(guard) if guard.attempts() == 0 => Outcome::Entered,
-            Ok(guard) => {
-                self.metrics.wait.record(guard.waited());
-                Outcome::Granted
-            }
-            Err(Error::Busy { .. } | Error::Deadlock { .. }) => Outcome::Busy,
-            Err(Error::Timeout { .. }) => Outcome::Timeout,
-            Err(_) => Outcome::Failed,
+    }
+
+    pub(crate) fn failed(mut self, error: &Error) {
+        self.outcome = match error {
+            Error::Busy { .. } | Error::Deadlock { .. } => Outcome::Busy,
+            Error::Timeout { .. } => Outcome::Timeout,
+            _ => Outcome::Failed,
         };
     }
 }

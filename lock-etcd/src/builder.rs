@@ -200,7 +200,7 @@ impl EtcdLockBuilder {
                     .with_keep_alive_while_idle(false);
                 #[cfg(feature = "tls")]
                 let options = match tls {
-                    // The time-out above is for TCP alone.
+                    // The timeout above covers only TCP.
                     Some(tls) => options.with_tls(tls.timeout(limit)),
                     None => options,
                 };

@@ -126,7 +126,7 @@ impl Cluster {
         self.most_ops.load(Ordering::Relaxed)
     }
 
-    /// The server has refused a transaction with so many operations: sends fewer from now on.
+    /// Lowers the number of operations per transaction, after the server has refused this many.
     pub(crate) fn refused(&self, ops: usize) {
         self.most_ops.fetch_min((ops / 2).max(1), Ordering::Relaxed);
     }

@@ -189,7 +189,7 @@ pub(crate) fn unexpected_reply() -> StoreError {
     StoreError::permanent("the server's answer does not fit the request")
 }
 
-/// Somebody else changed the lock first, again and again.
+/// Other clients kept changing the lock first.
 pub(crate) fn contended() -> StoreError {
     StoreError::transient("others changed the lock during every attempt to change it")
 }

@@ -1,4 +1,4 @@
-//! The store: `DistributedLock` for etcd.
+//! The public API of [`EtcdLock`].
 
 use std::{fmt, num::NonZeroU32, pin::pin, sync::Arc};
 
@@ -104,7 +104,7 @@ impl DistributedLock for EtcdLock {
         claim: &Claim,
         mode: Mode,
     ) -> Result<SharedAttempt, StoreError> {
-        Ok(self.handle.enter_group(claim, mode).await?.into())
+        self.handle.enter_group(claim, mode).await
     }
 
     async fn renew_shared(
@@ -112,10 +112,6 @@ impl DistributedLock for EtcdLock {
         claims: &[(Claim, Mode)],
     ) -> Vec<std::result::Result<SharedRenewal, StoreError>> {
         self.handle.renew_members(claims).await
-    }
-
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.handle.release(claim).await
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {

@@ -18,6 +18,7 @@ mod builder;
 mod connection;
 mod error;
 mod fence;
+mod handle;
 mod health;
 mod ops;
 mod record;
@@ -32,4 +33,4 @@ mod wait;
 
 pub use builder::{Pooler, PostgresLockBuilder, SchemaMode, SynchronousCommit};
 pub use fence::RowFence;
-pub use store::PostgresLock;
+pub use handle::PostgresLock;

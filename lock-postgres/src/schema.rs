@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use lock_core::{Error, Result, StoreError};
+use lock_core::{Error, Result, StoreError, backend::jitter};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, Row};
 
 use crate::error::{sqlstate, store_error};
@@ -175,8 +175,7 @@ pub(crate) async fn ensure(
         let is_stuck = found.missing.is_none() && sqlstate(&why).as_deref() == Some("55P03");
         if attempts < 20 && is_race(&why) && !is_stuck {
             // Version 0.1 or an operator creates them at the same time: IF NOT EXISTS is not atomic.
-            let pause = fastrand::u64(10..100);
-            tokio::time::sleep(Duration::from_millis(pause)).await;
+            tokio::time::sleep(jitter(Duration::from_millis(100))).await;
             continue;
         }
         let why = store_error(why);
@@ -216,12 +215,12 @@ impl Found {
         let sql = format!(
             "SET LOCAL search_path = pg_catalog;
              SELECT ARRAY(SELECT relname::text FROM pg_class
-                    WHERE relnamespace = n.oid AND starts_with(relname, '{prefix}_')),
+                    WHERE relnamespace = n.oid AND starts_with(relname, '{prefix}_')) AS tables,
                 ARRAY(SELECT proname::text FROM pg_proc
-                    WHERE pronamespace = n.oid AND starts_with(proname, '{prefix}_')),
-                CASE WHEN has_schema_privilege(n.oid, 'USAGE') THEN {version} END,
+                    WHERE pronamespace = n.oid AND starts_with(proname, '{prefix}_')) AS functions,
+                CASE WHEN has_schema_privilege(n.oid, 'USAGE') THEN {version} END AS version,
                 has_schema_privilege(n.oid, 'CREATE') AND (SELECT pg_has_role(relowner, 'USAGE')
-                    FROM pg_class WHERE relnamespace = n.oid AND relname = '{prefix}_lock')
+                    FROM pg_class WHERE relnamespace = n.oid AND relname = '{prefix}_lock') AS may_add
              FROM pg_namespace n WHERE n.nspname = '{schema}'"
         );
         let row = sqlx::raw_sql(AssertSqlSafe(sql))
@@ -235,7 +234,8 @@ impl Found {
                 may_add: true,
             });
         };
-        let (tables, functions): (Vec<String>, Vec<String>) = (row.try_get(0)?, row.try_get(1)?);
+        let (tables, functions): (Vec<String>, Vec<String>) =
+            (row.try_get("tables")?, row.try_get("functions")?);
         let missing = kinds.iter().find_map(|(kind, name)| {
             let found = if *kind == "table" {
                 &tables
@@ -248,8 +248,8 @@ impl Found {
         Ok(Self {
             has_schema: true,
             missing,
-            version: row.try_get::<Option<i32>, _>(2)?.unwrap_or(1),
-            may_add: row.try_get::<Option<bool>, _>(3)?.unwrap_or(false),
+            version: row.try_get::<Option<i32>, _>("version")?.unwrap_or(1),
+            may_add: row.try_get::<Option<bool>, _>("may_add")?.unwrap_or(false),
         })
     }
 

@@ -1,68 +1,25 @@
-//! The store: `DistributedLock` for Postgres.
+//! The public API of [`PostgresLock`].
 
 use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use lock_core::{
-    Asker, Attempt, Busy, Capabilities, Claim, DistributedLock, Durability, Error, FencingToken,
-    Finding, GroupInfo, HoldId, Holder, LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release,
-    Renewal, Result, SharedAttempt, SharedRenewal, Sharing, StoreError, StoreErrorKind,
-    TokenSource, Ttl,
-    backend::{RowEngine, change_grant, may_be_member},
+    Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, GroupInfo,
+    LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
+    SharedRenewal, StoreError,
+    backend::{Modes, jitter},
 };
 use sqlx::{AssertSqlSafe, PgPool, postgres::PgConnectOptions};
 use tokio::{select, time::sleep};
 
 use crate::{
-    builder::{Listen, PostgresLockBuilder, SchemaMode},
-    connection::{
-        Connector,
-        primary::Server,
-        task::{ConnectionTask, Delay},
-    },
+    builder::PostgresLockBuilder,
+    connection::primary::Server,
     error::store_error,
-    health::{self, topology},
-    ops::{
-        admin::{self, View},
-        request::{Answer, Request, Verb},
-        shared::GroupRows,
-    },
-    sweeper::Sweeper,
-    wait::{
-        heartbeat::Background,
-        listener::{Waiters, arrives},
-    },
+    handle::PostgresLock,
+    health,
+    ops::{admin::View, shared::GroupRows, task::Delay},
 };
-
-/// A store that keeps locks in a Postgres database.
-///
-/// It uses one connection for requests, one for notifications while there are waiters, and one for
-/// each [`dedicated`](DistributedLock::dedicated) handle, such as the watchdog's, regardless of the
-/// number of locks and waiters.
-///
-/// # Examples
-///
-/// ```no_run
-/// use std::{num::NonZeroU32, sync::Arc, time::Duration};
-/// use lock_core::LockClient;
-/// use lock_postgres::PostgresLock;
-///
-/// # async fn example() -> lock_core::Result<()> {
-/// let store = PostgresLock::connect("postgres://app@localhost/shop").await?;
-/// let client = LockClient::new(Arc::new(store));
-/// let guard = client.acquire("orders/42").await?;
-/// guard.release().await?;
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
-pub struct PostgresLock {
-    pub(crate) connector: Arc<Connector>,
-    pub(crate) waiters: Arc<Waiters>,
-    pub(crate) task: Arc<ConnectionTask>,
-    capabilities: Capabilities,
-    polls: bool,
-    pub(crate) groups: RowEngine<GroupRows>,
-}
 
 impl PostgresLock {
     /// Connects to the server at `url` with the default options, and creates missing tables.
@@ -106,112 +63,6 @@ impl PostgresLock {
     /// Returns a builder that connects with sqlx's `options`.
     pub fn builder_with(options: PgConnectOptions) -> PostgresLockBuilder {
         PostgresLockBuilder::new(Server::At(options.into()))
-    }
-
-    pub(crate) async fn open(builder: PostgresLockBuilder) -> Result<Self> {
-        let connect = |source| Error::Store {
-            operation: "connect",
-            key: None,
-            source,
-        };
-        let mut basic = Capabilities::new("postgres", TokenSource::ServerClock, Durability::Disk);
-        basic.in_order = true;
-        let connector = Arc::new(Connector::new(&builder, basic.min_ttl));
-        if builder.schema_mode == SchemaMode::Ensure {
-            connector.ensure_schema().await.map_err(connect)?;
-        }
-        let mut session = connector.connect().await.map_err(connect)?;
-        topology::check(&connector).await.map_err(connect)?;
-        let waiters = Arc::new(Waiters::default());
-        let background = Background {
-            listen: builder.listen.clone(),
-            poll_interval: builder.poll_interval,
-            sweeper: builder
-                .sweep_interval
-                .map(|interval| Sweeper::new(interval, builder.keep_idle)),
-        };
-        let polls = match &builder.listen {
-            Listen::SameUrl => connector.is_pooled(),
-            Listen::Never => true,
-            Listen::Url(hosts) => !arrives(&hosts.each, &mut session).await,
-        };
-        let capabilities = health::capabilities(basic, &session.facts, polls);
-        for warning in &capabilities.warnings {
-            tracing::warn!("{warning}");
-        }
-        let task = ConnectionTask::new(
-            connector.clone(),
-            waiters.clone(),
-            builder.batch_limit,
-            Some(background),
-        );
-        task.start(session);
-        let task = Arc::new(task);
-        Ok(Self {
-            connector,
-            waiters,
-            groups: GroupRows::engine(task.clone()),
-            task,
-            capabilities,
-            polls,
-        })
-    }
-
-    /// One exclusive attempt.
-    pub(crate) async fn acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        let delay = if claim.queue && self.waiters.may_wait(claim.hold) {
-            Delay::ForBatch
-        } else {
-            Delay::None
-        };
-        let request = Request::new(Verb::Acquire, claim.clone());
-        match self.task.request(request, delay).await? {
-            Answer::Attempt(attempt) => Ok(attempt),
-            other => Err(unexpected_reply(&other)),
-        }
-    }
-
-    async fn extend(&self, claim: &Claim, delay: Delay) -> Result<Renewal, StoreError> {
-        let request = Request::new(Verb::Renew, claim.clone());
-        let renewal = match self.task.request(request, delay).await? {
-            Answer::Renewal(renewal) => renewal,
-            other => return Err(unexpected_reply(&other)),
-        };
-        // The owner may have this hold in a group, next to one as a reader.
-        if renewal != (Renewal::Gone { taken_over: true }) || !self.may_be_member(claim) {
-            return Ok(renewal);
-        }
-        Ok(match self.renew_member(claim, Mode::Exclusive).await? {
-            SharedRenewal::Renewed(member) => Renewal::Renewed {
-                ttl: member.ttl,
-                revocation: member.revocation,
-            },
-            _ => renewal,
-        })
-    }
-
-    /// Whether the claim's owner neither holds the lock nor waits for it. The client repeats a withdrawal in case an
-    /// attempt is applied late; unlike a release, this read does not compete for the row of the lock.
-    async fn is_absent(&self, claim: &Claim) -> Result<bool, StoreError> {
-        let Some(info) = self.inspect(&claim.key).await? else {
-            return Ok(true);
-        };
-        let holder = info.holder.map(|holder| holder.owner);
-        let mut owners = info.waiters.iter().map(|waiter| waiter.owner).chain(holder);
-        Ok(!owners.any(|owner| owner == claim.owner || owner == OwnerId::GROUP))
-    }
-
-    fn may_be_member(&self, claim: &Claim) -> bool {
-        self.capabilities.sharing == Sharing::Full && may_be_member(claim)
-    }
-
-    fn can_share(&self) -> Result<(), StoreError> {
-        if self.capabilities.sharing == Sharing::Full {
-            return Ok(());
-        }
-        let why = "the functions in the database are too old for shared locks; run ensure_schema() or \
-            sql/schema.sql as the owner of the tables, and connect again";
-        Err(StoreError::new(StoreErrorKind::NotSupported, why))
     }
 
     /// Creates missing tables and functions, and sends no DDL if all exist.
@@ -274,18 +125,7 @@ impl DistributedLock for PostgresLock {
     }
 
     async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        let attempt = self.acquire(claim).await?;
-        let is_shared = match &attempt {
-            Attempt::Busy(Busy {
-                holder: Some(holder),
-                ..
-            }) => holder.owner == OwnerId::GROUP,
-            _ => false,
-        };
-        if !is_shared || !self.may_be_member(claim) {
-            return Ok(attempt);
-        }
-        Ok(SharedAttempt::from(self.enter(claim, Mode::Exclusive).await?).into())
+        Ok(self.acquire_in(claim, Mode::Exclusive).await?.into())
     }
 
     async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
@@ -298,7 +138,7 @@ impl DistributedLock for PostgresLock {
         mode: Mode,
     ) -> Result<SharedAttempt, StoreError> {
         self.can_share()?;
-        Ok(self.enter(claim, mode).await?.into())
+        self.acquire_in(claim, mode).await
     }
 
     async fn renew_shared(
@@ -314,10 +154,7 @@ impl DistributedLock for PostgresLock {
 
     async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
         self.can_share()?;
-        match self.groups.leave(claim).await? {
-            Release::NotHeld => self.release(claim).await,
-            left => Ok(left),
-        }
+        self.release_in(claim, Mode::READ).await
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
@@ -336,33 +173,7 @@ impl DistributedLock for PostgresLock {
     }
 
     async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        if self.waiters.was_withdrawn(claim.hold) && self.is_absent(claim).await? {
-            return Ok(Release::NotHeld);
-        }
-        let request = Request::new(Verb::Release, claim.clone());
-        let answer = self.task.request(request, Delay::None).await?;
-        if claim.queue
-            && matches!(
-                answer,
-                Answer::Release(Release::Withdrawn | Release::NotHeld)
-            )
-        {
-            self.waiters.note_withdrawn(claim.hold);
-        }
-        match answer {
-            Answer::Release(Release::NotHeld) if self.may_be_member(claim) => {
-                self.groups.leave(claim).await
-            }
-            Answer::Release(Release::Withdrawn) if self.capabilities.sharing == Sharing::Full => {
-                // The waiters behind it may now fit into a group.
-                if let Err(error) = self.notify_next(&claim.key).await {
-                    tracing::debug!(%error, "waiters were not notified; they poll");
-                }
-                Ok(Release::Withdrawn)
-            }
-            Answer::Release(release) => Ok(release),
-            other => Err(unexpected_reply(&other)),
-        }
+        self.release_in(claim, Mode::Exclusive).await
     }
 
     async fn wait(&self, claim: &Claim, _busy: &Busy) {
@@ -379,21 +190,11 @@ impl DistributedLock for PostgresLock {
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
-        let rows = self.task.view(View::Key(key.clone())).await?;
-        Ok(admin::infos(&rows)?.pop())
+        self.read_lock(key).await
     }
 
     async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
-        let limit = page.limit.clamp(1, 10_000);
-        let view = View::Prefix {
-            prefix: prefix.to_owned(),
-            after: page.cursor.unwrap_or_default(),
-            limit: limit + 1,
-        };
-        let mut locks = admin::infos(&self.task.view(view).await?)?;
-        let next = (locks.len() > limit).then(|| locks.truncate(limit));
-        let next = next.and_then(|()| locks.last().map(|last| last.key.as_str().to_owned()));
-        Ok(LockPage { locks, next })
+        self.read_page(prefix, page).await
     }
 
     async fn force_release(
@@ -401,14 +202,7 @@ impl DistributedLock for PostgresLock {
         key: &LockKey,
         token: Option<FencingToken>,
     ) -> Result<bool, StoreError> {
-        let force = |holder: Holder| async move {
-            let request = Request::new(Verb::Force(Some(holder.token)), claim_for(key, None)?);
-            match self.task.request(request, Delay::None).await? {
-                Answer::Release(release) => Ok(release != Release::NotHeld),
-                other => Err(unexpected_reply(&other)),
-            }
-        };
-        change_grant(token, || self.inspect(key), force).await
+        self.end_grant(key, token).await
     }
 
     async fn request_release(
@@ -417,19 +211,7 @@ impl DistributedLock for PostgresLock {
         token: Option<FencingToken>,
         reason: &str,
     ) -> Result<bool, StoreError> {
-        let claim = &claim_for(key, Some(reason))?;
-        let ask = |holder: Holder| async move {
-            if holder.owner == OwnerId::GROUP && self.capabilities.sharing == Sharing::Full {
-                return self.groups.request_release(key, holder.token, reason).await;
-            }
-            let request = Request::new(Verb::RequestRelease(Some(holder.token)), claim.clone());
-            match self.task.request(request, Delay::None).await? {
-                Answer::Requested => Ok(true),
-                Answer::Release(Release::NotHeld) => Ok(false),
-                other => Err(unexpected_reply(&other)),
-            }
-        };
-        change_grant(token, || self.inspect(key), ask).await
+        self.ask_holder(key, token, reason).await
     }
 
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
@@ -465,7 +247,7 @@ impl DistributedLock for PostgresLock {
                 while let Err(why) = self.task.view(view()).await
                     && why.is_transient()
                 {
-                    sleep(Duration::from_millis(fastrand::u64(100..500))).await;
+                    sleep(jitter(Duration::from_millis(500))).await;
                 }
             }
         };
@@ -479,23 +261,4 @@ impl DistributedLock for PostgresLock {
         self.task.close().await;
         Ok(())
     }
-}
-
-/// A claim for requests that only need its key and label.
-fn claim_for(key: &LockKey, label: Option<&str>) -> Result<Claim, StoreError> {
-    let asker = Asker::this_process(label).map_err(|why| StoreError::permanent(why.to_string()))?;
-    Ok(Claim {
-        key: key.clone(),
-        owner: OwnerId::random(),
-        hold: HoldId::random(),
-        ttl: Ttl::MAX,
-        queue: false,
-        asker: Arc::new(asker),
-    })
-}
-
-fn unexpected_reply(answer: &Answer) -> StoreError {
-    StoreError::permanent(format!(
-        "the server's answer does not fit the request: {answer:?}"
-    ))
 }

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use lock_core::{Asker, Claim, HoldId, LockKey, OwnerId, Ttl};
+use lock_core::LockKey;
 use sqlx::{AssertSqlSafe, Row};
 
 use crate::{
-    connection::{Session, metrics},
-    ops::request::{Request, Verb},
+    connection::{Session, metrics, request::Request},
     schema::Names,
 };
 
@@ -49,9 +48,10 @@ const SWEEP: &str = "
                 AND NOT EXISTS (SELECT FROM public.distlock_queue q WHERE q.process = p.id)
             FOR UPDATE SKIP LOCKED)
     )
-    SELECT (SELECT count(*) FROM swept), (SELECT count(*) FROM page), (SELECT max(key) FROM page),
+    SELECT (SELECT count(*) FROM swept) AS swept, (SELECT count(*) FROM page) AS seen,
+        (SELECT max(key) FROM page) AS last,
         ARRAY(SELECT l.key FROM public.distlock_lock l JOIN page USING (key)
-            WHERE l.waiters > 0 AND l.expires < clock_timestamp() - $2 * interval '1 s' LIMIT 100)";
+            WHERE l.waiters > 0 AND l.expires < clock_timestamp() - $2 * interval '1 s' LIMIT 100) AS stuck";
 
 impl Sweeper {
     pub(crate) fn new(interval: Duration, keep_idle: Duration) -> Self {
@@ -86,28 +86,20 @@ impl Sweeper {
         let Some(row) = rows.first() else {
             return Ok(Vec::new());
         };
-        let (swept, seen): (i64, i64) = (row.try_get(0)?, row.try_get(1)?);
+        let (swept, seen): (i64, i64) = (row.try_get("swept")?, row.try_get("seen")?);
         self.swept += swept as u64;
         metrics::swept(swept as u64);
-        self.after = if seen < STEP { None } else { row.try_get(2)? };
+        self.after = if seen < STEP {
+            None
+        } else {
+            row.try_get("last")?
+        };
         if self.after.is_none() && self.swept > 0 {
             tracing::info!(rows = self.swept, "swept locks that were idle");
             self.swept = 0;
         }
-        let stuck: Vec<String> = row.try_get(3)?;
-        Ok(stuck.iter().filter_map(|key| clean_up(key)).collect())
+        let stuck: Vec<String> = row.try_get("stuck")?;
+        let keys = stuck.into_iter().filter_map(|key| LockKey::new(key).ok());
+        Ok(keys.map(Request::Prune).collect())
     }
-}
-
-/// A release that ends no hold. It only makes the server remove dead waiters.
-fn clean_up(key: &str) -> Option<Request> {
-    let claim = Claim {
-        key: LockKey::new(key).ok()?,
-        owner: OwnerId::random(),
-        hold: HoldId::random(),
-        ttl: Ttl::MAX,
-        queue: false,
-        asker: Asker::this_process(None).ok()?.into(),
-    };
-    Some(Request::new(Verb::Release, claim))
 }

@@ -15,10 +15,9 @@ use redis::{Client, ConnectionInfo, io::tcp::TcpSettings};
 
 use crate::{
     RedisLock,
-    connection::server::Server,
+    connection::{sentinel::Sentinels, server::Server, uptime::Voter},
     error::store_error,
     settings,
-    topology::{sentinel::Sentinels, uptime::Voter},
     url::{self, Watched},
 };
 
@@ -276,9 +275,10 @@ impl RedisLockBuilder {
             });
         }
         let (server, nodes, options) = self.servers()?;
-        let opened = match nodes.is_empty() {
-            true => RedisLock::open(server, options).await,
-            false => RedisLock::open_cluster(nodes, options).await,
+        let opened = if nodes.is_empty() {
+            RedisLock::open(server, options).await
+        } else {
+            RedisLock::open_cluster(nodes, options).await
         };
         opened.map_err(not_connected)
     }

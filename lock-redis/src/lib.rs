@@ -34,6 +34,7 @@ mod connection;
 mod error;
 mod fence;
 mod health;
+mod node;
 mod ops;
 mod record;
 #[doc(hidden)]

@@ -316,7 +316,7 @@ pub(crate) fn info(key: &LockKey, reply: &Value) -> Result<Option<LockInfo>, Sto
     }
 }
 
-/// Reads a reply of PTTL: -1 for a key that somebody made permanent, -2 for none.
+/// Reads a reply of PTTL: -1 for a key without expiry, -2 for none.
 fn remaining_time(millis: i64) -> Duration {
     match millis {
         -1 => Ttl::MAX.as_duration(),

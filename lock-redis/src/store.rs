@@ -1,4 +1,4 @@
-//! The store [`RedisLock`]: a single server, or a cluster.
+//! The public API of [`RedisLock`]: picks the server for each operation.
 
 use std::{fmt, num::NonZeroU32, sync::Arc};
 
@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use lock_core::{
     Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
     LockInfo, LockKey, LockPage, Majority, Mode, OwnerId, Page, Release, Renewal, Result,
-    SharedAttempt, SharedRenewal, StoreError,
+    SharedAttempt, SharedRenewal, StoreError, backend::Modes,
 };
 use redis::Client;
 
@@ -15,7 +15,7 @@ use crate::{
     builder::{Options, RedisLockBuilder},
     connection::server::Server,
     error::Failure,
-    ops::exclusive::Node,
+    node::Node,
     record,
     topology::{
         cluster::{Cluster, Repeat},
@@ -126,32 +126,27 @@ impl RedisLock {
         Ok(Self(Deployment::Cluster(Box::new(cluster))))
     }
 
-    /// Calls a verb of the server that has a lock.
+    /// Runs an operation on the server that has a lock.
     async fn with_node<T, F>(
         &self,
         key: &LockKey,
         repeat: Repeat,
-        verb: impl Fn(Arc<Node>) -> F,
+        operation: impl Fn(Arc<Node>) -> F,
     ) -> Result<T, StoreError>
     where
         F: Future<Output = Result<T, Failure>>,
     {
         match &self.0 {
-            Deployment::Server(node) => Ok(verb(node.clone()).await?),
+            Deployment::Server(node) => Ok(operation(node.clone()).await?),
             // Boxed, so that the future of a request to a single server stays small.
-            Deployment::Cluster(cluster) => Box::pin(cluster.with_node(key, repeat, verb)).await,
+            Deployment::Cluster(cluster) => {
+                Box::pin(cluster.with_node(key, repeat, operation)).await
+            }
         }
     }
 
-    /// Releases a hold with `release`.
-    async fn release_with<F>(
-        &self,
-        claim: &Claim,
-        release: impl Fn(Arc<Node>) -> F,
-    ) -> Result<Release, StoreError>
-    where
-        F: Future<Output = Result<Release, Failure>>,
-    {
+    async fn release_in(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
+        let release = |node: Arc<Node>| async move { node.release_in(claim, mode).await };
         match &self.0 {
             Deployment::Server(node) => Ok(release(node.clone()).await?),
             Deployment::Cluster(cluster) => Box::pin(cluster.release(claim, release)).await,
@@ -176,8 +171,12 @@ impl DistributedLock for RedisLock {
     }
 
     async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        let attempt = |node: Arc<Node>| async move { node.try_acquire(claim).await };
-        self.with_node(&claim.key, Repeat::Always, attempt).await
+        let attempt =
+            |node: Arc<Node>| async move { node.acquire_in(claim, Mode::Exclusive).await };
+        Ok(self
+            .with_node(&claim.key, Repeat::Always, attempt)
+            .await?
+            .into())
     }
 
     async fn try_acquire_above(
@@ -197,8 +196,7 @@ impl DistributedLock for RedisLock {
     }
 
     async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        let release = |node: Arc<Node>| async move { node.release(claim).await };
-        self.release_with(claim, release).await
+        self.release_in(claim, Mode::Exclusive).await
     }
 
     async fn try_acquire_shared(
@@ -206,7 +204,7 @@ impl DistributedLock for RedisLock {
         claim: &Claim,
         mode: Mode,
     ) -> Result<SharedAttempt, StoreError> {
-        let attempt = |node: Arc<Node>| async move { node.try_acquire_shared(claim, mode).await };
+        let attempt = |node: Arc<Node>| async move { node.acquire_in(claim, mode).await };
         self.with_node(&claim.key, Repeat::Always, attempt).await
     }
 
@@ -227,8 +225,7 @@ impl DistributedLock for RedisLock {
     }
 
     async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        let release = |node: Arc<Node>| async move { node.release_shared(claim).await };
-        self.release_with(claim, release).await
+        self.release_in(claim, Mode::READ).await
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {

@@ -10,7 +10,7 @@ use lock_core::{StoreError, backend::Boxed};
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-use crate::{SqliteLock, settings, store};
+use crate::{SqliteLock, handle, settings};
 
 /// A builder for a [`SqliteLock`].
 ///
@@ -197,7 +197,7 @@ impl SqliteLockBuilder {
         {
             create_private(folder)?;
         }
-        store::open(path, self.settings).await
+        handle::open(path, self.settings).await
     }
 
     fn check(&self) -> Result<(), StoreError> {

@@ -23,7 +23,7 @@ use tokio::{
 
 use crate::{
     error::{explain, is_busy, too_busy},
-    ops::statements::PREPARE,
+    statements::PREPARE,
 };
 
 /// The file, as every connection opens it.
@@ -77,8 +77,8 @@ async fn prepare(connection: &mut SqliteConnection) -> Result<(), sqlx::Error> {
 
 /// A connection that is opened when it is first used, and again after it broke.
 ///
-/// sqlx runs every connection on a thread of its own: the statement of a dropped future is still
-/// executed, before all later ones.
+/// sqlx runs every connection on its own thread: the statement of a dropped future is still executed, before all
+/// later ones.
 ///
 /// No request depends on another caller being polled. One that finds the connection idle runs in its caller's
 /// future, which is fastest. One that has to wait runs in a task, and so does the rest of the request ahead.

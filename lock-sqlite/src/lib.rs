@@ -35,14 +35,17 @@ mod builder;
 mod connection;
 mod disk;
 mod error;
+mod handle;
 mod health;
 mod ops;
 mod record;
 mod schema;
 #[doc(hidden)]
 pub mod settings;
+mod statements;
 mod store;
+mod sweeper;
 mod wait;
 
 pub use builder::SqliteLockBuilder;
-pub use store::SqliteLock;
+pub use handle::SqliteLock;

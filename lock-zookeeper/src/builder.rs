@@ -335,7 +335,7 @@ mod tests {
         assert!(why.to_string().contains("zks://"), "{why}");
         let why = ZooKeeperLockBuilder::from_url("zks://a..b").unwrap_err();
         assert!(why.to_string().contains("certificate"), "{why}");
-        // Nobody listens there.
+        // No process listens there.
         let secure = builder("zks://127.0.0.1:1");
         let with_key = secure.clone().identity("hunter2", "hunter2").unwrap();
         assert!(!format!("{with_key:?}").contains("hunter2"));

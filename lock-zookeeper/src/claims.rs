@@ -216,9 +216,10 @@ impl Claims {
         match self.0.lock().get_mut(id) {
             Some(Entry::Exists(claim_node)) => {
                 change(claim_node);
-                let time = match claim_node.is_held {
-                    true => Duration::from_millis(claim_node.data.ttl),
-                    false => CLAIM_WINDOW,
+                let time = if claim_node.is_held {
+                    Duration::from_millis(claim_node.data.ttl)
+                } else {
+                    CLAIM_WINDOW
                 };
                 let before = std::mem::replace(&mut claim_node.ends, Instant::now() + time);
                 if claim_node.ends < before {
@@ -310,8 +311,8 @@ fn can_be_retried(why: Error) -> bool {
     )
 }
 
-/// Deletes the node of a claim when its time is over. A waiter stays in the queue as long as somebody else has the
-/// lock: its time counts from its turn.
+/// Deletes the node of a claim when its time is over. A waiter stays in the queue while the lock is held: its time
+/// counts from its turn.
 async fn end_in_time(claims: Weak<Claims>, id: String, shortened: Arc<Notify>) {
     let mut is_its_turn = false;
     while let Some(claims) = claims.upgrade() {

@@ -173,16 +173,17 @@ async fn access(session: &Client, root: &str, has_user: bool) -> Result<Finding,
     let is_open = |acl: &Acl| {
         *acl.auth_id() == AuthId::anyone() && changes.iter().any(|it| acl.permission().has(*it))
     };
-    Ok(match acls.iter().any(is_open) {
-        true => Finding::warning(
+    Ok(if acls.iter().any(is_open) {
+        Finding::warning(
             "access",
             format!("the ACL of {root} lets anyone change it"),
             "a client without a login can create and release these locks; restrict it with setAcl",
-        ),
-        false => Finding::ok(
+        )
+    } else {
+        Finding::ok(
             "access",
             format!("the ACL of {root} excludes anonymous changes"),
-        ),
+        )
     })
 }
 

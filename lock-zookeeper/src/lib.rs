@@ -26,6 +26,7 @@ mod builder;
 mod claims;
 mod connection;
 mod error;
+mod handle;
 mod health;
 mod ops;
 mod record;

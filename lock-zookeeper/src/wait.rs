@@ -8,15 +8,15 @@ use zookeeper_client::{Client, Error};
 
 use crate::{
     claims::{ClaimNode, Versions, WaitFor},
+    handle::StoreState,
     ops::snapshot::Queue,
     record::{claim_path, lock_path, node_id},
-    store::Shared,
 };
 
 /// From this position on, a waiter looks only at the node before it. Anything else means listing all nodes.
 const FAR_BACK: u32 = 32;
 
-impl Shared {
+impl StoreState {
     /// Returns when another attempt of a queued claim is worthwhile.
     pub(crate) async fn wait(&self, claim: &Claim) {
         let lock = lock_path(&self.root, &claim.key);

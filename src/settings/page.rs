@@ -166,9 +166,12 @@ fn roomy(mut config: LockConfig, key: &Key) -> LockConfig {
     if key.name == "renewal" {
         config.ttl = std::time::Duration::from_secs(366 * 24 * 60 * 60);
         // As long as the longest ttl, which is no renewal.
-        config.renewal = config.renewal.map(|every| match every == config.ttl {
-            true => every / 2,
-            false => every,
+        config.renewal = config.renewal.map(|every| {
+            if every == config.ttl {
+                every / 2
+            } else {
+                every
+            }
         });
     }
     config

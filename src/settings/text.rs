@@ -87,10 +87,11 @@ pub fn duration(text: &str) -> Result<std::time::Duration, String> {
     })?;
     // For humantime, `M` is a month. Nobody wants that, and such a lock would stay taken.
     let is_unit = |(at, _)| !text[at + 1..].starts_with(char::is_alphabetic);
-    match text.match_indices('M').any(is_unit) {
-        true => Err(format!(
+    if text.match_indices('M').any(is_unit) {
+        Err(format!(
             "{text:?} would be months; write minutes as `10m` and months as `10months`"
-        )),
-        false => Ok(read),
+        ))
+    } else {
+        Ok(read)
     }
 }

@@ -141,10 +141,7 @@ fn use_of(name: &str, url: &StoreUrl) -> Use {
         "redis" | "postgres" | "etcd" | "zookeeper" => store == Some(section),
         _ => return Use::No,
     };
-    match fits {
-        true => Use::Yes,
-        false => Use::Unfit,
-    }
+    if fits { Use::Yes } else { Use::Unfit }
 }
 
 /// Removes settings that are not used. An unknown key in a file stays, and is an error.

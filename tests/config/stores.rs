@@ -65,9 +65,10 @@ fn a_section_that_is_not_compiled_in_names_its_feature() {
     ] {
         let section = load("locks.toml", &format!("url = 'memory:'\n[{store}]"));
         let why = why(section);
-        let part = match is_there {
-            true => "another store".to_owned(),
-            false => format!("feature `{store}`"),
+        let part = if is_there {
+            "another store".to_owned()
+        } else {
+            format!("feature `{store}`")
         };
         assert!(why.contains(&part), "{why}");
     }

@@ -107,9 +107,10 @@ async fn metrics(State(shop): State<Arc<Shop>>) -> String {
 
 /// Keeps pages of other sites from buying in the name of a visitor.
 async fn refuse_cross_site(request: Request, next: Next) -> Response {
-    match request.method() == Method::POST && is_cross_site(request.headers()) {
-        true => (StatusCode::FORBIDDEN, "from another site\n").into_response(),
-        false => next.run(request).await,
+    if request.method() == Method::POST && is_cross_site(request.headers()) {
+        (StatusCode::FORBIDDEN, "from another site\n").into_response()
+    } else {
+        next.run(request).await
     }
 }
 

@@ -194,9 +194,10 @@ impl Worker {
             let Some((id, guard)) = self.enter(0, key, 0, reentrant.then_some(owner)).await else {
                 continue;
             };
-            let again = match reentrant {
-                true => self.enter(1, key, 0, Some(owner)).await,
-                false => None,
+            let again = if reentrant {
+                self.enter(1, key, 0, Some(owner)).await
+            } else {
+                None
             };
             let (mut held_until, refused) = self.work(&guard).await;
             if let Some((id, guard)) = again {

@@ -482,9 +482,10 @@ impl Site {
     }
 
     async fn disturb_network(&mut self, fault: &Planned) -> u64 {
-        let hit: Vec<&Proxy> = match fault.everywhere {
-            true => self.proxies.iter().flatten().collect(),
-            false => self.proxies[fault.client].iter().collect(),
+        let hit: Vec<&Proxy> = if fault.everywhere {
+            self.proxies.iter().flatten().collect()
+        } else {
+            self.proxies[fault.client].iter().collect()
         };
         // Clients that have just been cut off come back first.
         let begin = Instant::now();
@@ -565,9 +566,10 @@ impl Site {
             opened.expect("the other server opens");
             self.other = Some(other);
         }
-        let hit = match fault.everywhere {
-            true => &self.proxies[..],
-            false => &self.proxies[fault.client..=fault.client],
+        let hit = if fault.everywhere {
+            &self.proxies[..]
+        } else {
+            &self.proxies[fault.client..=fault.client]
         };
         // Of several members only the first: with all of them the cluster would have been replaced.
         let lead_to = |server: &Servers| {

@@ -200,9 +200,10 @@ pub async fn run(options: Options, program: &Path) -> Report {
     );
     let mut site = Site::start(&options, program, resource.address(), hosts).await;
     let mut report = Report::new(&options, site.server.version().await);
-    let mut kinds = match options.only.is_empty() {
-        true => Kind::of(options.store),
-        false => options.only.clone(),
+    let mut kinds = if options.only.is_empty() {
+        Kind::of(options.store)
+    } else {
+        options.only.clone()
     };
     if site.hosts.is_empty() {
         kinds.retain(|kind| !kind.is_about_packets());

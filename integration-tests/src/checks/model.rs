@@ -158,12 +158,13 @@ impl History {
             80..90 => {
                 let claim = self.forged(&claim);
                 // A batch may wait for company.
-                let renewed = match self.random.random_bool(0.1) {
-                    true => store
+                let renewed = if self.random.random_bool(0.1) {
+                    store
                         .renew_all(std::slice::from_ref(&claim))
                         .await
-                        .remove(0),
-                    false => store.renew(&claim).await,
+                        .remove(0)
+                } else {
+                    store.renew(&claim).await
                 };
                 let expected = self.memory.renew(&claim).await;
                 (expected.map(renewal), renewed.map(renewal))

@@ -118,9 +118,12 @@ fn history(window: &[&Hold]) -> History<Step> {
     moments.sort_by_key(|(at, is_end, ..)| (*at, *is_end));
     let actions = moments
         .into_iter()
-        .map(|(_, is_end, process, step)| match is_end {
-            false => (process, Action::Call(step)),
-            true => (process, Action::Response(step)),
+        .map(|(_, is_end, process, step)| {
+            if !is_end {
+                (process, Action::Call(step))
+            } else {
+                (process, Action::Response(step))
+            }
         })
         .collect();
     History::from_actions(actions)

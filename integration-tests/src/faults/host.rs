@@ -168,11 +168,10 @@ fn run(program: &str, arguments: &[&str]) -> io::Result<()> {
 
 fn output(command: &mut Command) -> io::Result<Vec<u8>> {
     let output = command.output()?;
-    match output.status.success() {
-        true => Ok(output.stdout),
-        false => {
-            let why = String::from_utf8_lossy(&output.stderr);
-            Err(io::Error::other(format!("{command:?}: {why}")))
-        }
+    if output.status.success() {
+        Ok(output.stdout)
+    } else {
+        let why = String::from_utf8_lossy(&output.stderr);
+        Err(io::Error::other(format!("{command:?}: {why}")))
     }
 }

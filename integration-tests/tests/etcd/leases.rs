@@ -223,9 +223,10 @@ async fn a_lost_release_ends_with_its_lease() {
     let client = hasty(&through(&proxy)).await;
     for stays_cut in [false, true] {
         let guard = client.lock("l").ttl(ms(3000)).acquire().await.unwrap();
-        match stays_cut {
-            true => proxy.faults().blackhole(true),
-            false => proxy.faults().hold_replies(true),
+        if stays_cut {
+            proxy.faults().blackhole(true)
+        } else {
+            proxy.faults().hold_replies(true)
         }
         let why = guard.release().await.unwrap_err();
         assert!(

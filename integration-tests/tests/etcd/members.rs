@@ -101,9 +101,10 @@ async fn locks_change_hands_without_any_one_member() {
             async move { two.lock("l").wait(ms(60_000)).acquire().await }
         });
         queued(&**one.store(), "l", 1).await;
-        match kills {
-            true => cluster.kill(member),
-            false => cluster.pause(member),
+        if kills {
+            cluster.kill(member)
+        } else {
+            cluster.pause(member)
         }
         let begin = Instant::now();
         eventually("it is released", async || {
@@ -119,9 +120,10 @@ async fn locks_change_hands_without_any_one_member() {
         .await;
         drop(next);
         free(&**one.store(), "l").await;
-        match kills {
-            true => cluster.restart(member),
-            false => cluster.resume(member),
+        if kills {
+            cluster.restart(member)
+        } else {
+            cluster.resume(member)
         }
         cluster.wait_until_ready();
     }

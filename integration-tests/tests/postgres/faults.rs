@@ -417,9 +417,12 @@ async fn a_closed_connection_fails_no_request() {
     let store = proxied(&place, &proxy, secs(5)).await;
     let client = LockClient::new(store.clone());
     for reset in [false, true] {
-        let cut = || match reset {
-            false => proxy.close_all(),
-            true => proxy.reset_all(),
+        let cut = || {
+            if !reset {
+                proxy.close_all()
+            } else {
+                proxy.reset_all()
+            }
         };
         let guard = client.acquire("k").await.unwrap();
         cut();

@@ -157,9 +157,10 @@ async fn refusals_keep_their_kinds() {
             store.inspect(&claim.key).await.unwrap();
             let before = proxy.faults().replaced();
             proxy.faults().replace_replies(format!("-{reply}\r\n"), 1);
-            let (kind, text) = match acquire {
-                true => kind_and_text(store.try_acquire(&again(&claim)).await),
-                false => kind_and_text(store.renew(&claim).await),
+            let (kind, text) = if acquire {
+                kind_and_text(store.try_acquire(&again(&claim)).await)
+            } else {
+                kind_and_text(store.renew(&claim).await)
             };
             assert_eq!(proxy.faults().replaced(), before + 1);
             assert_eq!(kind, expected, "{text}");
@@ -244,9 +245,10 @@ async fn foreign_values_are_left_alone() {
                 format!("k {part} {text}"),
                 format!("distlock:{{k {part} {text}}}:{part}"),
             );
-            match text {
-                true => server.command(&["SET", &name, "garbage"]),
-                false => server.command(&["RPUSH", &name, "garbage"]),
+            if text {
+                server.command(&["SET", &name, "garbage"])
+            } else {
+                server.command(&["RPUSH", &name, "garbage"])
             };
             let before = server.command(&["DUMP", &name]);
             let claim = queuing(&key);

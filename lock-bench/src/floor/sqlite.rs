@@ -79,9 +79,10 @@ fn folder(url: &str) -> Result<PathBuf> {
     let folder = folder.ok_or_else(|| {
         Error::Usage("name a file for the benchmark, such as `sqlite:///tmp/bench.db`".to_owned())
     })?;
-    Ok(match folder.as_os_str().is_empty() {
-        true => PathBuf::from("."),
-        false => folder.to_owned(),
+    Ok(if folder.as_os_str().is_empty() {
+        PathBuf::from(".")
+    } else {
+        folder.to_owned()
     })
 }
 

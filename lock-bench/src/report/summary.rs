@@ -106,9 +106,12 @@ impl Asked {
             .filter(|record| record.contender != FLOOR)
             .partition(|record| record.contender == "distlock");
         let ours = ours.first()?;
-        let than_ours = |record: &Record| match record.median == ours.median {
-            true => 1.0,
-            false => record.to_distlock.unwrap_or(record.median / ours.median),
+        let than_ours = |record: &Record| {
+            if record.median == ours.median {
+                1.0
+            } else {
+                record.to_distlock.unwrap_or(record.median / ours.median)
+            }
         };
         let by_value =
             |one: &&&Record, other: &&&Record| than_ours(one).total_cmp(&than_ours(other));

@@ -81,9 +81,10 @@ pub(super) async fn growth(participants: &mut Participants<'_>) -> Result<()> {
             locks,
             waiters: 0,
         };
-        let _alone = match locks > LIGHT {
-            true => Some(ALONE.lock().await),
-            false => None,
+        let _alone = if locks > LIGHT {
+            Some(ALONE.lock().await)
+        } else {
+            None
         };
         ours(participants, Scenario::Growth, size).await?;
     }

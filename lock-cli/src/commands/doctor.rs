@@ -111,7 +111,7 @@ fn severity(severity: Severity) -> &'static str {
     }
 }
 
-/// A random name, so that this never blocks anybody.
+/// A random name, so that the probe blocks no application.
 fn own_key() -> Result<LockKey, Error> {
     Ok(LockKey::new(format!(
         "distlock-doctor-{}",
@@ -119,7 +119,7 @@ fn own_key() -> Result<LockKey, Error> {
     ))?)
 }
 
-/// Why the store grants no locks at present; `None` if it does. It tries a lock that nobody else uses.
+/// Returns why the store currently grants no locks, if so. It tries an unused lock.
 pub(crate) async fn refusal(client: &LockClient) -> Option<String> {
     let taken = async { client.try_acquire(own_key()?).await?.release().await };
     let why = taken.await.err()?;

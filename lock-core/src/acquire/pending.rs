@@ -3,13 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    Claim, HoldId, Mode, Moment, SharedAttempt, StoreError, StoreErrorKind,
-    admission::Pass,
-    client::Inner,
-    watchdog::{Withdrawal, dispatch},
+    Claim, HoldId, Mode, Moment, SharedAttempt, StoreError, StoreErrorKind, admission::Pass,
+    client::Inner, store::dispatch, watchdog::Withdrawal,
 };
 
-/// A claim without a guard. Dropping it takes back what the store may have of it.
+/// A lock request without a guard. Dropping it cancels the request at the store.
 #[derive(Debug)]
 pub(crate) struct Pending<'a> {
     inner: &'a Arc<Inner>,
@@ -28,7 +26,7 @@ pub(crate) struct Pending<'a> {
 /// What the store has of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Nothing that this has to take back.
+    /// Nothing to cancel.
     Over,
     /// Unclear: an attempt was not answered.
     Unknown,
@@ -104,7 +102,7 @@ impl<'a> Pending<'a> {
         answer
     }
 
-    /// Takes the claim back in the background, and continues with a new one.
+    /// Cancels the request in the background, and continues with a new one.
     pub(crate) fn start_over(&mut self) {
         self.withdraw();
         self.settle();

@@ -9,7 +9,7 @@ use crate::{
     Result, SharedAttempt, StoreError, Ttl, Wait,
     acquire::pending::Pending,
     admission::{Call, Pass},
-    backend::{CLAIM_WINDOW, jitter, timeout},
+    backend::{CLAIM_WINDOW, backoff, jitter, timeout},
     client::{Inner, reentry::Entry, shutdown::Phase},
     metrics::Metrics,
     watchdog::held::{GrantInfo, LeaseStart, Terms},
@@ -21,6 +21,10 @@ const GRACE: Duration = Duration::from_millis(100);
 
 /// A shorter wait does not cut off the first attempt: on a slow link, it could never get a free lock.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
+
+/// The range of the pause after a failed attempt.
+const MIN_BACKOFF: Duration = Duration::from_millis(40);
+const MAX_BACKOFF: Duration = Duration::from_millis(1500);
 
 /// Why an attempt was not granted: the lock is busy, or the store has a transient failure.
 type Refusal = Result<Busy, StoreError>;
@@ -65,7 +69,15 @@ impl<'a> Acquisition<'a> {
             }
         });
         let acquired = acquired.instrument(acquiring.span()).await;
-        acquiring.finished(&acquired);
+        match &acquired {
+            Ok(guard) => acquiring.granted(
+                guard.owner(),
+                guard.token(),
+                guard.attempts(),
+                guard.waited(),
+            ),
+            Err(error) => acquiring.failed(error),
+        }
         acquired
     }
 
@@ -296,7 +308,9 @@ impl<'a> Acquisition<'a> {
                 // An idle connection may have died unnoticed, and is replaced only after a
                 // request on it has failed.
                 let once_more = self.wait == Wait::No && retry.failures == 1;
-                let pause = self.inner.sleep(backoff(retry.failures));
+                let pause = self
+                    .inner
+                    .sleep(backoff(retry.failures, MIN_BACKOFF, MAX_BACKOFF));
                 once_more || self.within_wait(pause).await
             }
         };
@@ -333,7 +347,7 @@ impl<'a> Acquisition<'a> {
             key: self.key.clone(),
             owner,
             hold: match self.owner {
-                // This owner has only one hold, so one random id is enough for both.
+                // See `Claim::is_only_hold`.
                 None => HoldId::from_u128(owner.as_u128()),
                 Some(_) => HoldId::from_u128(self.inner.random_ids.next()),
             },
@@ -519,12 +533,6 @@ fn safety_retry(busy: &Busy) -> Duration {
     pause + jitter(Duration::from_millis(5) + pause / 5)
 }
 
-/// The pause after a failed attempt: 25 ms to 2 s, doubling, with full jitter.
-fn backoff(failures: u32) -> Duration {
-    let step = Duration::from_millis(25) * 2_u32.saturating_pow(failures.min(8));
-    jitter(step.min(Duration::from_secs(2)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -562,13 +570,6 @@ mod tests {
             let pause = pause * MS;
             let longest = pause + 5 * MS + pause / 5;
             assert_between(pause + MS / 2, longest, || safety_retry(&busy));
-        }
-    }
-
-    #[test]
-    fn pauses_after_failures_double_up_to_two_seconds() {
-        for (failures, most) in [(1, 50), (2, 100), (6, 1600), (7, 2000), (40, 2000)] {
-            assert_between(most * MS / 10, most * MS, || backoff(failures));
         }
     }
 }

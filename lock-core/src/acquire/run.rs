@@ -111,7 +111,7 @@ pub(crate) fn conclude<T>(done: T, released: Result<()>) -> Result<T, RunError<T
     }
 }
 
-/// Runs `work` and the release in a task of their own.
+/// Runs `work` and the release in a separate task.
 pub(crate) async fn spawned<G: Guards, F>(
     acquired: Result<G>,
     work: impl FnOnce(Arc<G>) -> F + Send + 'static,

@@ -27,7 +27,7 @@ pub(super) const TICK: Duration = Duration::from_millis(10);
 /// Shorter waits would end before they could be paced.
 const UNPACED_WAIT: Duration = Duration::from_millis(20);
 
-/// So many waiters that give up, each within [`OVERLOAD_FOR`] of the last, mean overload.
+/// The number of waiters that must give up, each within [`OVERLOAD_FOR`] of the last, to indicate overload.
 const OVERLOAD_FROM: u32 = 4;
 const OVERLOAD_FOR: Duration = Duration::from_secs(1);
 

@@ -18,27 +18,27 @@ use tokio::{runtime::Handle, sync::oneshot, task::yield_now};
 use super::timeout;
 use crate::StoreError;
 
-/// With so many commands in flight, the next batch has to wait.
+/// The number of commands in flight at which the next batch waits.
 const MAX_IN_FLIGHT: usize = 2;
 /// How long a request that may wait does so while nothing is in flight.
 const MAX_DELAY: Duration = Duration::from_millis(1);
-/// After how long a request that was sent alone stops counting as in flight. Its caller may have stopped
-/// polling it, which must not block the queue.
+/// The time after which an unbatched request stops counting as in flight. Its caller may have stopped polling it,
+/// which must not block the queue.
 const STALE_AFTER: Duration = Duration::from_millis(100);
 
 /// How a store sends batches.
 pub trait Transport: Send + Sync + Sized + 'static {
     /// A request that can be part of a batch.
     type Request: Clone + Send;
-    /// The answer to one request, the same whether it was sent alone or in a batch.
+    /// The reply to one request, whether batched or not.
     type Answer: Send;
     /// Why there is no answer.
     type Error: From<StoreError> + Send;
 
-    /// When so many requests are in flight, or were in the last batch, further ones are queued.
+    /// The number of requests in flight, or in the last batch, at which further ones are queued.
     const BATCH_FROM: usize;
 
-    /// Whether a request may be queued behind the others; otherwise it is sent alone.
+    /// Whether a request may be queued for a batch.
     fn may_queue(&self, request: &Self::Request, queue: &VecDeque<QueuedRequest<Self>>) -> bool;
 
     /// Whether a request may be delayed for a moment, so that others join its batch.
@@ -46,7 +46,7 @@ pub trait Transport: Send + Sync + Sized + 'static {
         false
     }
 
-    /// Takes the next batch from the queue. So many requests are `in_flight`.
+    /// Takes the next batch from the queue, given the number of requests `in_flight`.
     fn take_batch(
         &self,
         queue: &mut VecDeque<QueuedRequest<Self>>,
@@ -84,8 +84,8 @@ impl<T: Transport> QueuedRequest<T> {
         let _ = self.outcome.send(Outcome::Answered(answer));
     }
 
-    /// Lets the caller send the request alone: the batch could not decide it. With `repeated`, it may have
-    /// been applied all the same.
+    /// Tells the caller to send the request unbatched, because the batch could not decide it. With `repeated`, it
+    /// may have been applied anyway.
     pub fn send_alone(self, repeated: bool) {
         let _ = self.outcome.send(Outcome::SendAlone { repeated });
     }
@@ -103,7 +103,7 @@ struct State<T: Transport> {
     in_flight: usize,
     /// How many requests they contain.
     requests: usize,
-    /// How many of these commands are requests that were sent alone, and when the last one was.
+    /// How many of these commands are unbatched requests, and when the last one was sent.
     alone: (usize, Instant),
     /// How often those were written off as stale.
     epoch: u64,
@@ -113,7 +113,7 @@ struct State<T: Transport> {
 }
 
 impl<T: Transport> State<T> {
-    /// Stops counting the requests that were sent alone, if all of them are stale.
+    /// Stops counting the unbatched requests if all of them are stale.
     fn write_off_stale(&mut self) {
         let (count, last) = self.alone;
         if count > 0 && last.elapsed() >= STALE_AFTER {
@@ -187,8 +187,8 @@ impl<T: Transport> Batcher<T> {
         Ok(answer)
     }
 
-    /// Lets the caller send a request alone, usually counted as in flight; or queues it, and returns where
-    /// its outcome will arrive.
+    /// Lets the caller send a request unbatched, usually counted as in flight; or queues it, and returns the
+    /// receiver for its outcome.
     fn start_or_queue(
         self: &Arc<Self>,
         request: &T::Request,
@@ -252,7 +252,7 @@ impl<T: Transport> Batcher<T> {
             return;
         }
         let Ok(runtime) = Handle::try_current() else {
-            // Without a runtime here, the callers see the closed channel and send alone.
+            // Without a runtime here, the callers see the closed channel and send unbatched.
             return state.queue.clear();
         };
         state.in_flight += 1;
@@ -275,7 +275,7 @@ impl<T: Transport> Batcher<T> {
 /// Counts a command as in flight until it is dropped.
 struct InFlight<T: Transport> {
     batcher: Arc<Batcher<T>>,
-    /// The epoch, for a request that is sent alone.
+    /// The epoch, for an unbatched request.
     alone_in: Option<u64>,
     /// How many requests the command contains; `None` until it is sent.
     requests: Option<usize>,
@@ -311,7 +311,7 @@ impl<T: Transport> Drop for InFlight<T> {
                 state.requests -= requests;
                 self.batcher.flush(state, false);
             }
-            // Its runtime has ended before it was sent. The callers see the closed channel and send alone.
+            // Its runtime has ended before it was sent. The callers see the closed channel and send unbatched.
             None => state.queue.clear(),
         }
     }
@@ -395,7 +395,7 @@ mod tests {
         }))
     }
 
-    /// Sends a number. Alone, it is in flight for a millisecond.
+    /// Sends a number. Unbatched, it is in flight for a millisecond.
     async fn double(batcher: &Arc<Batcher<Doubles>>, number: u32) -> Result<(u32, bool), String> {
         let alone = async || {
             sleep(Duration::from_millis(1)).await;
@@ -412,7 +412,7 @@ mod tests {
             assert_eq!(double(&batcher, number).await, Ok((number * 2, false)));
         }
         assert!(batcher.batches.lock().is_empty());
-        // Two are sent alone, five are queued, and the last one may not be.
+        // Two are sent unbatched, five are queued, and the last one may not be.
         let answers = join_all((0..8).map(|number| double(&batcher, number))).await;
         let doubles = (0..8).map(|number| Ok((number * 2, false)));
         assert_eq!(answers, doubles.collect::<Vec<_>>());

@@ -1,5 +1,5 @@
-//! The holders of a lock: one owner alone, or several together. Plain state for stores that decide in this
-//! process; callers pass the time.
+//! The holders of a lock: one exclusive owner, or a group. Plain state for stores that decide in this process;
+//! callers pass the time.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -242,8 +242,8 @@ impl Group {
         ends.max().unwrap_or_default()
     }
 
-    /// How long it keeps out a claim in this mode if nobody renews. The end of one lease may make room for
-    /// another member, but an exclusive claim needs the end of all.
+    /// How long the group blocks a request in this mode without renewals. One expired lease may make room for
+    /// another member, but an exclusive request needs all to expire.
     pub fn remaining(&self, mode: Mode, now: Moment) -> Duration {
         let first = self.members.iter().map(GroupMember::next_expiry).min();
         match first {
@@ -404,4 +404,17 @@ pub fn shared_asker(first: &Asker) -> Arc<Asker> {
     let label = Some("shared".to_owned());
     let asker = Asker::new(label, first.host().to_owned(), first.pid());
     Arc::new(asker.unwrap_or_else(|_| unreachable!("both names are valid")))
+}
+
+/// Describes an exclusive holder as the only member of a group.
+pub fn sole_member(holder: Holder) -> Member {
+    let mut member = Member::new(
+        holder.owner,
+        holder.asker,
+        Mode::Exclusive,
+        holder.held_for,
+        holder.remaining,
+    );
+    member.holds = holder.holds;
+    member
 }

@@ -5,6 +5,7 @@ mod batcher;
 mod grant;
 mod group;
 mod key_batcher;
+mod modes;
 mod rows;
 mod setting;
 mod state;
@@ -13,11 +14,12 @@ mod time;
 
 pub use batcher::{Batcher, QueuedRequest, Transport};
 pub use grant::change_grant;
-pub use group::{Group, GroupMember, fits, larger, next, shared_asker};
+pub use group::{Group, GroupMember, fits, larger, next, shared_asker, sole_member};
 pub use key_batcher::KeyBatcher;
+pub use modes::{Modes, may_be_upgrade};
 pub use rows::{FRONT, Focus, RowEngine, Rows, Update, Written};
 pub use setting::Setting;
-pub use state::{Change, GroupRecord, LockState, Outcome, Permits, Queued, may_be_member, permits};
+pub use state::{Change, GroupRecord, LockState, Outcome, Permits, Queued, permits};
 pub use text::{end_of_prefix, version_numbers};
 pub use time::{backoff, jitter, timeout};
 

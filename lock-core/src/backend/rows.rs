@@ -8,7 +8,7 @@ use std::{
 
 use async_trait::async_trait;
 
-use super::{Change, Group, KeyBatcher, LockState, Outcome, jitter, may_be_member};
+use super::{Change, Group, KeyBatcher, LockState, Outcome, jitter};
 use crate::{
     Claim, FencingToken, HoldId, LockKey, Mode, OwnerId, Release, SharedRenewal, StoreError, Ttl,
 };
@@ -145,7 +145,7 @@ impl<R: Rows> RowEngine<R> {
 impl Focus {
     /// The waiters that matter for attempts of these claims.
     pub fn on<'a>(claims: impl Iterator<Item = &'a Claim> + Clone) -> Self {
-        let reentrant = claims.clone().filter(|claim| may_be_member(claim));
+        let reentrant = claims.clone().filter(|claim| !claim.is_only_hold());
         Self {
             holds: claims.map(|claim| claim.hold).collect(),
             owners: reentrant.map(|claim| claim.owner).collect(),
@@ -160,7 +160,7 @@ fn entering(change: &Change) -> Option<&Claim> {
     }
 }
 
-/// Whether a change applies to whoever holds the lock, and not to one hold.
+/// Whether a change applies to the current holder instead of a specific hold.
 fn is_override(change: &Change) -> bool {
     matches!(change, Change::Remove(_) | Change::RequestRelease(..))
 }

@@ -149,11 +149,6 @@ pub fn permits(mode: Mode) -> Permits {
     }
 }
 
-/// Whether the owner of a claim may have another hold. An owner with a single hold has the same id as the hold.
-pub fn may_be_member(claim: &Claim) -> bool {
-    claim.owner.as_u128() != claim.hold.as_u128()
-}
-
 impl GroupRecord {
     /// The record of a group; `None` when the lock is held exclusively.
     pub fn of(group: &Group) -> Option<Self> {

@@ -17,7 +17,7 @@ use super::{PATIENCE, Subject};
 use crate::{
     Asker, Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Grant, GroupInfo,
     HoldId, LockClient, LockInfo, LockKey, Membership, Mode, OwnerId, Release, Renewal,
-    SharedRenewal, StoreError, Ttl, watchdog::dispatch,
+    SharedRenewal, StoreError, Ttl, store::dispatch,
 };
 
 /// Longer than any behaviour takes, so that nothing expires by accident.
@@ -38,7 +38,7 @@ pub(super) fn ttl(length: Duration) -> Ttl {
     Ttl::new(length).expect("a valid ttl")
 }
 
-/// A client with a handle of its own and the default options.
+/// A client with its own handle and the default options.
 pub(super) async fn client(subject: &dyn Subject) -> LockClient {
     LockClient::new(subject.open().await)
 }
@@ -52,7 +52,7 @@ pub(super) struct Actor {
 }
 
 impl Actor {
-    /// A new owner with a handle of its own, which asks for a long lease and does not queue.
+    /// A new owner with its own handle, which asks for a long lease and does not queue.
     pub(super) async fn open(subject: &dyn Subject, key: &LockKey, name: &'static str) -> Self {
         Self::on(&subject.open().await, key, name)
     }
@@ -265,13 +265,13 @@ impl Actor {
         }
     }
 
-    /// The lock as everybody sees it; `None` if it is not in use.
+    /// The result of inspecting the lock; `None` if it is not in use.
     pub(super) async fn looks(&self) -> Option<LockInfo> {
         let info = self.store.inspect(&self.claim.key).await;
         info.unwrap_or_else(|error| panic!("{}: cannot inspect: {error}", self.name))
     }
 
-    /// The lock as everybody sees it, which must be in use.
+    /// The result of inspecting the lock, which must be in use.
     pub(super) async fn sees(&self) -> LockInfo {
         let info = self.looks().await;
         info.unwrap_or_else(|| panic!("{} should see a lock in use", self.name))

@@ -1,8 +1,7 @@
 //! The test suite that every store must pass.
 //!
-//! Each behaviour is one public async function, named after what it checks; its documentation
-//! names the clause of the contract. A store runs all of them with one line in a test file of its
-//! own:
+//! Each behaviour is one public async function, named after what it checks; its documentation names the clause of
+//! the contract. A store runs all of them with one line in a separate test file:
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -28,12 +27,11 @@
 //! # fn main() {}
 //! ```
 //!
-//! The macro makes a module `conformance` with one `#[test]` for each behaviour, every one on a
-//! runtime of its own with two worker threads. All of them may run at the same time on one
-//! server: their keys end in random digits. They mostly wait for leases to end, so
-//! `cargo test -- --test-threads 16` is much faster than one after another. No test depends on the
-//! speed of the machine: what must never happen is asserted exactly, what must happen in the end may
-//! take up to [`PATIENCE`], and all times derive from the ttl that the store granted.
+//! The macro makes a module `conformance` with one `#[test]` for each behaviour, every one on its own runtime with
+//! two worker threads. All of them may run at the same time on one server: their keys end in random digits. They
+//! mostly wait for leases to end, so `cargo test -- --test-threads 16` is much faster than one after another. No
+//! test depends on the speed of the machine: what must never happen is asserted exactly, what must happen in the
+//! end may take up to [`PATIENCE`], and all times derive from the ttl that the store granted.
 //!
 //! # The clauses
 //!
@@ -45,7 +43,7 @@
 //! | 5 | the store's clock ends a lease | [`lease`] |
 //! | 6 | the client's monotonic clock ends trust | [`guard`] |
 //! | 7 | only owner and hold | [`ownership`] |
-//! | 8, 9, 11 | first come, first served; notifications are hints; no connection per waiter | [`queue`], [`client`] |
+//! | 8, 9, 11 | FIFO order; notifications are hints; no connection per waiter | [`queue`], [`client`] |
 //! | 8, 11, 12 | overload and large groups | [`overload`] |
 //! | 10 | names are exact | [`names`] |
 //! | 12 | drop anything, any time | [`cancel`], [`guard`] |
@@ -340,8 +338,7 @@ pub type Behaviour = (
 /// All behaviours, in the order of the clauses.
 pub const ALL: &[Behaviour] = crate::__with_behaviours!(__behaviours);
 
-/// Runs one behaviour to its end on a runtime of its own; a test that calls a behaviour itself
-/// may use it.
+/// Runs one behavior to completion on a new runtime, for tests that call a behavior directly.
 pub fn run(behaviour: impl Future<Output = ()>) {
     const LIMIT: Duration = Duration::from_secs(600);
     let runtime = tokio::runtime::Builder::new_multi_thread()

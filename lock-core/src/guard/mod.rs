@@ -2,6 +2,7 @@
 
 pub(crate) mod fence;
 pub(crate) mod handoff;
+pub(crate) mod upgrade;
 
 use std::{
     fmt,
@@ -12,7 +13,7 @@ use std::{
 
 use crate::{
     Error, FencingToken, Handoff, LockKey, LostReason, Mode, Moment, OwnerId, Release, Result,
-    RunError, StoreError, Wait,
+    RunError, StoreError, Ticket, Wait,
     acquire::run::{Guards, supervise},
     client::Inner,
     types::ttl,
@@ -577,5 +578,19 @@ impl Drop for Leaving {
             Some(until) => withdrawal.not_before(until),
             None => withdrawal,
         });
+    }
+}
+
+impl LockGuard {
+    /// Returns the ticket to send with every write, so that the resource can reject stale ones.
+    ///
+    /// See [`FenceGate`](crate::FenceGate) for an example.
+    pub fn ticket(&self) -> Ticket {
+        let grant_info = self.held().grant_info();
+        Ticket {
+            key: self.key().clone(),
+            token: grant_info.token,
+            owner: grant_info.founder,
+        }
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     Busy, Claim, FencingToken, HoldId, Holder, LockKey, Membership, Mode, SharedAttempt,
     StoreError,
     backend::{CLAIM_WINDOW, backoff, timeout},
-    watchdog::dispatch,
+    store::dispatch,
 };
 
 /// How long the store that keeps the queue may take before the next one is asked.

@@ -9,6 +9,12 @@ pub(super) struct Answers<T> {
     majority: usize,
 }
 
+/// Whether a store, or a majority of them, still has a hold.
+pub(super) enum Verdict<R> {
+    Held(R),
+    Gone { taken_over: bool },
+}
+
 impl<T> Answers<T> {
     pub(super) fn new(by_store: Vec<Result<T, StoreError>>) -> Self {
         let majority = by_store.len() / 2 + 1;
@@ -27,29 +33,29 @@ impl<T> Answers<T> {
         Ok(self)
     }
 
-    /// The answers about a hold that a majority of the stores still has. If so many have lost it that there is
-    /// no majority, the inner error says whether another owner has the lock. `read` tells the two apart.
+    /// Counts the stores that still have a hold; `read` gives each store's verdict.
     pub(super) fn held<R>(
         self,
-        read: impl Fn(&T) -> Result<R, bool>,
-    ) -> Result<Result<Vec<R>, bool>, StoreError> {
+        read: impl Fn(&T) -> Verdict<R>,
+    ) -> Result<Verdict<Vec<R>>, StoreError> {
         let (mut held, mut gone) = (Vec::new(), Vec::new());
-        for answer in self.given().map(read) {
-            match answer {
-                Ok(its) => held.push(its),
-                Err(taken_over) => gone.push(taken_over),
+        for verdict in self.given().map(read) {
+            match verdict {
+                Verdict::Held(renewal) => held.push(renewal),
+                Verdict::Gone { taken_over } => gone.push(taken_over),
             }
         }
         if held.len() >= self.majority {
-            Ok(Ok(held))
+            Ok(Verdict::Held(held))
         } else if self.leaves_no_majority(gone.len()) {
-            Ok(Err(gone.contains(&true)))
+            let taken_over = gone.contains(&true);
+            Ok(Verdict::Gone { taken_over })
         } else {
             Err(self.failure())
         }
     }
 
-    /// Whether the rest is less than a majority without so many stores.
+    /// Whether fewer than a majority remain without `count` stores.
     pub(super) fn leaves_no_majority(&self, count: usize) -> bool {
         self.by_store.len() - count < self.majority
     }

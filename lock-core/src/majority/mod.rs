@@ -88,9 +88,8 @@ impl Majority {
         for (index, own) in all.into_iter().enumerate() {
             capabilities.min_ttl = capabilities.min_ttl.max(own.min_ttl);
             capabilities.max_ttl = capabilities.max_ttl.min(own.max_ttl);
-            let warnings = own.warnings.into_iter();
-            let warnings = warnings.map(|warning| format!("store {}: {warning}", index + 1));
-            capabilities.warnings.extend(warnings);
+            let findings = own.findings().into_iter();
+            capabilities.warn(findings.map(|finding| finding.of_store(index)));
         }
         Ok(Self {
             voters,

@@ -10,7 +10,7 @@ use super::{
     answers::Answers,
     voters::{STRAGGLER_TIMEOUT, Voter},
 };
-use crate::{Claim, Mode, Release, StoreError, backend::backoff, watchdog::dispatch};
+use crate::{Claim, Mode, Release, StoreError, backend::backoff, store::dispatch};
 
 impl Majority {
     /// Releases a hold, or cancels a request, that has asked for this mode.

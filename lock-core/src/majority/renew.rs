@@ -4,12 +4,12 @@ use std::slice;
 
 use super::{
     Majority,
-    answers::{Answers, agreed, no_answer},
+    answers::{Answers, Verdict, agreed, no_answer},
     voters::Voters,
 };
 use crate::{
     Claim, DistributedLock, FencingToken, Mode, OwnerId, Renewal, SharedRenewal, StoreError,
-    watchdog::dispatch,
+    store::dispatch,
 };
 
 impl Majority {
@@ -19,20 +19,20 @@ impl Majority {
     ) -> Vec<Result<Renewal, StoreError>> {
         let renewals = self.renew_each(claims.len(), |store| store.renew_all(claims));
         let read = |answer: &Renewal| match answer.clone() {
-            Renewal::Renewed { ttl, revocation } => Ok((ttl, revocation)),
-            Renewal::Gone { taken_over } => Err(taken_over),
+            Renewal::Renewed { ttl, revocation } => Verdict::Held((ttl, revocation)),
+            Renewal::Gone { taken_over } => Verdict::Gone { taken_over },
         };
         let renewals = renewals.await.into_iter().zip(claims);
         let results = renewals.map(|(answers, claim)| {
             Ok(match self.held(claim, Mode::Exclusive, answers, read)? {
-                Ok(renewed) => {
+                Verdict::Held(renewed) => {
                     let ttl = renewed.iter().map(|(ttl, _)| *ttl).min();
                     Renewal::Renewed {
                         ttl: ttl.unwrap_or(self.capabilities.min_ttl),
                         revocation: renewed.into_iter().find_map(|(_, request)| request),
                     }
                 }
-                Err(taken_over) => Renewal::Gone { taken_over },
+                Verdict::Gone { taken_over } => Renewal::Gone { taken_over },
             })
         });
         results.collect()
@@ -44,19 +44,19 @@ impl Majority {
     ) -> Vec<Result<SharedRenewal, StoreError>> {
         let renewals = self.renew_each(claims.len(), |store| store.renew_shared(claims));
         let read = |answer: &SharedRenewal| match answer.clone() {
-            SharedRenewal::Renewed(membership) => Ok(membership),
-            SharedRenewal::Gone { taken_over } => Err(taken_over),
+            SharedRenewal::Renewed(membership) => Verdict::Held(membership),
+            SharedRenewal::Gone { taken_over } => Verdict::Gone { taken_over },
         };
         let renewals = renewals.await.into_iter().zip(claims);
         let results = renewals.map(|(answers, (claim, mode))| {
             Ok(match self.held(claim, *mode, answers, read)? {
-                Ok(renewed) => {
+                Verdict::Held(renewed) => {
                     // A store that missed the grant may have the group with a larger token.
                     let oldest = renewed.iter().min_by_key(|membership| membership.token);
                     let agreed = agreed(&renewed, self.voters.majority()).or(oldest.cloned());
                     SharedRenewal::Renewed(agreed.ok_or_else(no_answer)?)
                 }
-                Err(taken_over) => SharedRenewal::Gone { taken_over },
+                Verdict::Gone { taken_over } => SharedRenewal::Gone { taken_over },
             })
         });
         results.collect()
@@ -98,18 +98,20 @@ impl Majority {
         claim: &Claim,
         mode: Mode,
         answers: Answers<T>,
-        read: impl Fn(&T) -> Result<R, bool>,
-    ) -> Result<Result<Vec<R>, bool>, StoreError> {
+        read: impl Fn(&T) -> Verdict<R>,
+    ) -> Result<Verdict<Vec<R>>, StoreError> {
         let (mut witness, mut missing) = (None, Vec::new());
         for (index, answer) in answers.by_store.iter().enumerate() {
             match answer.as_ref().map(&read) {
-                Ok(Ok(_)) => witness = witness.or(Some(index)),
-                Ok(Err(_)) => missing.push(index),
+                Ok(Verdict::Held(_)) => witness = witness.or(Some(index)),
+                Ok(Verdict::Gone { .. }) => missing.push(index),
                 Err(_) => {}
             }
         }
         let held = answers.held(read)?;
-        if let Some(witness) = witness.filter(|_| held.is_ok() && !missing.is_empty()) {
+        if let Some(witness) =
+            witness.filter(|_| matches!(held, Verdict::Held(_)) && !missing.is_empty())
+        {
             let (voters, claim) = (self.voters.clone(), claim.clone());
             tokio::spawn(restore(voters, claim, mode, witness, missing));
         }

@@ -186,10 +186,7 @@ impl Majority {
                 let meaning = "it has no vote until it answers";
                 vec![Finding::warning("server", error.to_string(), meaning)]
             });
-            findings.extend(own.into_iter().map(|mut finding| {
-                finding.what = format!("store {}: {}", index + 1, finding.what);
-                finding
-            }));
+            findings.extend(own.into_iter().map(|finding| finding.of_store(index)));
         }
         Ok(findings)
     }

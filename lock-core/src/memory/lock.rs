@@ -6,12 +6,12 @@ use tokio::sync::Notify;
 
 use super::queue::{Queue, Queued};
 use crate::{
-    Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey, Membership, Mode,
-    Moment, OwnerId, Release, Ttl,
+    Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey, Mode, Moment,
+    OwnerId, Release, SharedAttempt, SharedRenewal, Ttl,
     backend::{CLAIM_WINDOW, Group, fits, next},
 };
 
-/// A lock that somebody holds or waits for, or that has a limit.
+/// A lock with a holder, a waiter or a limit.
 #[derive(Debug, Default)]
 pub(super) struct Lock {
     /// Never without members.
@@ -25,7 +25,7 @@ pub(super) struct Lock {
 
 impl Lock {
     /// Ends what has run out by `now`.
-    pub(super) fn tidy(&mut self, now: Moment) {
+    pub(super) fn remove_expired(&mut self, now: Moment) {
         if let Some(group) = &mut self.group {
             let last = group.expires();
             if group.expire(now) {
@@ -105,12 +105,12 @@ impl Lock {
         ttl: Ttl,
         token: FencingToken,
         now: Moment,
-    ) -> Result<Membership, Busy> {
+    ) -> SharedAttempt {
         if !self.admits((claim.owner, claim.hold, mode)) {
             if claim.queue {
                 self.queue.join(claim, mode, now);
             }
-            return Err(self.busy(claim, mode, now));
+            return SharedAttempt::Busy(self.busy(claim, mode, now));
         }
         let was_queued = self.queue.remove(claim).is_some();
         let group = self
@@ -127,24 +127,31 @@ impl Lock {
                 queued.turn.notify_one();
             }
         }
-        Ok(membership)
+        SharedAttempt::Admitted(membership)
     }
 
-    /// Extends the lease of a live hold. The error says whether another owner has the lock.
+    /// Extends the lease of a live hold.
     pub(super) fn renew(
         &mut self,
         claim: &Claim,
         mode: Mode,
         ttl: Ttl,
         now: Moment,
-    ) -> Result<Membership, bool> {
-        let group = self.group.as_mut().ok_or(false)?;
-        let had = group.mode_of(claim.owner).ok_or(true)?;
-        let membership = group.renew(claim, mode, ttl, now).ok_or(false)?;
+    ) -> SharedRenewal {
+        let gone = |taken_over| SharedRenewal::Gone { taken_over };
+        let Some(group) = &mut self.group else {
+            return gone(false);
+        };
+        let Some(had) = group.mode_of(claim.owner) else {
+            return gone(true);
+        };
+        let Some(membership) = group.renew(claim, mode, ttl, now) else {
+            return gone(false);
+        };
         if group.mode_of(claim.owner) != Some(had) {
             self.notify_next();
         }
-        Ok(membership)
+        SharedRenewal::Renewed(membership)
     }
 
     pub(super) fn release(&mut self, claim: &Claim, now: Moment) -> Release {

@@ -19,8 +19,8 @@ use lock::Lock;
 
 use crate::{
     Attempt, Busy, Capabilities, Claim, Clock, DistributedLock, Durability, FencingToken, Finding,
-    GroupInfo, LockInfo, LockKey, LockPage, Membership, Mode, Moment, OwnerId, Page, Release,
-    Renewal, SharedAttempt, SharedRenewal, Sharing, StoreError, SystemClock, TokenSource,
+    GroupInfo, LockInfo, LockKey, LockPage, Mode, Moment, OwnerId, Page, Release, Renewal,
+    SharedAttempt, SharedRenewal, Sharing, StoreError, SystemClock, TokenSource,
 };
 
 /// An in-memory store, for tests and single-process programs.
@@ -152,23 +152,23 @@ impl MemoryLock {
             None => state.next_token(now),
         };
         let lock = state.locks.entry(claim.key.clone()).or_default();
-        lock.tidy(now);
+        lock.remove_expired(now);
         if let Some(given) = given {
             lock.raise(claim.hold, given);
         }
-        Ok(lock.attempt(claim, mode, ttl, token, now).into())
+        Ok(lock.attempt(claim, mode, ttl, token, now))
     }
 
     /// The error says whether another owner has the lock.
-    fn renewal(&self, claim: &Claim, mode: Mode) -> Result<Result<Membership, bool>, StoreError> {
+    fn renewal(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, StoreError> {
         let ttl = claim.ttl.max(self.capabilities().min_ttl);
         self.with_lock(&claim.key, |lock, now| match lock {
             Some(lock) => lock.renew(claim, mode, ttl, now),
-            None => Err(false),
+            None => SharedRenewal::Gone { taken_over: false },
         })
     }
 
-    /// Calls `job` with the lock as it is now, or with `None` if nobody uses it.
+    /// Calls `job` with the current state of the lock, or with `None` if it is unused.
     fn with_lock<T>(
         &self,
         key: &LockKey,
@@ -178,7 +178,7 @@ impl MemoryLock {
         let Some(lock) = state.locks.get_mut(key) else {
             return Ok(job(None, now));
         };
-        lock.tidy(now);
+        lock.remove_expired(now);
         let done = job(Some(lock), now);
         if lock.can_be_removed() {
             state.locks.remove(key);
@@ -222,12 +222,7 @@ impl DistributedLock for MemoryLock {
     }
 
     async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        Ok(match self.renewal(claim, Mode::Exclusive)? {
-            Ok(Membership {
-                ttl, revocation, ..
-            }) => Renewal::Renewed { ttl, revocation },
-            Err(taken_over) => Renewal::Gone { taken_over },
-        })
+        Ok(self.renewal(claim, Mode::Exclusive)?.into())
     }
 
     async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
@@ -252,7 +247,7 @@ impl DistributedLock for MemoryLock {
     async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
         let (mut state, now) = self.state()?;
         for lock in state.locks.values_mut() {
-            lock.tidy(now);
+            lock.remove_expired(now);
         }
         state.locks.retain(|_, lock| !lock.can_be_removed());
         let after = page.cursor.as_deref().unwrap_or("");
@@ -303,12 +298,7 @@ impl DistributedLock for MemoryLock {
         &self,
         claims: &[(Claim, Mode)],
     ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let renew = |(claim, mode): &(Claim, Mode)| {
-            Ok(match self.renewal(claim, *mode)? {
-                Ok(renewed) => SharedRenewal::Renewed(renewed),
-                Err(taken_over) => SharedRenewal::Gone { taken_over },
-            })
-        };
+        let renew = |(claim, mode): &(Claim, Mode)| self.renewal(claim, *mode);
         claims.iter().map(renew).collect()
     }
 
@@ -327,7 +317,7 @@ impl DistributedLock for MemoryLock {
     async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
         let (mut state, now) = self.state()?;
         let lock = state.locks.entry(key.clone()).or_default();
-        lock.tidy(now);
+        lock.remove_expired(now);
         lock.limit = limit;
         lock.notify_next();
         if lock.can_be_removed() {

@@ -157,6 +157,18 @@ impl From<SharedAttempt> for Attempt {
     }
 }
 
+impl Attempt {
+    /// Converts the result of `owner`'s exclusive request, whose grant is a group of one.
+    pub fn into_shared(self, owner: OwnerId) -> SharedAttempt {
+        match self {
+            Self::Granted(Grant { token, ttl, holds }) => {
+                SharedAttempt::Admitted(Membership::new(ttl, holds, token, owner))
+            }
+            Self::Busy(busy) => SharedAttempt::Busy(busy),
+        }
+    }
+}
+
 /// The result of a renewal in a shared mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -168,4 +180,16 @@ pub enum SharedRenewal {
         /// Whether other owners hold it now.
         taken_over: bool,
     },
+}
+
+impl From<SharedRenewal> for Renewal {
+    /// Converts the result for an exclusive hold.
+    fn from(renewal: SharedRenewal) -> Self {
+        match renewal {
+            SharedRenewal::Renewed(Membership {
+                ttl, revocation, ..
+            }) => Self::Renewed { ttl, revocation },
+            SharedRenewal::Gone { taken_over } => Self::Gone { taken_over },
+        }
+    }
 }

@@ -26,6 +26,16 @@ pub struct Claim {
     pub asker: Arc<Asker>,
 }
 
+impl Claim {
+    /// Returns whether this is certainly its owner's only hold.
+    ///
+    /// A client that creates an owner for a single acquisition gives both the same ID. Such a
+    /// request is never reentrant, so a store need not look for the owner's other holds.
+    pub fn is_only_hold(&self) -> bool {
+        self.owner.as_u128() == self.hold.as_u128()
+    }
+}
+
 /// The label, host and process ID behind a lock request.
 ///
 /// It is shown to operators and never affects locking.

@@ -166,6 +166,12 @@ impl Finding {
         let (what, meaning) = warning.split_once(": ").unwrap_or((warning, ""));
         Self::warning("setup", what, meaning)
     }
+
+    /// Attributes the finding to one of several stores, counted from 0.
+    pub(crate) fn of_store(mut self, index: usize) -> Self {
+        self.what = format!("store {}: {}", index + 1, self.what);
+        self
+    }
 }
 
 impl fmt::Display for Finding {

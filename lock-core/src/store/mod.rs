@@ -16,6 +16,7 @@ pub(crate) mod answer;
 pub(crate) mod capabilities;
 pub(crate) mod claim;
 pub(crate) mod decorator;
+pub(crate) mod dispatch;
 pub(crate) mod finding;
 
 use std::{fmt, num::NonZeroU32, sync::Arc};

@@ -122,7 +122,7 @@ mod tests {
             (&[WRITE, READ], None, 1),
             (&[READ, READ, WRITE, READ], None, 2),
             (&[permits(4, 10), permits(5, 10), permits(1, 10)], None, 3),
-            // Nobody overtakes a claim for more permits than are left.
+            // No request overtakes one for more permits than are left.
             (&[permits(4, 10), permits(7, 10), permits(1, 10)], None, 1),
             // A claim for more than the limit gets all permits.
             (&[permits(20, 10), permits(1, 10)], None, 1),

@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{FencingToken, LockGuard, LockKey, OwnerId};
+use crate::{FencingToken, LockKey, OwnerId};
 
 /// The key, fencing token and owner under which a write is made.
 ///
-/// Get one from [`LockGuard::ticket`] and send it with every write. Send it only to services that
+/// Get one from [`LockGuard::ticket`](crate::LockGuard::ticket) and send it with every write. Send it only to services that
 /// you trust, because the owner ID is enough to acquire the lock reentrantly. See
 /// [`FenceGate`](crate::FenceGate) for an example.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -53,20 +53,6 @@ impl Fenced {
             key: ticket.key.clone(),
             token: ticket.token,
             newest,
-        }
-    }
-}
-
-impl LockGuard {
-    /// Returns the ticket to send with every write, so that the resource can reject stale ones.
-    ///
-    /// See [`FenceGate`](crate::FenceGate) for an example.
-    pub fn ticket(&self) -> Ticket {
-        let grant_info = self.held().grant_info();
-        Ticket {
-            key: self.key().clone(),
-            token: grant_info.token,
-            owner: grant_info.founder,
         }
     }
 }

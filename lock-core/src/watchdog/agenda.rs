@@ -9,6 +9,7 @@ use std::{
 
 use crate::{
     Claim, Mode, Moment, Release, Renewal, StoreError,
+    backend::backoff,
     watchdog::held::{Held, LeaseStart},
 };
 
@@ -44,7 +45,7 @@ struct Watched {
     warned: bool,
 }
 
-/// A claim to take back.
+/// A lock request to cancel.
 #[derive(Debug)]
 pub(crate) struct Withdrawal {
     claim: Claim,
@@ -505,8 +506,7 @@ impl Watched {
 /// The pause before a failed renewal is repeated: short at first, then doubling, up to a quarter of
 /// what is left of the lease.
 fn retry_delay(left: Duration, failures: u32) -> Duration {
-    let step = left / 32 * 2_u32.saturating_pow(failures.min(5));
-    (step.min(left / 4)).mul_f64(0.5 + fastrand::f64() / 2.0)
+    backoff(failures, left / 16, left / 4)
 }
 
 #[cfg(test)]

@@ -24,7 +24,8 @@ use tokio::{runtime, sync::Semaphore, time::timeout};
 use super::{Shared, Withdrawal};
 use crate::{
     DistributedLock, LockKey, Moment, Renewal, StoreError,
-    watchdog::{dispatch, held::Held},
+    store::dispatch,
+    watchdog::{held::Held, renewals},
 };
 
 /// Starts the thread, which runs until the client is gone and nothing is left to do. Returns once it has a
@@ -144,9 +145,9 @@ type Opening = future::Shared<BoxFuture<'static, Result<Arc<dyn DistributedLock>
 /// Which handle a request uses.
 #[derive(Clone, Copy)]
 enum Route {
-    /// The watchdog's, after so many failures.
+    /// The watchdog's, with the number of failures.
     Own(u32),
-    /// The client's, after so many failures.
+    /// The client's, with the number of failures.
     Fallback(u32),
 }
 
@@ -309,7 +310,7 @@ type Answers = Vec<Result<Renewal, StoreError>>;
 /// Renews all locks in one batch. If the store panics, renews each lock by itself, for at most `limit`,
 /// so that the lock that causes the panic does not cost the others.
 async fn send(store: &dyn DistributedLock, locks: &[Arc<Held>], limit: Duration) -> Answers {
-    if let Ok(answers) = AssertUnwindSafe(dispatch::renew_all(store, locks))
+    if let Ok(answers) = AssertUnwindSafe(renewals::renew_all(store, locks))
         .catch_unwind()
         .await
     {
@@ -317,7 +318,7 @@ async fn send(store: &dyn DistributedLock, locks: &[Arc<Held>], limit: Duration)
     }
     let mut all = Vec::with_capacity(locks.len());
     for held in locks {
-        let alone = AssertUnwindSafe(dispatch::renew(store, held, held.claim())).catch_unwind();
+        let alone = AssertUnwindSafe(renewals::renew(store, held, held.claim())).catch_unwind();
         all.push(match timeout(limit, alone).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(StoreError::transient("the store panicked")),

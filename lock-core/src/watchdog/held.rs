@@ -29,7 +29,7 @@ pub(crate) struct Held {
     /// Other holds of the same owner at the time of the grant.
     pub(crate) others: u32,
     pub(crate) lease: Lease,
-    /// The guards in this process; more than one by re-entry.
+    /// The guards in this process; more than one if the lock was reentered.
     pub(crate) guards: AtomicU32,
     /// How many calls of `run` supervise work under it.
     pub(crate) runs: AtomicU32,
@@ -265,8 +265,7 @@ impl Held {
 
     /// The store no longer has this hold: ends the lease, and returns how it was lost.
     ///
-    /// Before the local deadline the lease cannot have ended in the store, so somebody has ended the
-    /// grant.
+    /// Before the local deadline, the lease cannot have expired in the store, so the lock was force-released.
     pub(crate) fn gone(&self, taken_over: bool, now: Moment) -> LostReason {
         let ended = if taken_over {
             LostReason::TakenOver

@@ -35,7 +35,7 @@ const TTL: Ttl = match Ttl::from_millis(30_000) {
 
 const NOW: Moment = Moment::from_nanos(1_000_000_000_000);
 
-/// Tries `guards`, each in a thread of its own, beside a watchdog that ends after them.
+/// Runs each of `guards` on its own thread, beside a watchdog that stops after them.
 fn in_any_order(guards: &[fn(&Stage)]) {
     // Its timers never fire, since nothing polls them.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -80,7 +80,7 @@ fn what_is_due_wakes_the_watchdog() {
     in_any_order(&[guard, guard, guard]);
 }
 
-/// A guard may leave while it is renewed; nobody waits for that, and nothing is renewed twice.
+/// A guard may be dropped during a renewal; it does not wait for it, and nothing is renewed twice.
 #[test]
 fn guards_leave_at_any_moment_of_a_renewal() {
     fn guard(stage: &Stage) {
@@ -233,9 +233,10 @@ impl Clock for Still {
     }
 
     fn sleep_until(&self, at: Moment) -> BoxFuture<'_, ()> {
-        match at <= NOW {
-            true => Box::pin(ready(())),
-            false => Box::pin(pending()),
+        if at <= NOW {
+            Box::pin(ready(()))
+        } else {
+            Box::pin(pending())
         }
     }
 }
@@ -314,12 +315,13 @@ impl DistributedLock for Steps {
             step.renewals += 1;
         }
         self.changed.notify_waiters();
-        Ok(match is_taken_over {
-            true => Renewal::Gone { taken_over: true },
-            false => Renewal::Renewed {
+        Ok(if is_taken_over {
+            Renewal::Gone { taken_over: true }
+        } else {
+            Renewal::Renewed {
                 ttl: TTL,
                 revocation: None,
-            },
+            }
         })
     }
 

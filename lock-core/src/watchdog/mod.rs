@@ -5,12 +5,12 @@
 //! an entry in a table, no task and no timer.
 
 mod agenda;
-pub(crate) mod dispatch;
 pub(crate) mod driver;
 pub(crate) mod held;
 #[cfg(test)]
 mod interleavings;
 pub(crate) mod lease;
+pub(crate) mod renewals;
 
 use std::{
     sync::{
@@ -206,7 +206,7 @@ impl Watchdog {
         self.shared.wake.notify_one();
     }
 
-    /// Takes back a claim in the background.
+    /// Cancels a lock request in the background.
     pub(crate) fn withdraw(&self, withdrawal: Withdrawal) {
         self.shared.agenda.lock().withdraw(withdrawal);
         self.shared.wake.notify_one();

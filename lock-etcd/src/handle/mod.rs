@@ -24,7 +24,7 @@ use tokio::{
 use crate::{
     connection::{Cluster, Connection},
     error::Failure,
-    handle::state::Shared,
+    handle::state::StoreState,
     health,
     lease::{
         pool::{Lease, length_for, ttl_of},
@@ -45,7 +45,7 @@ pub(crate) struct Handle {
     pub(crate) connection: Arc<Connection>,
     pub(crate) batcher: Arc<Batcher>,
     pub(crate) wakeup: Wakeup,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<StoreState>,
     /// The first handle of the store, unless it is this one. It keeps those leases alive that no
     /// client renews.
     main: Option<Arc<Handle>>,
@@ -67,11 +67,15 @@ impl Handle {
         let connection = Connection::new(Arc::new(cluster));
         connection.check_members().await?;
         let capabilities = health::examine(&connection).await?;
-        let shared = Shared::new(prefix, lease_pool, capabilities);
+        let shared = StoreState::new(prefix, lease_pool, capabilities);
         Ok(Self::assemble(connection, Arc::new(shared), None))
     }
 
-    fn assemble(connection: Connection, shared: Arc<Shared>, main: Option<Arc<Self>>) -> Arc<Self> {
+    fn assemble(
+        connection: Connection,
+        shared: Arc<StoreState>,
+        main: Option<Arc<Self>>,
+    ) -> Arc<Self> {
         let connection = Arc::new(connection);
         Arc::new(Self {
             batcher: Arc::new(Batcher::new(Transactions(connection.clone()))),
@@ -197,7 +201,11 @@ impl Handle {
 
 /// Keeps those leases alive that no client renews: of waiters, and in the pool. Revokes leases that are
 /// no longer needed; all of them when the handle is closed or dropped.
-async fn keep(connection: Arc<Connection>, shared: Arc<Shared>, mut closed: oneshot::Receiver<()>) {
+async fn keep(
+    connection: Arc<Connection>,
+    shared: Arc<StoreState>,
+    mut closed: oneshot::Receiver<()>,
+) {
     // No lease is due before a third of its length has passed.
     let pause = shared.capabilities.min_ttl.as_duration() / 6;
     let renew = async {

@@ -9,7 +9,7 @@ use crate::{
 };
 
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct StoreState {
     pub(crate) names: Names,
     pub(crate) leases: Leases,
     pub(crate) claims: Claims,
@@ -17,7 +17,7 @@ pub(crate) struct Shared {
     pub(crate) capabilities: Capabilities,
 }
 
-impl Shared {
+impl StoreState {
     pub(crate) fn new(prefix: &str, lease_pool: usize, capabilities: Capabilities) -> Self {
         Self {
             names: Names::new(prefix),

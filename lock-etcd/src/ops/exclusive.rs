@@ -4,9 +4,7 @@ use std::sync::Arc;
 
 use etcd_client::TxnOpResponse;
 use futures_util::future::join;
-use lock_core::{
-    Attempt, Busy, Claim, Clock, Grant, Mode, Moment, SharedAttempt, StoreError, SystemClock, Ttl,
-};
+use lock_core::{Attempt, Busy, Claim, Clock, Grant, Mode, Moment, StoreError, SystemClock, Ttl};
 
 use crate::{
     error::{Failure, Recovery, contended, unexpected_reply},
@@ -66,7 +64,7 @@ impl Handle {
                 // Others may share the lock, or the owner holds it by the key of another hold.
                 // Boxed, so that the future of every attempt stays small.
                 let entered = Box::pin(self.enter_group(claim, Mode::Exclusive)).await?;
-                return Ok(SharedAttempt::from(entered).into());
+                return Ok(entered.into());
             }
             let Some(first) = view.first.take_if(|first| first.has(claim)) else {
                 if self.note_waiting(claim, &name, &view) {
@@ -210,7 +208,7 @@ impl Handle {
                 if view.own.is_some() || view.is_of(claim) {
                     return Ok((view, repeated));
                 }
-                // Somebody else gets the lock first, so queueing is not urgent.
+                // Another waiter gets the lock first, so queueing is not urgent.
                 may_wait = view.count > 1;
                 if view.count >= FAR_BACK && view.is_blocked_for(claim) {
                     return self.join_far_back(name, own, view).await;

@@ -7,90 +7,131 @@ use crate::{
     handle::{Handle, claims::State},
     ops::{
         batcher::Change,
-        statements::{TRIES, change, delete, put},
+        statements::{Done, TRIES, change, delete, put},
     },
+    record::{Entry, Id},
 };
 
+/// The keys that have a claim's hold.
+struct Found {
+    first: Entry,
+    /// A claim can have a key in the queue beside the one that holds the lock.
+    rest: Vec<Entry>,
+    is_held: bool,
+    /// How many holds the owner has in other keys.
+    other_holds: u32,
+}
+
+impl Found {
+    fn only(first: Entry, is_held: bool) -> Self {
+        Self {
+            first,
+            rest: Vec::new(),
+            is_held,
+            other_holds: 0,
+        }
+    }
+
+    /// How many holds are in the first key.
+    fn holds(&self) -> u32 {
+        self.first.value.holds.len() as u32
+    }
+
+    /// The result, once the hold is removed.
+    fn release(&self) -> Release {
+        if !self.is_held {
+            return Release::Withdrawn;
+        }
+        let holds = self.holds() + self.other_holds;
+        Release::Released { holds }
+    }
+}
+
 impl Handle {
-    /// Releases a held or queued claim. That is one transaction if this process knows the key and nobody
-    /// has changed it.
+    /// Releases a held or queued claim. That is one transaction if this process knows the key and it is
+    /// unchanged.
     pub(crate) async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         let claims = &self.shared.claims;
-        let name = self.shared.names.of(claim);
-        let mut known = claims.find(&name.id);
+        let id = self.shared.names.of(claim).id;
+        let mut known = match claims.find(&id) {
+            // The holds in the owner's other keys have to be read.
+            Some((State::Held, own)) if !own.has_siblings => Some(Found::only(own, true)),
+            Some((State::Queued(_), own)) => Some(Found::only(own, false)),
+            _ => None,
+        };
         self.start_upkeep(); // the lease may have to be revoked
-        // What an earlier copy of the request, which was not answered, has done if the hold is gone.
-        let mut done = Release::NotHeld;
+        // What an earlier copy of the request, which got no reply, has done if the hold is gone.
+        let mut earlier = Release::NotHeld;
         for _ in 0..TRIES {
-            // How many holds the owner has in other keys.
-            let mut others_left = 0;
-            let (mut own, holds) = match known.take() {
-                // The holds in the owner's other keys have to be read.
-                Some((State::Held, own)) if !own.has_siblings => (vec![own], true),
-                Some((State::Queued(_), own)) => (vec![own], false),
-                _ => {
-                    let lock = self.read_lock(&claim.key).await?;
-                    let holds = lock.is_held_by(claim);
-                    let others = lock.members().filter(|e| e.is_of(claim) && !e.has(claim));
-                    others_left = others.map(|e| e.value.holds.len() as u32).sum();
-                    // The claim can have a key in the queue beside the one that holds the lock.
-                    let all = lock.entries.into_iter();
-                    let (own, others) = all.partition::<Vec<_>, _>(|e| e.has(claim));
-                    if own.is_empty() {
-                        // Another process of the owner may hold the lock with the key of this one; then
-                        // that still needs its lease.
-                        if let Some(own) = claims.forget(&name.id)
-                            && others.iter().all(|other| other.lease != own.lease)
-                        {
-                            self.shared.leases.end(own.lease);
-                        }
-                        return Ok(done);
-                    }
-                    (own, holds)
-                }
-            };
-            let mut entry = own.remove(0);
-            entry.value.holds.retain(|hold| *hold != claim.hold);
-            entry.value.shared.remove(&claim.hold);
-            let left = entry.value.holds.len() as u32;
-            let leave = if left == 0 {
-                delete(&entry)
-            } else {
-                put(&entry, None)
-            };
-            let mut to = vec![leave];
-            to.extend(own.iter().map(delete));
-            let only_deletes = left == 0 && own.is_empty();
-            let txn = change(&entry, to);
-            // A batch may delete a key twice, but not write it twice.
-            let answer = if only_deletes {
-                let leave = Change {
-                    txn,
-                    joins: None,
-                    may_wait: false,
-                };
-                self.send_change(&leave).await?
-            } else {
-                self.txn(txn).await?
-            };
-            let released = Release::Released {
-                holds: left + others_left,
-            };
-            let release = if holds { released } else { Release::Withdrawn };
-            if !answer.succeeded {
-                if answer.repeated {
-                    done = release;
-                }
-                continue;
+            if known.is_none() {
+                known = self.find_hold(claim, &id).await?;
             }
-            claims.forget(&name.id);
-            own.extend((left == 0).then_some(entry));
-            for entry in own {
-                self.shared.last_group.left(&claim.key, &entry);
-                self.shared.leases.put_back(entry.lease);
+            let Some(mut found) = known.take() else {
+                return Ok(earlier);
+            };
+            found.first.value.holds.retain(|hold| *hold != claim.hold);
+            found.first.value.shared.remove(&claim.hold);
+            let done = self.commit_release(&found).await?;
+            if done.succeeded {
+                claims.forget(&id);
+                let emptied = Some(&found.first).filter(|_| found.holds() == 0);
+                for entry in found.rest.iter().chain(emptied) {
+                    self.shared.last_group.left(&claim.key, entry);
+                    self.shared.leases.put_back(entry.lease);
+                }
+                return Ok(found.release());
             }
-            return Ok(release);
+            if done.repeated {
+                earlier = found.release();
+            }
         }
         Err(contended())
+    }
+
+    /// Reads the keys of a hold. If there are none, this process forgets the claim.
+    async fn find_hold(&self, claim: &Claim, id: &Id) -> Result<Option<Found>, StoreError> {
+        let lock = self.read_lock(&claim.key).await?;
+        let is_held = lock.is_held_by(claim);
+        let siblings = lock.members().filter(|e| e.is_of(claim) && !e.has(claim));
+        let other_holds = siblings.map(|e| e.value.holds.len() as u32).sum();
+        let all = lock.entries.into_iter();
+        let (mut rest, others) = all.partition::<Vec<_>, _>(|e| e.has(claim));
+        if rest.is_empty() {
+            // Another process of the owner may hold the lock with the key of this one, and still need its lease.
+            if let Some(own) = self.shared.claims.forget(id)
+                && others.iter().all(|other| other.lease != own.lease)
+            {
+                self.shared.leases.end(own.lease);
+            }
+            return Ok(None);
+        }
+        Ok(Some(Found {
+            first: rest.remove(0),
+            rest,
+            is_held,
+            other_holds,
+        }))
+    }
+
+    /// Writes the first key, or deletes it if it has no holds, and deletes the rest.
+    async fn commit_release(&self, found: &Found) -> Result<Done, StoreError> {
+        let is_empty = found.holds() == 0;
+        let mut operations = vec![if is_empty {
+            delete(&found.first)
+        } else {
+            put(&found.first, None)
+        }];
+        operations.extend(found.rest.iter().map(delete));
+        let txn = change(&found.first, operations);
+        // A batch may delete a key twice, but not write it twice.
+        if !is_empty || !found.rest.is_empty() {
+            return Ok(self.txn(txn).await?);
+        }
+        let release = Change {
+            txn,
+            joins: None,
+            may_wait: false,
+        };
+        Ok(self.send_change(&release).await?)
     }
 }

@@ -1,7 +1,7 @@
 //! Renewals: a keep-alive for each lease, then one read that proves that the keys still exist.
 //!
-//! The read notices keys that somebody has deleted, and keep-alives that were answered by a former
-//! leader. Neither request writes anything.
+//! The read notices deleted keys, and keep-alives that were answered by a former leader. Neither request writes
+//! anything.
 
 use std::collections::{BTreeSet, HashMap};
 

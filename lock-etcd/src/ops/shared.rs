@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use etcd_client::{Compare, Txn, TxnOp, TxnOpResponse};
 use futures_util::future::try_join_all;
-use lock_core::{Busy, Claim, Clock, LockKey, Mode, Moment, StoreError, SystemClock};
+use lock_core::{
+    Busy, Claim, Clock, LockKey, Mode, Moment, SharedAttempt, StoreError, SystemClock,
+};
 
 use crate::{
     error::{Recovery, contended},
-    handle::{Handle, claims::State, state::Shared},
+    handle::{Handle, claims::State, state::StoreState},
     lease::requests::keep_alive,
     ops::{
         snapshot::{Answer, Snapshot, Step, read_limit},
@@ -51,7 +53,7 @@ impl Handle {
             } else {
                 // If it gets in, perhaps as the first, the others can join it.
                 let answer = self.enter_alone(claim, *mode, began).await;
-                may_join = matches!(answer, Ok(Ok(_)));
+                may_join = matches!(answer, Ok(SharedAttempt::Admitted(_)));
                 answers.push(answer);
             }
         }
@@ -76,7 +78,7 @@ impl Handle {
             }
         };
         let answer = self.enter(claim, mode, began, &mut lock).await;
-        if !mode.is_exclusive() && matches!(answer, Ok(Ok(_))) {
+        if !mode.is_exclusive() && matches!(answer, Ok(SharedAttempt::Admitted(_))) {
             self.shared.last_group.set(&claim.key, lock);
         }
         answer
@@ -118,7 +120,11 @@ impl Handle {
                     }
                     continue;
                 }
-                Step::Wait => return Ok(Err(self.queued(claim, &name, mode, lock).await)),
+                Step::Wait => {
+                    return Ok(SharedAttempt::Busy(
+                        self.queued(claim, &name, mode, lock).await,
+                    ));
+                }
             };
             let lease = self.shared.leases.find(entry.lease);
             let entered = self.secure(claim, ttl, began, entry, lease, lock.term);
@@ -138,7 +144,7 @@ impl Handle {
             let is_sibling = |other: &Entry| other.is_of(claim) && !other.has(claim);
             entry.has_siblings = lock.members().any(is_sibling);
             claims.set(&name.id, State::Held, entry);
-            return Ok(Ok(lock.membership(claim, ttl)?));
+            return Ok(SharedAttempt::Admitted(lock.membership(claim, ttl)?));
         }
         Err(contended())
     }
@@ -197,7 +203,7 @@ impl Handle {
         mut when: Vec<Compare>,
         mut to: Vec<TxnOp>,
     ) -> Result<bool, StoreError> {
-        let Shared {
+        let StoreState {
             names,
             leases,
             claims,
@@ -320,7 +326,7 @@ impl Handle {
 
     /// The first claims that can join a lock, all together.
     fn joining<'a>(&self, lock: &Snapshot, attempts: &'a [(Claim, Mode)]) -> Vec<Joining<'a>> {
-        // Each has a condition of its own, and there are three about the lock.
+        // Each has its own condition, and there are three for the lock.
         let most = self.connection.cluster().most_ops().saturating_sub(3);
         let (shared, mut after) = (&self.shared, lock.clone());
         let mut joining = Vec::new();
@@ -330,7 +336,7 @@ impl Handle {
                 Step::Join(value)
                     if value.group.is_some() && shared.claims.find(&name.id).is_none() =>
                 {
-                    // With a name of its own, until it has a lease.
+                    // Under a temporary name, until it has a lease.
                     let key = format!("{}{}", name.lock(), joining.len());
                     after.entries.push(Entry::new(key, value.clone(), 0));
                     joining.push((claim, value));

@@ -8,7 +8,8 @@ use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
 use etcd_client::{Compare, CompareOp, GetResponse, TxnOp, TxnOpResponse};
 use lock_core::{
-    Busy, Claim, FencingToken, LockKey, Membership, Mode, Moment, OwnerId, StoreError, Ttl,
+    Claim, FencingToken, LockKey, Membership, Mode, Moment, OwnerId, SharedAttempt, StoreError,
+    Ttl,
     backend::{Group, GroupMember, LockState, Queued, permits},
 };
 
@@ -22,7 +23,7 @@ use crate::{
 const NO_TOKEN: FencingToken = FencingToken::new(1).expect("it is not 0");
 
 /// The answer to a claim that wants to enter.
-pub(crate) type Answer = Result<Result<Membership, Busy>, StoreError>;
+pub(crate) type Answer = Result<SharedAttempt, StoreError>;
 
 /// The keys of a lock at one revision.
 #[derive(Clone, Debug, Default)]
@@ -63,7 +64,7 @@ fn is_in(entries: &[Entry], index: usize) -> bool {
     match ahead {
         [] => true,
         _ if entry.value.group.is_some() => true,
-        // Its owner has shared the lock, and is alone now.
+        // Its owner has shared the lock, and is now the only holder.
         [first, ..] => first.is_shared() && !entry.is_shared() && ahead.iter().all(is_own),
     }
 }

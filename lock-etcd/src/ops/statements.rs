@@ -86,7 +86,7 @@ impl View {
         first.is_some_and(|first| !first.is_of(claim) && !first.is_shared())
     }
 
-    /// Whether the owner of a claim holds the lock alone.
+    /// Whether the owner of a claim holds the lock exclusively.
     pub(crate) fn is_of(&self, claim: &Claim) -> bool {
         let first = self.first.as_ref();
         first.is_some_and(|first| first.is_of(claim) && !first.is_shared())

@@ -82,14 +82,14 @@ impl Log {
     /// Asks a primary; `None` if the service or the role does not allow it.
     pub(crate) async fn read(connection: &mut PgConnection) -> Option<Self> {
         // A pooler may send a query that begins with SELECT to a replica.
-        let sql = "BEGIN; SELECT (SELECT system_identifier FROM pg_control_system()),
-            left(pg_walfile_name(pg_current_wal_lsn()), 8); COMMIT";
+        let sql = "BEGIN; SELECT (SELECT system_identifier FROM pg_control_system()) AS system,
+            left(pg_walfile_name(pg_current_wal_lsn()), 8) AS timeline; COMMIT";
         match sqlx::raw_sql(sql).fetch_all(&mut *connection).await {
             Ok(rows) => {
                 let row = rows.first()?;
                 Some(Self {
-                    system: row.try_get(0).ok()?,
-                    timeline: u32::from_str_radix(row.try_get(1).ok()?, 16).ok()?,
+                    system: row.try_get("system").ok()?,
+                    timeline: u32::from_str_radix(row.try_get("timeline").ok()?, 16).ok()?,
                 })
             }
             Err(_) => {
@@ -104,11 +104,12 @@ impl Log {
     /// the same host has replaced the one that was there.
     fn check_successor_of(self, latest: Self, is_same_host: bool) -> Result<(), StoreError> {
         if self.system != latest.system {
-            return match is_same_host {
-                true => Ok(()),
-                false => Err(StoreError::transient(
+            return if is_same_host {
+                Ok(())
+            } else {
+                Err(StoreError::transient(
                     "the server is not a copy of the one that was used before, so it does not know its locks",
-                )),
+                ))
             };
         }
         if self.timeline < latest.timeline {

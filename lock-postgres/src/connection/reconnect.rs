@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use lock_core::{StoreError, backend::timeout};
+use lock_core::{
+    StoreError,
+    backend::{jitter, timeout},
+};
 use sqlx::Connection;
 use tokio::time::{Instant, error::Elapsed, sleep};
 
@@ -125,8 +128,7 @@ impl Reconnecting {
         if tries.closed >= if is_read_only { 2 } else { TRIES } || !why.is_transient() {
             return Err(Failure::Connection(why));
         }
-        let pause = fastrand::u64(1..5 * u64::from(tries.closed));
-        sleep(Duration::from_millis(pause)).await;
+        sleep(jitter(Duration::from_millis(5) * tries.closed)).await;
         Ok(None)
     }
 

@@ -192,8 +192,8 @@ async fn clock(session: &mut Session) -> Result<Finding, StoreError> {
 async fn rights(connector: &Connector, session: &mut Session) -> Result<Finding, StoreError> {
     // An older version of the schema has no limits of shared locks.
     let sql = connector.names.sql(
-        "SELECT current_user::text, coalesce(string_agg(\"right\" || ' on ' || \"table\", ', ')
-            FILTER (WHERE NOT has_table_privilege(to_regclass(\"table\"), \"right\")), '')
+        "SELECT current_user::text AS role, coalesce(string_agg(\"right\" || ' on ' || \"table\", ', ')
+            FILTER (WHERE NOT has_table_privilege(to_regclass(\"table\"), \"right\")), '') AS missing
          FROM (SELECT t.name AS \"table\", r.name AS \"right\"
                FROM unnest(ARRAY['public.distlock_lock', 'public.distlock_queue',
                     'public.distlock_process', 'public.distlock_limit']) AS t (name),
@@ -202,8 +202,8 @@ async fn rights(connector: &Connector, session: &mut Session) -> Result<Finding,
                     ('public.distlock_floor', 'UPDATE')) AS needed",
     );
     let row = one(session, &sql).await?;
-    let role: String = row.try_get(0).map_err(store_error)?;
-    let mut missing: String = row.try_get(1).map_err(store_error)?;
+    let role: String = row.try_get("role").map_err(store_error)?;
+    let mut missing: String = row.try_get("missing").map_err(store_error)?;
     // A function may call those of earlier versions.
     let functions = connector.names.sql(&format!(
         "SELECT coalesce(string_agg('EXECUTE on ' || p.oid::regproc, ', '), '')

@@ -126,10 +126,10 @@ async fn examine(connector: &Connector, host: &PgConnectOptions) -> Result<Seen,
     let options = with_defaults(host.clone()).extra_float_digits(None);
     let mut connection = options.connect().await.map_err(store_error)?;
     let sql = "SELECT CASE WHEN NOT pg_is_in_recovery()
-        THEN extract(epoch FROM pg_postmaster_start_time())::text END,
-        current_setting('default_transaction_read_only')::bool";
+        THEN extract(epoch FROM pg_postmaster_start_time())::text END AS started,
+        current_setting('default_transaction_read_only')::bool AS read_only";
     let row = sqlx::raw_sql(sql).fetch_one(&mut connection).await;
-    let role = row.and_then(|row| Ok((row.try_get(0)?, row.try_get(1)?)));
+    let role = row.and_then(|row| Ok((row.try_get("started")?, row.try_get("read_only")?)));
     let seen = match role.map_err(store_error)? {
         (None, _) => Seen::Standby,
         (Some(_), true) if connector.primary.skips_read_only() => Seen::ReadOnly,
@@ -147,21 +147,21 @@ pub(crate) async fn standbys(
 ) -> Result<Option<Finding>, StoreError> {
     let row = one(
         session,
-        "SELECT count(*), count(*) FILTER (WHERE sync_state IN ('sync', 'quorum')),
-            count(*) FILTER (WHERE sync_state IS NULL), current_user::text,
-            count(*) FILTER (WHERE sync_state = 'quorum')
+        "SELECT count(*) AS total, count(*) FILTER (WHERE sync_state IN ('sync', 'quorum')) AS synchronous,
+            count(*) FILTER (WHERE sync_state IS NULL) AS hidden, current_user::text AS role,
+            count(*) FILTER (WHERE sync_state = 'quorum') AS candidates
          FROM pg_stat_replication r
          WHERE state IS DISTINCT FROM 'backup' AND application_name IS DISTINCT FROM 'pg_receivewal'
             AND NOT EXISTS (SELECT FROM pg_replication_slots s
                 WHERE s.active_pid = r.pid AND s.slot_type = 'logical')",
     )
     .await?;
-    let all: i64 = row.try_get(0).map_err(store_error)?;
-    let synchronous: i64 = row.try_get(1).map_err(store_error)?;
-    let hidden: i64 = row.try_get(2).map_err(store_error)?;
-    let role: String = row.try_get(3).map_err(store_error)?;
+    let all: i64 = row.try_get("total").map_err(store_error)?;
+    let synchronous: i64 = row.try_get("synchronous").map_err(store_error)?;
+    let hidden: i64 = row.try_get("hidden").map_err(store_error)?;
+    let role: String = row.try_get("role").map_err(store_error)?;
     // Any one of these may have confirmed a lock.
-    let candidates: i64 = row.try_get(4).map_err(store_error)?;
+    let candidates: i64 = row.try_get("candidates").map_err(store_error)?;
     let successor = if candidates > 1 {
         "the one that has received the most"
     } else {

@@ -1,21 +1,82 @@
-//! `inspect` and `list`: locks as an operator sees them.
+//! Inspecting and managing locks, for operators.
 
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use lock_core::{Holder, LockInfo, LockKey, OwnerId, StoreError, Waiter, backend::end_of_prefix};
+use lock_core::{
+    FencingToken, Holder, LockInfo, LockKey, LockPage, OwnerId, Page, Release, StoreError, Waiter,
+    backend::{change_grant, end_of_prefix},
+};
 use sqlx::{AssertSqlSafe, Row, postgres::PgRow};
 use uuid::Uuid;
 
 use crate::{
-    connection::Session,
-    error::store_error,
-    ops::{
-        batcher::Statement,
-        request::{asker, micros, token},
+    connection::{
+        Session,
+        request::{Answer, Request, unexpected_reply},
+        session::Statement,
     },
+    error::store_error,
+    handle::PostgresLock,
+    ops::task::Delay,
+    record::{asker, duration, token},
     schema::Names,
 };
+
+impl PostgresLock {
+    pub(crate) async fn read_lock(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
+        let rows = self.task.view(View::Key(key.clone())).await?;
+        Ok(infos(&rows)?.pop())
+    }
+
+    pub(crate) async fn read_page(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
+        let limit = page.limit.clamp(1, 10_000);
+        let view = View::Prefix {
+            prefix: prefix.to_owned(),
+            after: page.cursor.unwrap_or_default(),
+            limit: limit + 1,
+        };
+        let mut locks = infos(&self.task.view(view).await?)?;
+        let next = (locks.len() > limit).then(|| locks.truncate(limit));
+        let next = next.and_then(|()| locks.last().map(|last| last.key.as_str().to_owned()));
+        Ok(LockPage { locks, next })
+    }
+
+    pub(crate) async fn end_grant(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+    ) -> Result<bool, StoreError> {
+        let force = |holder: Holder| async move {
+            let request = Request::ForceRelease(key.clone(), holder.token);
+            match self.task.request(request, Delay::None).await? {
+                Answer::Release(release) => Ok(release != Release::NotHeld),
+                other => Err(unexpected_reply(&other)),
+            }
+        };
+        change_grant(token, || self.read_lock(key), force).await
+    }
+
+    pub(crate) async fn ask_holder(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+        reason: &str,
+    ) -> Result<bool, StoreError> {
+        let ask = |holder: Holder| async move {
+            if holder.owner == OwnerId::GROUP && self.shares() {
+                return self.groups.request_release(key, holder.token, reason).await;
+            }
+            let request = Request::AskToRelease(key.clone(), holder.token, reason.to_owned());
+            match self.task.request(request, Delay::None).await? {
+                Answer::Requested => Ok(true),
+                Answer::Release(Release::NotHeld) => Ok(false),
+                other => Err(unexpected_reply(&other)),
+            }
+        };
+        change_grant(token, || self.read_lock(key), ask).await
+    }
+}
 
 /// The locks to read.
 #[derive(Clone, Debug)]
@@ -37,9 +98,9 @@ pub(crate) enum View {
 /// Reads locks with the waiters that an attempt would leave in the queue: neither dead ones, nor those that
 /// missed their claim window. `distlock_up_since_v2` explains the process 0.
 const LOOK: &str = "
-    SELECT l.key, l.token, cardinality(l.holds), l.owner, l.label, l.host, l.pid,
-        (extract(epoch FROM c.t - l.since) * 1000000)::bigint,
-        (extract(epoch FROM l.expires - c.t) * 1000000)::bigint,
+    SELECT l.key, l.token, cardinality(l.holds) AS holds, l.owner, l.label, l.host, l.pid,
+        (extract(epoch FROM c.t - l.since) * 1000000)::bigint AS held_us,
+        (extract(epoch FROM l.expires - c.t) * 1000000)::bigint AS remaining_us,
         l.owner IS NOT NULL AND l.expires > c.t AS live,
         w.owners, w.labels, w.hosts, w.pids, w.waited, l.revocation
     FROM public.distlock_lock l
@@ -125,10 +186,10 @@ pub(crate) struct Pinned {
 
 impl Pinned {
     pub(crate) fn read(row: &PgRow) -> Result<Self, sqlx::Error> {
-        let key: Option<&str> = row.try_get(0)?;
+        let key: Option<&str> = row.try_get("key")?;
         Ok(Self {
-            is_here: !row.try_get::<bool, _>(16)?,
-            table: u32::try_from(row.try_get::<i64, _>(17)?).unwrap_or_default(),
+            is_here: !row.try_get::<bool, _>("is_free")?,
+            table: u32::try_from(row.try_get::<i64, _>("lock_table")?).unwrap_or_default(),
             info: key.map(|_| info(row)).transpose()?,
         })
     }
@@ -140,27 +201,34 @@ pub(crate) fn infos(rows: &[PgRow]) -> Result<Vec<LockInfo>, StoreError> {
 }
 
 fn info(row: &PgRow) -> Result<LockInfo, sqlx::Error> {
-    let key: String = row.try_get(0)?;
+    let key: String = row.try_get("key")?;
     let key = LockKey::new(key).map_err(|why| sqlx::Error::Decode(why.into()))?;
-    let holder = match (row.try_get(9)?, row.try_get::<Option<Uuid>, _>(3)?) {
+    let holder = match (
+        row.try_get("live")?,
+        row.try_get::<Option<Uuid>, _>("owner")?,
+    ) {
         (true, Some(owner)) => Some(Holder {
             owner: OwnerId::from_u128(owner.as_u128()),
-            asker: asker(row.try_get(4)?, row.try_get(5)?, row.try_get(6)?)?,
-            token: token(row.try_get(1)?)?,
-            holds: row.try_get::<Option<i32>, _>(2)?.unwrap_or(0) as u32,
-            held_for: micros(row.try_get(7)?),
-            remaining: micros(row.try_get(8)?),
-            revocation: row.try_get::<Option<&str>, _>(15)?.map(Arc::from),
+            asker: asker(
+                row.try_get("label")?,
+                row.try_get("host")?,
+                row.try_get("pid")?,
+            )?,
+            token: token(row.try_get("token")?)?,
+            holds: row.try_get::<Option<i32>, _>("holds")?.unwrap_or(0) as u32,
+            held_for: duration(row.try_get("held_us")?),
+            remaining: duration(row.try_get("remaining_us")?),
+            revocation: row.try_get::<Option<&str>, _>("revocation")?.map(Arc::from),
         }),
         _ => None,
     };
-    let owners: Option<Vec<Uuid>> = row.try_get(10)?;
+    let owners: Option<Vec<Uuid>> = row.try_get("owners")?;
     let mut waiters = Vec::new();
     if let Some(owners) = owners {
-        let labels: Vec<Option<String>> = row.try_get(11)?;
-        let hosts: Vec<String> = row.try_get(12)?;
-        let pids: Vec<i64> = row.try_get(13)?;
-        let waited: Vec<i64> = row.try_get(14)?;
+        let labels: Vec<Option<String>> = row.try_get("labels")?;
+        let hosts: Vec<String> = row.try_get("hosts")?;
+        let pids: Vec<i64> = row.try_get("pids")?;
+        let waited: Vec<i64> = row.try_get("waited")?;
         let rest = labels.into_iter().zip(hosts).zip(pids).zip(waited);
         for (owner, (((label, host), pid), waited)) in owners.into_iter().zip(rest) {
             waiters.push(Waiter {

@@ -3,8 +3,10 @@
 
 use std::{future::pending, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
-use lock_core::{Attempt, Release, StoreError, backend::timeout};
+use lock_core::{
+    Attempt, Release, StoreError,
+    backend::{jitter, timeout},
+};
 use parking_lot::Mutex;
 use sqlx::postgres::PgRow;
 use tokio::{
@@ -17,10 +19,10 @@ use crate::{
     connection::{
         Connector, Session, metrics,
         reconnect::{Failure, Reconnecting, Tries},
+        request::{Answer, Reply, Request},
+        session::Statement,
     },
     error::{is_stuck_commit, sqlstate},
-    ops::request::{Answer, Reply, Request, Verb},
-    schema::Names,
     sweeper::Sweeper,
     wait::{
         heartbeat::{Background, HEARTBEAT, Heartbeat},
@@ -28,8 +30,8 @@ use crate::{
     },
 };
 
-/// How long a request is repeated while another session has locked the row of its lock. Batches lock rows
-/// only for a moment, so that is a transaction of somebody else.
+/// How long a request is retried while another session has locked the row of its lock. Batches lock rows only
+/// briefly, so the cause is another program's transaction.
 const LOCKED_LIMIT: Duration = Duration::from_secs(1);
 
 /// How long a release waits for the attempt of the next waiter, if that may be one of this process: the client
@@ -43,14 +45,8 @@ pub(crate) enum Job {
 
 impl Job {
     fn is_release(&self) -> bool {
-        matches!(self, Self::Request(queued) if queued.request.verb == Verb::Release)
+        matches!(self, Self::Request(queued) if queued.request.is_release())
     }
-}
-
-/// A statement that is sent alone, and repeated if the connection breaks.
-#[async_trait]
-pub(crate) trait Statement: Send + Sync {
-    async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error>;
 }
 
 /// The answer to a [`Statement`].
@@ -198,14 +194,14 @@ impl Batcher {
     /// Sends requests in one statement, sorted by key, since all batches lock rows in that order.
     async fn serve(&mut self, mut batch: Vec<Queued>, beats: bool) {
         // Drops requests whose caller is gone, except releases.
-        batch.retain(|queued| queued.request.verb == Verb::Release || !queued.reply.is_closed());
+        batch.retain(|queued| queued.request.is_release() || !queued.reply.is_closed());
         for queued in &batch {
             if let (true, Some(hold)) = (queued.request.queues(), queued.request.hold()) {
                 self.waiters.register(hold);
             }
         }
         // Attempts come last, so that they find the lock free.
-        let is_attempt = |queued: &Queued| queued.request.verb == Verb::Acquire;
+        let is_attempt = |queued: &Queued| queued.request.is_acquire();
         batch.sort_by(|a, b| {
             let keys = a.request.key().cmp(&b.request.key());
             keys.then_with(|| is_attempt(a).cmp(&is_attempt(b)))
@@ -216,7 +212,8 @@ impl Batcher {
             batch = rest;
         }
         if beats || !batch.is_empty() {
-            self.serve_batch(batch, beats.then(Request::beat)).await;
+            self.serve_batch(batch, beats.then_some(Request::Heartbeat))
+                .await;
         }
     }
 
@@ -238,7 +235,7 @@ impl Batcher {
                     }
                 }
             }
-            // A single request may have caused the error, so each is sent alone.
+            // A single request may have caused the error, so each is sent separately.
             Err(Failure::Statement(_)) if requests.len() > 1 => {
                 for queued in batch {
                     Box::pin(self.serve_batch(vec![queued], None)).await;
@@ -282,7 +279,7 @@ impl Batcher {
                 Some("40001" | "40P01") if conflicts < 10 => {
                     conflicts += 1;
                     metrics::repeated();
-                    sleep(Duration::from_millis(fastrand::u64(1..10 * conflicts))).await;
+                    sleep(jitter(Duration::from_millis(10) * conflicts)).await;
                 }
                 // The server's queue of notifications is full. Without them, waiters poll.
                 Some("54000") if may_notify => may_notify = false,
@@ -337,7 +334,7 @@ impl Batcher {
     fn locked_pause(&self, request: &Request, age: Duration) -> Duration {
         const MS: Duration = Duration::from_millis(1);
         let is_queued = request.hold().and_then(|hold| self.waiters.is_queued(hold));
-        if request.verb == Verb::Acquire && is_queued == Some(false) {
+        if request.is_acquire() && is_queued == Some(false) {
             (age * 2).clamp(2 * MS, 400 * MS)
         } else {
             (age / 4).clamp(2 * MS, 50 * MS)
@@ -362,14 +359,14 @@ impl Batcher {
         }
     }
 
-    /// Sends a heartbeat between statements that are sent alone: many of them take so long that the waiters of
-    /// this process would count as dead. Waiters that poll do not get one more often.
+    /// Sends a heartbeat between unbatched statements: a long series of them would make this process's waiters
+    /// count as dead. Polling waiters do not get one more often.
     async fn beat_if_overdue(&mut self) {
         let now = Instant::now();
         let is_silent = self.last_sent.lock().is_none_or(|at| at + HEARTBEAT <= now);
         let heartbeat = self.heartbeat.as_mut();
         if is_silent && heartbeat.is_some_and(|heartbeat| heartbeat.take_due(now)) {
-            self.serve_batch(Vec::new(), Some(Request::beat())).await;
+            self.serve_batch(Vec::new(), Some(Request::Heartbeat)).await;
         }
     }
 

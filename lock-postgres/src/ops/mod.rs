@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod batcher;
-pub(crate) mod fast_path;
-pub(crate) mod request;
+pub(crate) mod exclusive;
 pub(crate) mod shared;
+pub(crate) mod statements;
+pub(crate) mod task;

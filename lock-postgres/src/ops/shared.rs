@@ -9,15 +9,19 @@ use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use lock_core::{
-    Attempt, Busy, Claim, GroupInfo, LockKey, Membership, Mode, SharedRenewal, StoreError, Ttl,
-    backend::{Change, Focus, KeyBatcher, LockState, Outcome, RowEngine, Rows, Update, Written},
+    Attempt, Busy, Claim, GroupInfo, LockKey, Mode, OwnerId, Release, SharedAttempt, SharedRenewal,
+    StoreError, Ttl,
+    backend::{
+        Change, Focus, KeyBatcher, LockState, Modes, Outcome, RowEngine, Rows, Update, Written,
+    },
 };
 
 use crate::{
     PostgresLock,
-    connection::task::ConnectionTask,
     error::store_error,
-    record::{self, Load, SetLimit, SetMode, Version, Write, WriteAll},
+    ops::statements::{Load, SetLimit, SetMode, WriteAll},
+    ops::task::ConnectionTask,
+    record::{self, Version, Write},
 };
 
 /// How many waiters are notified at once that they may enter. Each of them notifies the next ones.
@@ -122,23 +126,24 @@ async fn write_all(
     Ok(answers)
 }
 
-impl PostgresLock {
-    fn ttl(&self, claim: &Claim) -> Ttl {
-        claim.ttl.max(self.connector.min_ttl)
+impl Modes for PostgresLock {
+    type Error = StoreError;
+
+    async fn acquire_exclusive(&self, claim: &Claim) -> Answer<Attempt> {
+        self.acquire(claim).await
     }
 
-    /// One attempt in any mode, on a lock that others may share.
-    pub(crate) async fn enter(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<Result<Membership, Busy>, StoreError> {
+    async fn release_exclusive(&self, claim: &Claim) -> Answer<Release> {
+        self.release_or_withdraw(claim).await
+    }
+
+    async fn acquire_member(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
         loop {
             let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
             let has_queued = match self.groups.change(&claim.key, enter).await? {
                 Outcome::Member(membership) => {
                     self.waiters.remove(claim.hold);
-                    return Ok(Ok(membership));
+                    return Ok(SharedAttempt::Admitted(membership));
                 }
                 Outcome::Busy { busy, has_queued }
                     if busy.holder.is_some() && (has_queued || !claim.queue) =>
@@ -146,7 +151,7 @@ impl PostgresLock {
                     if let Some(position) = busy.position.filter(|_| !mode.is_exclusive()) {
                         self.waiters.shares(claim.hold, position);
                     }
-                    return Ok(Err(busy));
+                    return Ok(SharedAttempt::Busy(busy));
                 }
                 outcome => matches!(
                     outcome,
@@ -159,7 +164,9 @@ impl PostgresLock {
             match self.acquire(claim).await? {
                 // The next round turns it into a group.
                 Attempt::Granted(_) => {}
-                Attempt::Busy(busy) if has_queued || !claim.queue => return Ok(Err(busy)),
+                Attempt::Busy(busy) if has_queued || !claim.queue => {
+                    return Ok(SharedAttempt::Busy(busy));
+                }
                 Attempt::Busy(_) if mode.is_exclusive() => {}
                 Attempt::Busy(_) => {
                     let (key, hold) = (claim.key.clone(), claim.hold);
@@ -169,13 +176,30 @@ impl PostgresLock {
         }
     }
 
-    /// Renews one hold, which may also get a mode that leaves more room to others.
-    pub(crate) async fn renew_member(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedRenewal, StoreError> {
+    async fn upgrade_member(&self, claim: &Claim, busy: Busy) -> Answer<SharedAttempt> {
+        if !self.shares() {
+            return Ok(SharedAttempt::Busy(busy));
+        }
+        self.acquire_member(claim, Mode::Exclusive).await
+    }
+
+    async fn renew_member(&self, claim: &Claim, mode: Mode) -> Answer<SharedRenewal> {
         self.groups.renew(claim, mode, self.ttl(claim)).await
+    }
+
+    async fn release_member(&self, claim: &Claim) -> Answer<Release> {
+        self.groups.leave(claim).await
+    }
+
+    async fn possible_holder(&self, _: &Claim) -> Answer<Option<OwnerId>> {
+        // The engine finds the hold even if its group has just ended.
+        Ok(self.shares().then_some(OwnerId::GROUP))
+    }
+}
+
+impl PostgresLock {
+    fn ttl(&self, claim: &Claim) -> Ttl {
+        claim.ttl.max(self.connector.min_ttl)
     }
 
     pub(crate) async fn group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {

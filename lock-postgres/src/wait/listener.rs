@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use crate::{
     connection::{Connector, Session, metrics, with_defaults},
-    ops::request::hold_id,
+    record::hold_id,
 };
 
 /// The waiters of this process, for all its handles on a store.
@@ -223,7 +223,7 @@ pub(crate) async fn listen(
                     };
                     match notification {
                         Ok(Some(notification)) => {
-                            // Anybody may notify, and it is only a hint: ignores garbage.
+                            // Any role may notify, and it is only a hint, so invalid payloads are ignored.
                             if let Ok(hold) = notification.payload().parse() {
                                 waiters.notify(hold_id(&hold));
                             }

@@ -3,9 +3,9 @@
 use redis::{Cmd, RedisError, Value};
 use tokio::select;
 
-use crate::{
-    connection::server::{Link, Server},
-    topology::sentinel::Sentinels,
+use crate::connection::{
+    sentinel::Sentinels,
+    server::{Link, Server},
 };
 
 impl Link {
@@ -42,8 +42,8 @@ impl Link {
         }
     }
 
-    /// Sends a command to a node to which the slot is being moved. Nobody else may use this connection,
-    /// since ASKING applies to the next command.
+    /// Sends a command to a node to which the slot is being moved. The connection must not be shared, since ASKING
+    /// applies to the next command.
     pub(crate) async fn ask(
         &mut self,
         command: &Cmd,

@@ -4,7 +4,11 @@ pub(crate) mod acks;
 pub(crate) mod dial;
 pub(crate) mod link;
 pub(crate) mod metrics;
+pub(crate) mod quorum;
+pub(crate) mod script;
+pub(crate) mod sentinel;
 pub(crate) mod server;
+pub(crate) mod uptime;
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -12,7 +16,10 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use lock_core::{StoreError, StoreErrorKind, backend::timeout};
+use lock_core::{
+    StoreError, StoreErrorKind,
+    backend::{jitter, timeout},
+};
 use parking_lot::Mutex;
 use redis::{Cmd, Value};
 use tokio::{select, sync::watch, time::sleep};
@@ -20,10 +27,10 @@ use tokio::{select, sync::watch, time::sleep};
 use crate::{
     connection::{
         dial::backoff,
+        script::Lua,
         server::{Link, Server},
     },
     error::{Failure, Refusal},
-    ops::scripts::Lua,
 };
 
 /// How long a connection that was idle may take to answer before it is replaced.
@@ -247,7 +254,7 @@ impl Connection {
             }
             resent |= !is_demoted;
             // Many commands may have been in flight on the broken connection: spread them.
-            sleep((Duration::from_millis(5) * tries).mul_f64(fastrand::f64())).await;
+            sleep(jitter(Duration::from_millis(5) * tries)).await;
         }
         unreachable!("the last try returns")
     }

@@ -17,12 +17,10 @@ use crate::{
         acks::Acks,
         dial::{address, no_answer, reach, read_refusal, with_host, without_timeouts},
         metrics,
-    },
-    record,
-    topology::{
         sentinel::{Master, Sentinels},
         uptime::{Standing, Voter},
     },
+    record,
 };
 
 /// A connection; with Sentinels, also the master to which it leads.

@@ -8,7 +8,7 @@
 -- Replies with a list, in the order of the items:
 --   token   the attempt is granted, with one hold
 --   1       released; the lock is free
---   0       nothing was done: this one has to be sent alone
+--   0       nothing was done: this one has to be sent unbatched
 --
 -- Every string argument takes time, so there are as few as possible. Releases come first: a server that is
 -- out of memory refuses a script at its first write, unless that frees some.

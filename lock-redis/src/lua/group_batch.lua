@@ -8,7 +8,7 @@
 -- Replies for each lock with {answers, token, first member}. The answers are a
 -- digit for each claim, in their order:
 --   1  done
---   0  nothing was done: this one has to be sent alone
+--   0  nothing was done: this one has to be sent unbatched
 --
 -- What is known of a group is read once and written once, however many claims there are.
 local call, pcall, KEYS, ARGV, unpack = redis.call, redis.pcall, KEYS, ARGV, unpack

@@ -6,7 +6,8 @@ use lock_core::{Asker, Claim, Ttl};
 use redis::{Cmd, Value};
 
 use crate::{
-    ops::scripts::{Lua, Scripts},
+    connection::script::Lua,
+    ops::scripts::Scripts,
     record::{self, Part, add_keys, text},
 };
 
@@ -14,16 +15,16 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) claim: Claim,
-    pub(crate) verb: Verb,
+    pub(crate) operation: Operation,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Verb {
+pub(crate) enum Operation {
     Release,
     Acquire(Ttl),
     /// Releases a shared lock.
     Leave,
-    /// Acquires a shared lock with so many permits, as long as no more than the limit are in use.
+    /// Acquires `permits` of a shared lock, unless that would exceed the limit.
     Join {
         ttl: Ttl,
         permits: NonZeroU32,
@@ -31,7 +32,7 @@ pub(crate) enum Verb {
     },
 }
 
-impl Verb {
+impl Operation {
     pub(crate) fn is_shared(self) -> bool {
         matches!(self, Self::Leave | Self::Join { .. })
     }
@@ -55,8 +56,8 @@ pub(crate) trait Batch {
     /// Adds the keys and arguments.
     fn fill(format: &Format, command: &mut Cmd, requests: &[&Request]);
 
-    /// For each request the reply that its own script would give; `None` if it has to be sent alone. No
-    /// answers if the reply cannot be read.
+    /// For each request, the reply that its own script would give; `None` if it must be sent unbatched. Empty if
+    /// the reply cannot be read.
     fn answers(reply: Value, requests: &[&Request]) -> Option<Vec<Option<Value>>>;
 }
 
@@ -69,12 +70,12 @@ impl Batch for Exclusive {
     }
 
     fn order(a: &Request, b: &Request) -> Ordering {
-        let is_attempt = |request: &Request| request.verb != Verb::Release;
+        let is_attempt = |request: &Request| request.operation != Operation::Release;
         is_attempt(a).cmp(&is_attempt(b))
     }
 
     fn fill(format: &Format, command: &mut Cmd, requests: &[&Request]) {
-        let releases = requests.partition_point(|request| request.verb == Verb::Release);
+        let releases = requests.partition_point(|request| request.operation == Operation::Release);
         command.arg(releases + 2 * (requests.len() - releases));
         for (index, request) in requests.iter().enumerate() {
             let parts: &[Part] = if index < releases {
@@ -88,7 +89,7 @@ impl Batch for Exclusive {
         let mut previous = Previous::default();
         for request in requests {
             command.arg(&record::id(&request.claim)[..]);
-            if let Verb::Acquire(ttl) = request.verb {
+            if let Operation::Acquire(ttl) = request.operation {
                 previous.add(format, command, ttl.as_millis(), &request.claim.asker);
             }
         }
@@ -125,7 +126,7 @@ impl Batch for Shared {
     }
 
     fn order(a: &Request, b: &Request) -> Ordering {
-        let is_join = |request: &Request| request.verb != Verb::Leave;
+        let is_join = |request: &Request| request.operation != Operation::Leave;
         let keys = a.claim.key.cmp(&b.claim.key);
         keys.then_with(|| is_join(a).cmp(&is_join(b)))
     }
@@ -139,15 +140,15 @@ impl Batch for Shared {
         }
         let mut previous = Previous::default();
         for lock in locks {
-            let leaves = lock.partition_point(|request| request.verb == Verb::Leave);
+            let leaves = lock.partition_point(|request| request.operation == Operation::Leave);
             command.arg(leaves).arg(lock.len() - leaves);
-            for Request { claim, verb } in lock {
+            for Request { claim, operation } in lock {
                 command.arg(claim.owner.to_string());
-                if let Verb::Join {
+                if let Operation::Join {
                     ttl,
                     permits,
                     limit,
-                } = verb
+                } = operation
                 {
                     command.arg(format!("{}:{permits}:{limit}\n", claim.hold));
                     previous.add(format, command, ttl.as_millis(), &claim.asker);
@@ -179,9 +180,9 @@ impl Batch for Shared {
                 ])
             };
             let done = text(done)?.bytes().zip(lock);
-            answers.extend(done.map(|(done, request)| match (done, request.verb) {
+            answers.extend(done.map(|(done, request)| match (done, request.operation) {
                 (b'0', _) => None,
-                (_, Verb::Leave) => Some(Value::Int(0)),
+                (_, Operation::Leave) => Some(Value::Int(0)),
                 _ => Some(joined()),
             }));
         }

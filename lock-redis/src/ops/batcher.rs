@@ -1,4 +1,4 @@
-//! Runs the scripts of the verbs, and sends attempts and releases in batches when there are many.
+//! Runs the operations' scripts, and batches attempts and releases under load.
 
 use std::{
     collections::VecDeque,
@@ -18,11 +18,11 @@ use redis::{Cmd, Value};
 use tokio::join;
 
 use crate::{
-    connection::{Connection, Reply},
+    connection::{Connection, Reply, script::Lua},
     error::{Failure, Refusal, unexpected_reply},
     ops::{
         batch::{Batch, Exclusive, Format, Request, Shared},
-        scripts::{Lua, Scripts},
+        scripts::Scripts,
     },
     record::{Part, add_keys},
 };
@@ -52,7 +52,7 @@ impl Commands {
         locks: &[T],
         fill: impl Fn(&mut Cmd, &[T]) + Sync,
     ) -> Vec<Result<Value, Failure>> {
-        /// With so many locks, a script takes some milliseconds.
+        /// With this many locks, a script takes a few milliseconds.
         const MOST: usize = 1000;
         let share = if self.may_batch() { MOST } else { 1 };
         let batches = locks.chunks(share).map(async |batch| {
@@ -62,8 +62,8 @@ impl Commands {
             };
             if why.is(Refusal::CrossSlot) && batch.len() > 1 {
                 self.may_batch.store(false, Ordering::Relaxed);
-                let alone = batch.chunks(1).map(|one| self.run_for(script, one, &fill));
-                let answers = join_all(alone).await.into_iter();
+                let unbatched = batch.chunks(1).map(|one| self.run_for(script, one, &fill));
+                let answers = join_all(unbatched).await.into_iter();
                 return answers.map(|answer| Ok(answer?.remove(0))).collect();
             }
             vec![Err(why); batch.len()]
@@ -88,7 +88,7 @@ impl Commands {
 
     /// Runs a script for one lock. `fill` adds the arguments.
     ///
-    /// Boxed, so that the future of a verb stays small: larger ones take the allocator's slow path.
+    /// Boxed, so that the future of an operation stays small: larger ones take the allocator's slow path.
     pub(crate) fn run<'a>(
         &'a self,
         script: &'a Lua,
@@ -171,7 +171,7 @@ impl Transport for Commands {
     }
 
     async fn send_batch(&self, batch: Vec<QueuedRequest<Self>>) {
-        let is_shared = |queued: &QueuedRequest<Self>| queued.request.verb.is_shared();
+        let is_shared = |queued: &QueuedRequest<Self>| queued.request.operation.is_shared();
         let (shared, exclusive) = batch.into_iter().partition(is_shared);
         join!(
             self.send_as::<Exclusive>(exclusive),

@@ -8,7 +8,8 @@ use lock_core::{Claim, LockKey, Membership, Mode, Release, SharedRenewal};
 use redis::Value;
 
 use crate::{
-    ops::{exclusive::Node, shared::demand},
+    node::Node,
+    ops::shared::demand,
     record::{Part, int, text},
 };
 

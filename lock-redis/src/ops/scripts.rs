@@ -1,8 +1,10 @@
-//! The scripts: one for each verb, and two for batches.
+//! The scripts: one for each operation, and two for batches.
 
 use std::time::Duration;
 
 use redis::Script;
+
+use crate::connection::script::Lua;
 
 /// The scripts of one configuration.
 #[derive(Debug)]
@@ -23,16 +25,6 @@ pub(crate) struct Scripts {
     pub(crate) tell: Lua,
     pub(crate) members: Lua,
     pub(crate) migrating: Lua,
-}
-
-/// A script, and the hash by which the server knows it.
-#[derive(Debug)]
-pub(crate) struct Lua {
-    pub(crate) text: String,
-    pub(crate) sha: String,
-    pub(crate) only_reads: bool,
-    /// Whether it may grant or renew a lock, so that replicas may have to acknowledge it.
-    pub(crate) grants: bool,
 }
 
 macro_rules! lua {

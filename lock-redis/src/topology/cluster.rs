@@ -16,7 +16,8 @@ use futures_util::{
 };
 use lock_core::{
     Busy, Capabilities, Claim, Durability, Finding, LockKey, LockPage, Mode, Page, Release,
-    Renewal, SharedRenewal, StoreError, Ttl, backend::timeout,
+    Renewal, SharedRenewal, StoreError, Ttl,
+    backend::{Modes, timeout},
 };
 use parking_lot::Mutex;
 use redis::Value;
@@ -26,7 +27,7 @@ use crate::{
     builder::Options,
     connection::server::Server,
     error::{Failure, Refusal},
-    ops::exclusive::Node,
+    node::Node,
     topology::slots::{Slots, Topology, slot},
     wait::waiters::Waiters,
 };
@@ -171,12 +172,12 @@ impl Cluster {
         &self,
         key: &LockKey,
         repeat: Repeat,
-        verb: impl Fn(Arc<Node>) -> F,
+        operation: impl Fn(Arc<Node>) -> F,
     ) -> Result<T, StoreError>
     where
         F: Future<Output = Result<T, Failure>>,
     {
-        self.with_node_or(key, repeat, verb, |_| async { None })
+        self.with_node_or(key, repeat, operation, |_| async { None })
             .await
     }
 
@@ -186,7 +187,7 @@ impl Cluster {
         &self,
         key: &LockKey,
         repeat: Repeat,
-        verb: impl Fn(Arc<Node>) -> F,
+        operation: impl Fn(Arc<Node>) -> F,
         migrating: impl Fn(Arc<Node>) -> M,
     ) -> Result<T, StoreError>
     where
@@ -199,7 +200,7 @@ impl Cluster {
             let refreshes = self.topology.refreshes();
             let node = self.node(slot);
             let answer = match &node {
-                Ok(node) => verb(node.clone()).await,
+                Ok(node) => operation(node.clone()).await,
                 Err(why) => Err(why.clone()),
             };
             let why = match answer {

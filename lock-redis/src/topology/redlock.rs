@@ -6,8 +6,11 @@ use futures_util::future::join_all;
 use lock_core::{StoreError, StoreErrorKind};
 
 use crate::{
-    builder::Options, connection::server::Server, error::Failure, ops::exclusive::Node,
-    topology::quorum, wait::waiters::Waiters,
+    builder::Options,
+    connection::{quorum, server::Server},
+    error::Failure,
+    node::Node,
+    wait::waiters::Waiters,
 };
 
 /// Connects to the servers. Fewer than half of them may be unusable; they take part later.
@@ -88,36 +91,4 @@ async fn found_if_new(nodes: &[&Node]) {
         Ok::<_, Failure>(())
     });
     join_all(founded).await;
-}
-
-impl Node {
-    /// Fails if the server's grants do not count yet, so that it neither grants a lock nor keeps the queue.
-    pub(crate) async fn check_vote(&self) -> Result<(), Failure> {
-        let server = self.server();
-        if server.voter().is_none() {
-            return Ok(());
-        }
-        let ready = Box::pin(self.batcher.connection.ready());
-        ready.await.map_err(Failure::broken)?;
-        Box::pin(self.recheck_uptime()).await
-    }
-
-    /// Like [`Server::check_uptime`], but notices that another client has just founded the set.
-    pub(crate) async fn recheck_uptime(&self) -> Result<(), Failure> {
-        let server = self.server();
-        if server.check_uptime().is_err() && server.standing().is_some_and(|it| it.has_new_data()) {
-            self.reread_marker().await?;
-        }
-        Ok(server.check_uptime()?)
-    }
-
-    async fn reread_marker(&self) -> Result<(), Failure> {
-        let server = self.server();
-        if let Some(voter) = server.voter() {
-            let changes = server.changes();
-            let marker = self.batcher.connection.call(&voter.read_marker()).await?;
-            server.update_standing(changes, |standing| standing.update(&marker));
-        }
-        Ok(())
-    }
 }

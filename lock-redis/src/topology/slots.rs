@@ -15,10 +15,9 @@ use redis::Value;
 use tokio::sync::{Mutex, watch};
 
 use crate::{
-    connection::server::Server,
+    connection::{quorum, server::Server},
     error::{store_error, unexpected_reply},
     record::{self, int, text},
-    topology::quorum,
 };
 
 const SLOTS: u16 = 16_384;

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::{Busy, HoldId, OwnerId, StoreError};
+use lock_core::{Busy, HoldId, OwnerId, StoreError, backend::jitter};
 use parking_lot::Mutex;
 use tokio::{
     select,
@@ -134,7 +134,7 @@ impl Wakeup {
         self.start();
         let expiry = sleep(match known {
             Some(_) if registration.will_be_notified => self.expiry(hold, busy),
-            _ => POLL / 2 + jitter(250 + self.waiting()),
+            _ => POLL / 2 + jitter_ms(250 + self.waiting()),
         });
         tokio::pin!(expiry);
         loop {
@@ -142,7 +142,7 @@ impl Wakeup {
                 biased;
                 () = registration.notifications.try_again.notified() => return,
                 () = registration.notifications.near_front.notified() => {
-                    let hung = self.shared.claim_window + jitter(100);
+                    let hung = self.shared.claim_window + jitter_ms(100);
                     let at = tokio::time::Instant::now() + hung;
                     if at < expiry.deadline() {
                         expiry.as_mut().reset(at);
@@ -155,11 +155,11 @@ impl Wakeup {
                     }
                     if now.is_some() && now != known {
                         // Notifications may be lost, so all waiters try again, but not all at once.
-                        sleep(jitter(self.waiting())).await;
+                        sleep(jitter_ms(self.waiting())).await;
                         return;
                     }
                     if now.is_none() {
-                        let at = tokio::time::Instant::now() + POLL + jitter(1000);
+                        let at = tokio::time::Instant::now() + POLL + jitter_ms(1000);
                         if at < expiry.deadline() {
                             expiry.as_mut().reset(at);
                         }
@@ -186,7 +186,7 @@ impl Wakeup {
                 if may_join && behind > 0 {
                     pause = pause.min(POLL.max(self.shared.claim_window / 2));
                 }
-                pause + Duration::from_millis(100 * behind + 2) + jitter(behind.min(1) * 50)
+                pause + Duration::from_millis(100 * behind + 2) + jitter_ms(behind.min(1) * 50)
             }
             // The caller's own timer is enough.
             _ => Duration::from_secs(24 * 60 * 60),
@@ -357,7 +357,7 @@ async fn listen(mut listener: Listener) {
         let Some(shared) = listener.shared.upgrade() else {
             return;
         };
-        // A permanent error stays until somebody changes a setting, so it is retried less often.
+        // A permanent error lasts until a setting changes, so it is retried less often.
         failures += if why.is_transient() { 1 } else { 20 };
         tracing::debug!(%why, failures, "the subscription for notifications broke");
         shared.subscription.send_modify(|subscription| {
@@ -464,6 +464,6 @@ impl Drop for Listener {
     }
 }
 
-fn jitter(most_millis: u64) -> Duration {
-    Duration::from_millis(most_millis).mul_f64(fastrand::f64())
+fn jitter_ms(max: u64) -> Duration {
+    jitter(Duration::from_millis(max))
 }

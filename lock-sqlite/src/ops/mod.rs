@@ -1,4 +1,5 @@
 //! The operations on locks.
 
+pub(crate) mod admin;
+pub(crate) mod exclusive;
 pub(crate) mod shared;
-pub(crate) mod statements;

@@ -1,7 +1,7 @@
 //! Locks that several owners hold together.
 //!
-//! A group is in the row of its lock, which then has a reserved owner: for version 0.1, which has no
-//! groups, somebody holds the lock. The row is written only if it has not changed since it was read.
+//! A group is in the row of its lock, which then has a reserved owner: version 0.1, which has no groups, sees an
+//! ordinary holder. The row is written only if it has not changed since it was read.
 
 use std::{
     collections::BTreeMap,
@@ -12,11 +12,11 @@ use std::{
 
 use async_trait::async_trait;
 use lock_core::{
-    Asker, Busy, Claim, DistributedLock, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo,
-    LockKey, Member, Membership, Mode, Moment, OwnerId, SharedRenewal, StoreError,
+    Asker, Attempt, Busy, Claim, DistributedLock, FencingToken, GroupInfo, GroupWaiter, HoldId,
+    LockInfo, LockKey, Mode, Moment, OwnerId, Release, SharedAttempt, SharedRenewal, StoreError,
     backend::{
-        Change, FRONT, Focus, Group, GroupMember, GroupRecord, LockState, Outcome, Rows, Update,
-        Written, may_be_member, shared_asker,
+        Change, FRONT, Focus, Group, GroupMember, GroupRecord, LockState, Modes, Outcome, Rows,
+        Update, Written, shared_asker, sole_member,
     },
 };
 use serde::Deserialize;
@@ -26,8 +26,8 @@ use crate::{
     SqliteLock,
     connection::Connection,
     error::foreign_value,
-    ops::statements::{CLEAR_LIMIT, HAS_SHARING, IN_GROUP, LOAD, SET_LIMIT, STORE},
     record::{self, Foreign, get},
+    statements::{CLEAR_LIMIT, HAS_SHARING, IN_GROUP, LOAD, SET_LIMIT, STORE},
     wait::waiters::Waiters,
 };
 
@@ -128,17 +128,7 @@ fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, Foreign> {
 
 /// A lock whose holder and waiters are all exclusive.
 fn exclusive(info: LockInfo) -> GroupInfo {
-    let members = info.holder.into_iter().map(|it| {
-        let mut member = Member::new(
-            it.owner,
-            it.asker,
-            Mode::Exclusive,
-            it.held_for,
-            it.remaining,
-        );
-        member.holds = it.holds;
-        member
-    });
+    let members = info.holder.into_iter().map(sole_member);
     let waiters = info.waiters.into_iter();
     let waiters = waiters.map(|waiter| GroupWaiter::new(waiter, Mode::Exclusive));
     GroupInfo::new(members.collect(), waiters.collect(), None)
@@ -224,13 +214,18 @@ impl Rows for GroupRows {
     }
 }
 
-impl SqliteLock {
-    /// One attempt in any mode, for a lock that may have a group.
-    pub(crate) async fn enter(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<Result<Membership, Busy>, StoreError> {
+impl Modes for SqliteLock {
+    type Error = StoreError;
+
+    async fn acquire_exclusive(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        self.attempt(claim).await
+    }
+
+    async fn release_exclusive(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.release_or_withdraw(claim).await
+    }
+
+    async fn acquire_member(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
         loop {
             let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
             let busy = match self.groups.change(&claim.key, enter).await? {
@@ -239,50 +234,56 @@ impl SqliteLock {
                         self.leave_queue(claim).await;
                         self.waiters.request_check();
                     }
-                    return Ok(Ok(membership));
+                    return Ok(SharedAttempt::Admitted(membership));
                 }
                 Outcome::Busy { busy, .. } => busy,
                 _ => Busy::default(),
             };
             if !claim.queue {
-                return Ok(Err(busy));
+                return Ok(SharedAttempt::Busy(busy));
             }
             self.enqueue(claim, mode).await?;
             let focus = Focus::on([claim].into_iter());
             let (state, _) = load(&self.writer, &claim.key, Some(focus)).await?;
             // A member may have left before the claim was in the queue.
             if !state.admits(claim, mode) {
-                return Ok(Err(state.busy(claim, mode)));
+                return Ok(SharedAttempt::Busy(state.busy(claim, mode)));
             }
         }
     }
 
-    /// Extends the lease of one hold, and downgrades it if `mode` is smaller.
-    pub(crate) async fn renew_member(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedRenewal, StoreError> {
+    async fn upgrade_member(&self, claim: &Claim, _: Busy) -> Result<SharedAttempt, StoreError> {
+        self.acquire_member(claim, Mode::Exclusive).await
+    }
+
+    async fn renew_member(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, StoreError> {
         self.groups.renew(claim, mode, self.ttl(claim)).await
     }
 
-    /// Whether an exclusive claim that was not found may be the hold of a member.
-    pub(crate) async fn is_in_group(&self, claim: &Claim) -> Result<bool, StoreError> {
-        if !may_be_member(claim) {
-            return Ok(false);
-        }
+    async fn release_member(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.groups.leave(claim).await
+    }
+
+    async fn possible_holder(&self, claim: &Claim) -> Result<Option<OwnerId>, StoreError> {
         let statement = query(IN_GROUP)
             .bind(claim.key.as_str().to_owned())
             .bind(claim.hold.to_string())
             .bind(claim.owner.to_string());
-        Ok(self.reader.row(statement).await?.is_some())
+        // The engine finds the hold even if its group has just ended.
+        Ok(self.reader.row(statement).await?.map(|_| OwnerId::GROUP))
     }
+}
 
+impl SqliteLock {
     pub(crate) async fn group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
         // An inspection changes nothing, so it does not add the tables for shared locks.
         let can_share = self.can_share.load(Ordering::Acquire);
         if !can_share && self.reader.row(query(HAS_SHARING)).await?.is_none() {
-            return Ok(self.inspect(key).await?.map(exclusive).unwrap_or_default());
+            return Ok(self
+                .read_lock(key)
+                .await?
+                .map(exclusive)
+                .unwrap_or_default());
         }
         Ok(load(&self.reader, key, None).await?.0.info())
     }

@@ -13,8 +13,8 @@ use sqlx::{query, sqlite::SqliteRow};
 
 use crate::{
     SqliteLock,
-    ops::statements::{FILE_VERSION, STAY_ALIVE, WHOSE_TURN},
     record::{Foreign, get},
+    statements::{FILE_VERSION, STAY_ALIVE, WHOSE_TURN},
     wait::waiters::{Role, TAKE_OVER},
 };
 
@@ -45,8 +45,8 @@ impl SqliteLock {
         }
     }
 
-    /// Returns how long to pause. If the file cannot be read now, it is checked later: the callers have
-    /// timers of their own.
+    /// Returns how long to pause. If the file cannot be read now, it is checked later: the callers have their own
+    /// timers.
     async fn check_for_all(&self, seen: &mut Seen) -> Duration {
         let began = Instant::now();
         let checked = match self.send_heartbeat().await {

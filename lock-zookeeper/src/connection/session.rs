@@ -108,9 +108,10 @@ impl Sessions {
 
     /// The permissions on new nodes: for the user, or for everybody if there is no login.
     pub(crate) fn acls(&self) -> Acls<'static> {
-        match self.has_user() {
-            true => Acls::creator_all(),
-            false => Acls::anyone_all(),
+        if self.has_user() {
+            Acls::creator_all()
+        } else {
+            Acls::anyone_all()
         }
     }
 
@@ -148,9 +149,10 @@ impl Sessions {
         let mut open = self.open.lock();
         open.retain(Session::is_alive);
         let in_use = open.iter().filter(|session| !session.is_spare).count();
-        let (length, tolerated) = match in_use < EXACT_SESSIONS {
-            true => (needed, needed),
-            false => (self.round_up(needed), 2 * needed),
+        let (length, tolerated) = if in_use < EXACT_SESSIONS {
+            (needed, needed)
+        } else {
+            (self.round_up(needed), 2 * needed)
         };
         let fitting = open.iter_mut().filter(|session| {
             (needed..=tolerated).contains(&session.length) && session.has_room(path_bytes)

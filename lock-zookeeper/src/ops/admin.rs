@@ -1,4 +1,4 @@
-//! The verbs for operators.
+//! Inspecting and managing locks, for operators.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use zookeeper_client::{Client, Error, Stat};
 
 use crate::{
     error::store_error,
+    handle::StoreState,
     ops::{
         foreign,
         snapshot::{Queue, read},
     },
     record::{self, Data, Node, lock_path, to_bytes},
-    store::Shared,
 };
 
-impl Shared {
+impl StoreState {
     /// A lock that seems free is an error if another library is using it.
     pub(crate) async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
         let session = self.sessions.latest().await?;
@@ -190,9 +190,10 @@ impl Shared {
         else {
             return Ok(None);
         };
-        let (owner, asker, holds) = match queue.is_shared() {
-            true => (OwnerId::GROUP, shared_asker(&first.asker), 1),
-            false => (owner, first.asker.clone(), queue.holds(owner)),
+        let (owner, asker, holds) = if queue.is_shared() {
+            (OwnerId::GROUP, shared_asker(&first.asker), 1)
+        } else {
+            (owner, first.asker.clone(), queue.holds(owner))
         };
         Ok(Some(Holder {
             owner,

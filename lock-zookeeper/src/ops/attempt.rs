@@ -3,13 +3,16 @@
 use std::sync::Arc;
 
 use futures_util::future::{OptionFuture, join};
-use lock_core::{Busy, Claim, Membership, Mode, Result, StoreError, backend::permits};
+use lock_core::{
+    Busy, Claim, Membership, Mode, Result, SharedAttempt, StoreError, backend::permits,
+};
 use zookeeper_client::{Client, CreateMode, Error};
 
 use crate::{
     claims::{ClaimNode, WaitFor},
     connection::clock,
     error::{repeat_if_disconnected, store_error},
+    handle::StoreState,
     ops::{
         admin::{read_data, token},
         entry::{Entered, Entering},
@@ -17,7 +20,6 @@ use crate::{
         snapshot::{Children, Queue, read},
     },
     record::{Data, Entries, Node, claim_path, lock_path, node_path, to_bytes},
-    store::Shared,
 };
 
 /// How many members of a group are read to describe it in a refusal.
@@ -30,13 +32,13 @@ pub(crate) enum OwnNode {
     Existing(ClaimNode),
 }
 
-impl Shared {
+impl StoreState {
     /// One attempt in any mode, for a lock that others may share.
     pub(crate) async fn attempt(
         &self,
         claim: &Claim,
         mode: Mode,
-    ) -> Result<Result<Membership, Busy>, StoreError> {
+    ) -> Result<SharedAttempt, StoreError> {
         let outcome = repeat_if_disconnected(|| self.attempt_once(claim, mode)).await;
         if outcome.as_ref().is_err_and(|error| !error.is_transient()) {
             // The caller will not try again, so the claim must not stay in the queue.
@@ -48,11 +50,7 @@ impl Shared {
         outcome
     }
 
-    async fn attempt_once(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<Result<Membership, Busy>, StoreError> {
+    async fn attempt_once(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
         let lock = lock_path(&self.root, &claim.key);
         let id = claim_path(&lock, claim);
         loop {
@@ -68,7 +66,7 @@ impl Shared {
                         && let Some(busy) = claim_node.busy.clone()
                         && self.claims.update(&id, |_| ())
                     {
-                        return Ok(Err(busy));
+                        return Ok(SharedAttempt::Busy(busy));
                     }
                     let queue = self.current_queue(&claim_node, &lock).await?;
                     (claim_node, false, queue)
@@ -79,7 +77,7 @@ impl Shared {
             }
             let is_there = queue.has(claim_node.name());
             if queue.is_held_by(claim_node.name()) && !self.outlasts_lease(&claim_node, claim) {
-                self.take_over(claim, mode, &id, &lock).await?;
+                self.move_to_session(claim, mode, &id, &lock).await?;
                 continue;
             }
             let entered = if queue.is_held_by(claim_node.name()) {
@@ -92,29 +90,29 @@ impl Shared {
                 let entering = self.entering(claim, mode, claim_node, queue);
                 self.enter(&lock, entering).await?
             } else if let Some(busy) = self.busy(claim, &claim_node, &lock, &queue).await? {
-                return Ok(Err(busy));
+                return Ok(SharedAttempt::Busy(busy));
             } else {
                 None
             };
-            match entered {
-                Some(entered) => {
-                    let ttl = self.granted(claim);
-                    let mut membership =
-                        Membership::new(ttl, entered.holds, entered.token, entered.founder);
-                    membership.revocation = entered.data.revocation.clone();
-                    let version_if_alone = entered.version_if_alone;
-                    self.claims.update(&id, |claim_node| {
-                        claim_node.version_if_alone = version_if_alone
-                    });
-                    if self.claims.hold(&id, entered.data, entered.version) {
-                        return Ok(Ok(membership));
-                    }
-                }
+            match entered.map(|entered| self.hold(claim, &id, entered)) {
+                Some(Some(membership)) => return Ok(SharedAttempt::Admitted(membership)),
                 None if !is_there => drop(self.claims.remove(&id)),
-                // Something has changed meanwhile: try again.
-                None => {}
+                // The queue has changed, or the lease has ended meanwhile.
+                _ => {}
             }
         }
+    }
+
+    /// Records a grant; `None` if the claim's lease has ended meanwhile.
+    fn hold(&self, claim: &Claim, id: &str, entered: Entered) -> Option<Membership> {
+        let ttl = self.granted(claim);
+        let mut membership = Membership::new(ttl, entered.holds, entered.token, entered.founder);
+        membership.revocation = entered.data.revocation.clone();
+        self.claims
+            .update(id, |node| node.version_if_alone = entered.version_if_alone);
+        self.claims
+            .hold(id, entered.data, entered.version)
+            .then_some(membership)
     }
 
     async fn current_queue(
@@ -239,22 +237,21 @@ impl Shared {
         is_new: bool,
     ) -> Result<Option<Entered>, StoreError> {
         let data = self.renewed(claim, claim_node);
-        let version = match is_new {
-            true => claim_node.version,
-            false => {
-                let (session, path) = (&claim_node.session, &claim_node.path);
-                let written = session.set_data(path, &to_bytes(&data), Some(claim_node.version));
-                match written.await {
-                    Ok(stat) => stat.version,
-                    Err(Error::NoNode) => return Ok(None),
-                    // A release request was written.
-                    Err(Error::BadVersion) => {
-                        let id = claim_path(&lock_path(&self.root, &claim.key), claim);
-                        self.read_release_request(&id, claim_node).await?;
-                        return Ok(None);
-                    }
-                    Err(why) => return Err(store_error(why)),
+        let version = if is_new {
+            claim_node.version
+        } else {
+            let (session, path) = (&claim_node.session, &claim_node.path);
+            let written = session.set_data(path, &to_bytes(&data), Some(claim_node.version));
+            match written.await {
+                Ok(stat) => stat.version,
+                Err(Error::NoNode) => return Ok(None),
+                // A release request was written.
+                Err(Error::BadVersion) => {
+                    let id = claim_path(&lock_path(&self.root, &claim.key), claim);
+                    self.read_release_request(&id, claim_node).await?;
+                    return Ok(None);
                 }
+                Err(why) => return Err(store_error(why)),
             }
         };
         Ok(Some(Entered {

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use zookeeper_client::Error;
 
-use crate::store::Shared;
+use crate::handle::StoreState;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// How often a lock may turn out to be in use by other processes before it is left to the server.
@@ -34,7 +34,7 @@ impl CreatedLocks {
 }
 
 /// Runs until the store is dropped.
-pub(crate) async fn run(shared: Weak<Shared>) {
+pub(crate) async fn run(shared: Weak<StoreState>) {
     loop {
         sleep(INTERVAL).await;
         let Some(unused) = shared.upgrade().map(|shared| shared.take_unused()) else {
@@ -49,7 +49,7 @@ pub(crate) async fn run(shared: Weak<Shared>) {
     }
 }
 
-async fn delete(shared: Arc<Shared>, locks: &[(String, u8)]) {
+async fn delete(shared: Arc<StoreState>, locks: &[(String, u8)]) {
     let Some(session) = shared.sessions.best_open() else {
         return;
     };
@@ -63,7 +63,7 @@ async fn delete(shared: Arc<Shared>, locks: &[(String, u8)]) {
     }
 }
 
-impl Shared {
+impl StoreState {
     fn take_unused(&self) -> Vec<(String, u8)> {
         let mut created = self.created.0.lock();
         let unused = created.extract_if(|lock, _| !self.claims.has_others(lock, ""));

@@ -14,12 +14,12 @@ use zookeeper_client::{Client, Error, MultiWriteResult};
 use crate::{
     claims::ClaimNode,
     error::store_error,
+    handle::StoreState,
     ops::{
         admin::{read_data, token},
         snapshot::{Queue, read},
     },
     record::{Data, Entries, to_bytes},
-    store::Shared,
 };
 
 /// A server closes the connection after a request above `jute.maxbuffer`, just under 1 MB by default (the
@@ -55,7 +55,7 @@ pub(crate) struct Entering {
     pub(crate) moves_from: Option<String>,
 }
 
-impl Shared {
+impl StoreState {
     /// Enters a lock that the claim's owner holds, or others share. `None` when something has changed meanwhile.
     pub(crate) async fn enter(
         &self,

@@ -5,5 +5,7 @@ pub(crate) mod attempt;
 pub(crate) mod cleanup;
 pub(crate) mod entry;
 pub(crate) mod foreign;
+pub(crate) mod release;
+pub(crate) mod renewal;
 pub(crate) mod shared;
 pub(crate) mod snapshot;

@@ -11,6 +11,8 @@ use zookeeper_client::{CreateMode, Error};
 
 use crate::{
     error::store_error,
+    handle::StoreState,
+    ops::release::remove,
     ops::{
         admin::{read_data, token},
         attempt::downgrade,
@@ -18,10 +20,9 @@ use crate::{
         snapshot::read,
     },
     record::{LIMIT, Node, claim_path, lock_path},
-    store::{Shared, remove},
 };
 
-impl Shared {
+impl StoreState {
     /// Extends the lease of one hold, and downgrades it if `mode` is smaller.
     pub(crate) async fn renew_member(
         &self,
@@ -126,7 +127,7 @@ impl Shared {
             }
             match change.commit().await.map_err(Error::from) {
                 Ok(_) => return Ok(()),
-                // Somebody else has set one.
+                // Another client has set one.
                 Err(Error::NoNode | Error::NodeExists | Error::RuntimeInconsistent) => {}
                 Err(why) => return Err(store_error(why)),
             }

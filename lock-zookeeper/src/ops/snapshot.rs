@@ -16,9 +16,9 @@ use zookeeper_client::{Client, Error, Stat};
 
 use crate::{
     error::store_error,
+    handle::StoreState,
     ops::foreign,
     record::{Entries, LIMIT, Node},
-    store::Shared,
 };
 
 /// The claims on a lock, as they were read at one moment.
@@ -167,9 +167,10 @@ impl Queue {
 
     /// Fails if writing the list of holders would overwrite another library's data.
     pub(crate) fn check_writable(&self, lock: &str) -> Result<(), StoreError> {
-        match self.has_foreign_data {
-            true => Err(foreign::error(lock)),
-            false => Ok(()),
+        if self.has_foreign_data {
+            Err(foreign::error(lock))
+        } else {
+            Ok(())
         }
     }
 
@@ -288,7 +289,7 @@ fn count<'a>(nodes: impl Iterator<Item = &'a Node>) -> u32 {
     holds.len() as u32
 }
 
-impl Shared {
+impl StoreState {
     /// As [`read`], but concurrent calls share a read: the next one that starts.
     pub(crate) async fn read_queue(
         &self,

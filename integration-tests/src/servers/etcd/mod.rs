@@ -321,9 +321,10 @@ impl EtcdCluster {
     ///
     /// When the cluster does not answer.
     pub async fn set_full(&self, full: bool) -> Result<u64, etcd_client::Error> {
-        let action = match full {
-            true => AlarmAction::Activate,
-            false => AlarmAction::Deactivate,
+        let action = if full {
+            AlarmAction::Activate
+        } else {
+            AlarmAction::Deactivate
         };
         let mut admin = self.admin().await;
         admin.alarm(action, AlarmType::Nospace, None).await?;
@@ -574,9 +575,10 @@ impl Member {
     fn pause(&self, paused: bool) {
         if let Some(process) = &self.process {
             self.paused.store(paused, Ordering::SeqCst);
-            match paused {
-                true => process.pause(),
-                false => process.resume(),
+            if paused {
+                process.pause()
+            } else {
+                process.resume()
             }
         }
     }

@@ -180,9 +180,10 @@ async fn a_release_before_the_listener_is_up() {
     let one = place.client().await;
     for never in [false, true] {
         let proxy = Proxy::start(place.server.address()).await.unwrap();
-        match never {
-            true => proxy.faults().hold_requests(true),
-            false => proxy.faults().delay_requests(millis(500)),
+        if never {
+            proxy.faults().hold_requests(true)
+        } else {
+            proxy.faults().delay_requests(millis(500))
         }
         let listen = format!("postgres://postgres@{}/postgres", proxy.address());
         let store = place.builder().listen_url(&listen).unwrap().connect().await;

@@ -32,7 +32,7 @@ pub(super) struct Site {
     /// Describes the shown locks.
     pub(super) title: String,
     pub(super) seen: Receiver<Seen>,
-    /// `None` if nobody may release locks.
+    /// `None` if releasing locks is disabled.
     pub(super) access: Option<Access>,
     pub(super) recorder: PrometheusHandle,
     /// Whether it listens on loopback only.

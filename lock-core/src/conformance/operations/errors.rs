@@ -9,7 +9,7 @@ use crate::conformance::{
 };
 use crate::{Error, LockClient, LockKey, LostReason, Page, StoreErrorKind, Ttl};
 
-/// Every verb of a closed handle fails as closed, and closing again is fine. Clause 13.
+/// Every operation on a closed handle fails as closed, and closing again succeeds. Clause 13.
 pub async fn a_closed_handle_says_so(subject: &dyn Subject) {
     let actor = Actor::open(subject, &key("closed"), "actor")
         .await

@@ -35,7 +35,7 @@ pub async fn a_held_lock_is_refused_to_others(subject: &dyn Subject) {
     }
 }
 
-/// After a release anybody gets the lock at the first attempt. Clause 1.
+/// After a release, any owner gets the lock at the first attempt. Clause 1.
 pub async fn a_released_lock_is_free_at_once(subject: &dyn Subject) {
     let key = key("released");
     let holder = Actor::open(subject, &key, "holder").await;
@@ -105,7 +105,7 @@ pub async fn a_counter_under_the_lock_is_exact(subject: &dyn Subject) {
     );
 }
 
-/// While the holder renews without pause, nobody else gets in for several ttls. Clauses 1 and 5.
+/// While the holder keeps renewing, no other owner acquires the lock for several TTLs. Clauses 1 and 5.
 pub async fn renewing_never_lets_a_rival_in(subject: &dyn Subject) {
     let key = key("renewing");
     let holder = Actor::open(subject, &key, "holder")

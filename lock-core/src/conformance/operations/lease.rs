@@ -161,8 +161,7 @@ pub async fn a_renewal_after_the_end_is_gone(subject: &dyn Subject) {
     assert_eq!(late.looks().await, None);
 }
 
-/// A lease ends even if nobody looks at it: whatever request comes first afterwards finds it gone.
-/// Clauses 4, 5 and 7.
+/// A lease expires even without requests: the next one finds it gone. Clauses 4, 5 and 7.
 pub async fn an_unwatched_lease_ends_as_well(subject: &dyn Subject) {
     let handle = subject.open().await;
     let abandon = || async {
@@ -195,7 +194,7 @@ pub async fn an_unwatched_lease_ends_as_well(subject: &dyn Subject) {
     assert!(!late.force(None).await, "there is no grant to end");
     let (late, old) = next();
     assert!(late.rival("rival").enters().await.token > old.token);
-    // The same hold, or another one of the owner: a new grant, not a re-entry.
+    // The same hold, or another one of the owner, gets a new grant instead of reentering.
     let (late, old) = next();
     let new = late.clone().with_ttl(LONG).enters().await;
     assert!(

@@ -1,5 +1,4 @@
-//! Semaphores, in every store that has them: never more permits than the limit, and nobody is
-//! overtaken.
+//! Semaphores, in every store that has them: permits never exceed the limit, and no waiter is overtaken.
 
 use std::{
     num::NonZeroU32,

@@ -10,7 +10,7 @@ use crate::conformance::{
 };
 use crate::{FencingToken, HoldId, LockKey, Page, Release, Renewal, Severity, StoreErrorKind};
 
-/// Everybody sees who holds a lock, since when, for how long, and who waits. Clauses 3 and 8.
+/// Inspection shows the holder, the age and remainder of its lease, and the waiters. Clauses 3 and 8.
 pub async fn inspect_tells_who_holds_and_who_waits(subject: &dyn Subject) {
     let key = key("inspect");
     let viewer = Actor::open(subject, &key, "viewer").await;

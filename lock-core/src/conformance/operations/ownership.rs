@@ -134,7 +134,7 @@ pub async fn only_the_waiter_withdraws_its_claim(subject: &dyn Subject) {
     assert_eq!(after.waiters, []);
 }
 
-/// A release or renewal of a lock that nobody ever held says so and leaves nothing. Clause 7.
+/// Releasing or renewing a lock that was never held reports that and stores nothing. Clause 7.
 pub async fn releasing_what_nobody_holds_changes_nothing(subject: &dyn Subject) {
     let actor = Actor::open(subject, &key("nobody"), "actor").await;
     for queue in [false, true] {

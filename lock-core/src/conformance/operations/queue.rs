@@ -1,5 +1,4 @@
-//! Clauses 8, 9 and 11: first come, first served; notifications are hints; no connection per lock or
-//! per waiter.
+//! Clauses 8, 9 and 11: FIFO order; notifications are hints; no connection per lock or per waiter.
 //!
 //! A store whose capabilities promise no order must still serve every waiter; only the assertions
 //! about order are then left out.
@@ -56,7 +55,7 @@ async fn order_of_grants(waiters: Vec<Actor>, holder: &Actor, retry: Duration) -
     Arc::into_inner(order).expect("all are done").into_inner()
 }
 
-/// Refused claims that queue learn their position, and everybody sees the waiters in order. Clause 8.
+/// Queued requests learn their position, and inspection shows the waiters in order. Clause 8.
 pub async fn waiters_see_their_place(subject: &dyn Subject) {
     let key = key("places");
     let handles = [subject.open().await, subject.open().await];

@@ -12,8 +12,8 @@ use crate::{FencingToken, Page, Renewal};
 
 const REASON: &str = "it's 100 % {urgent}, \"ключ\" \\ $1 : /";
 
-/// The holder learns of a request by its renewals, everybody else by inspecting the lock, which stays as
-/// it was. A free lock has nobody to ask, and the first reason stays. Clause 2.
+/// The holder learns of a release request through renewals, and others through inspection; the lock is unchanged. A
+/// free lock has no holder to ask, and the first reason is kept. Clause 2.
 pub async fn a_holder_is_asked_to_release(subject: &dyn Subject) {
     let key = key("asked");
     let holder = Actor::open(subject, &key, "holder").await;

@@ -1,5 +1,4 @@
-//! Readers and writers, in every store that has them: they wait in one queue, and each has a lease of its
-//! own.
+//! Readers and writers, in every store that has them: they wait in one queue, and each has its own lease.
 
 use std::{
     sync::{
@@ -25,7 +24,7 @@ pub(in crate::conformance) async fn can(subject: &dyn Subject, mode: Mode) -> bo
     store.capabilities().sharing.allows(mode)
 }
 
-/// A new owner with a handle of its own, which wants to read.
+/// A new reader with its own handle.
 pub(in crate::conformance) async fn reader(
     subject: &dyn Subject,
     key: &LockKey,
@@ -89,7 +88,7 @@ pub async fn a_group_has_one_ticket(subject: &dyn Subject) {
     // The same hold again is the same membership.
     assert_eq!(second.enters().await.holds, 1);
     second.leaves().await;
-    // The next group has one of its own.
+    // The next group has a new one.
     second.enters().await;
     let next = second.is_member().await;
     assert!(next.token > ticket.token);
@@ -411,7 +410,7 @@ pub async fn later_members_are_not_asked(subject: &dyn Subject) {
     }
 }
 
-/// Clients that read and write at random never see a writer beside anybody else. Clauses 1 and 8.
+/// Clients that read and write at random never see a writer beside another holder. Clauses 1 and 8.
 pub async fn readers_and_writers_never_meet(subject: &dyn Subject) {
     if !can(subject, Mode::READ).await {
         return;

@@ -16,8 +16,7 @@ async fn reads(client: &LockClient, key: &LockKey) -> LockGuard {
     read.acquire().await.expect("the lock")
 }
 
-/// A reader alone becomes a writer with a larger token, and a reader again with the same.
-/// Clauses 1 and 4.
+/// A sole reader is upgraded with a larger token, and downgraded with the same one. Clauses 1 and 4.
 pub async fn a_reader_becomes_a_writer_and_a_reader_again(subject: &dyn Subject) {
     if !can(subject, Mode::READ).await {
         return;
@@ -46,8 +45,7 @@ pub async fn a_reader_becomes_a_writer_and_a_reader_again(subject: &dyn Subject)
     assert_eq!(other.looks().await, None);
 }
 
-/// An upgrade is granted when the last of the others has left, and nobody joins them meanwhile.
-/// Clauses 1 and 8.
+/// An upgrade is granted when the last other reader has released, and no reader joins meanwhile. Clauses 1 and 8.
 pub async fn an_upgrade_waits_for_the_other_readers(subject: &dyn Subject) {
     if !can(subject, Mode::READ).await {
         return;

@@ -1,5 +1,4 @@
-//! Waiting through a client: clauses 1, 8, 9 and 13 with the policy of the core on top of the
-//! store's verbs.
+//! Waiting through a client: clauses 1, 8, 9 and 13 with the policy of the core on top of the store's operations.
 
 use std::{
     collections::BTreeSet,
@@ -321,7 +320,7 @@ pub async fn opposite_orders_end_in_a_time_out(subject: &dyn Subject) {
             met.wait().await;
             let wait = Duration::from_millis(300);
             let second = client.lock(other).wait(wait).acquire().await;
-            // Nobody lets go before both have their answer.
+            // Neither releases before both have their result.
             met.wait().await;
             guard
                 .expect("nobody else wants it")

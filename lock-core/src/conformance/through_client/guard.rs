@@ -16,8 +16,8 @@ use crate::conformance::{
 };
 use crate::{Attempt, Error, FencingToken, Handoff, LockClient, LostReason, Outcome, RunError};
 
-/// The watchdog keeps a lock for several ttls, though the client it came from is gone; nobody else
-/// gets in, and the release is in order. Clauses 5 and 6.
+/// The watchdog renews a lock for several TTLs after its client is dropped; no other owner acquires it, and the
+/// release succeeds. Clauses 5 and 6.
 pub async fn renewals_keep_a_lock_for_many_ttls(subject: &dyn Subject) {
     let key = key("many-ttls");
     let rival = Actor::open(subject, &key, "rival").await;
@@ -53,7 +53,7 @@ async fn renewals_stalled(guard: crate::LockGuard) {
     assert_eq!(guard.release().await.is_ok(), held);
 }
 
-/// Nobody else is granted the lock before its holder knows that it is lost. Clause 6.
+/// No other owner is granted the lock before its holder knows that it is lost. Clause 6.
 pub async fn a_lock_is_lost_before_anybody_else_gets_it(subject: &dyn Subject) {
     let client = client(subject).await;
     let rivals = subject.open().await;
@@ -197,8 +197,7 @@ pub async fn a_forced_release_is_noticed(subject: &dyn Subject) {
     operator.renews().await;
 }
 
-/// A lock that somebody else took after a forced release is lost, and not touched any more. Clauses
-/// 6 and 7.
+/// A lock that another owner acquired after a forced release is lost, and is left unchanged. Clauses 6 and 7.
 pub async fn a_taken_lock_is_left_alone(subject: &dyn Subject) {
     let key = key("taken");
     let client = client(subject).await;

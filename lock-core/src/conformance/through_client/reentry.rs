@@ -141,8 +141,7 @@ pub async fn simultaneous_entries_share_a_hold(subject: &dyn Subject) {
     viewer.enters().await;
 }
 
-/// Too many holds, also across processes, have an error of their own, and change nothing. Clauses 3 and
-/// 13.
+/// Exceeding the hold limit, even across processes, is a distinct error and changes nothing. Clauses 3 and 13.
 pub async fn too_many_holds_are_refused(subject: &dyn Subject) {
     let key = key("too-many");
     let viewer = Actor::open(subject, &key, "viewer").await;

@@ -10,8 +10,7 @@ use crate::conformance::{
 };
 use crate::{Error, LostReason};
 
-/// Clients that name the same locks in different orders all get them, and nobody else has one of them
-/// meanwhile. Clause 1.
+/// Clients that name the same locks in different orders all get them, exclusively. Clause 1.
 pub async fn several_locks_are_held_together(subject: &dyn Subject) {
     let keys = [key("several-a"), key("several-b"), key("several-c")];
     let mut orders = vec![keys.to_vec(); 6];

@@ -8,7 +8,7 @@
 -- Replies
 --   {1, token, first member, holds}          it holds the lock; and why it was asked to release it
 --   0, 2                                     it does not: acquire/fast.lua decides, and queues it. To a
---                                            renewal it says whether somebody else has the lock
+--                                            renewal it says whether another owner has the lock
 --   DISTLOCK …                               a key holds something that is not ours
 local permits, limit, renews = tonumber(ARGV[5]), tonumber(ARGV[6]), ARGV[7] == 'renew'
 
@@ -38,7 +38,7 @@ elseif not claim then
 	if permits == ALL or renews or redis.call('EXISTS', QUEUE) == 1 then
 		return refuse()
 	end
-	-- Free, and nobody waits.
+	-- Free, without waiters.
 	local now = micros()
 	local token, refusal = next_token(redis.call('GET', TOKEN), given or now)
 	if not token then
@@ -66,8 +66,8 @@ if not its and renews then
 	return member and 0 or 2
 end
 
--- Whether the first waiter is gone, or has not come for the time that a claim may take, though it was
--- told to: a group may go on for ever, and it would keep everybody out.
+-- Whether the first waiter is gone, or was notified and has missed its claim window: a group may last forever, and
+-- that waiter would block all others.
 local function drop_dead_first()
 	local first = redis.call('ZRANGE', QUEUE, 0, 0)[1]
 	if not first or first == hold then
@@ -115,7 +115,7 @@ local had = member and member.permits
 -- No other hold relies on the token that this group has.
 local is_only = its and member.count == 1 and redis.call('ZCARD', LEASES) == 1
 if had and permits == ALL and had < ALL or given and is_only and is_less(claim.token, given) then
-	-- Alone from now on: whoever was cut off from the group must not write under the same token.
+	-- Exclusive from now on: a member that was cut off from the group must not write under the same token.
 	local token, refusal = next_token(redis.call('GET', TOKEN), given or micros())
 	if not token then
 		return refusal

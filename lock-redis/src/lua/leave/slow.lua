@@ -4,7 +4,7 @@
 -- ARGV  1 owner  2 hold; "" for all  3 for all: when the member joined, in µs
 --
 -- Replies
---   0, 1, …     ended; so many holds are left
+--   0, 1, …     ended; the remaining hold count
 --   -2          it has no such hold
 --   DISTLOCK …  the claim was not written by distlock
 local claim, foreign = current()

@@ -4,7 +4,7 @@
 -- ARGV  1 "-OWNER\nHOLD\n"  2 the channel on which the caller listens; missing if it does not
 --
 -- Replies
---   0, 1, …     released; so many holds are left
+--   0, 1, …     released; the remaining hold count
 --   -1          removed from the queue
 --   -2          neither a live hold nor a waiter
 --   {…, text}   the same, with a notification for the caller's channel

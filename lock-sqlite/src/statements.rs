@@ -9,7 +9,7 @@
 //! requested, because the clock rounds down and would otherwise end it early.
 
 /// For each connection. `Connection` repeats requests itself when the file is locked. The trigger removes a claim
-/// that [`ACQUIRE`] grants from the queue, which would otherwise take a commit of its own; its hold is the last one.
+/// that [`ACQUIRE`] grants from the queue, which would otherwise take a separate commit; its hold is the last one.
 pub(crate) const PREPARE: &str = "
     PRAGMA busy_timeout = 0;
     CREATE TEMP TRIGGER granted AFTER UPDATE OF holds ON main.locks WHEN new.owner IS NOT NULL

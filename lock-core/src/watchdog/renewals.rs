@@ -1,60 +1,12 @@
-//! Verbs for claims in any mode. Exclusive claims use the verbs that every store has.
+//! Renews held locks in any mode, one or many at a time.
 
 use std::sync::Arc;
 
 use futures_util::future::join;
 
-use crate::{
-    Attempt, Claim, DistributedLock, LockKey, Membership, Mode, OwnerId, Release, Renewal,
-    SharedAttempt, Sharing, StoreError, watchdog::held::Held,
-};
+use crate::{Claim, DistributedLock, Mode, Renewal, StoreError, watchdog::held::Held};
 
-pub(crate) async fn acquire(
-    store: &dyn DistributedLock,
-    claim: &Claim,
-    mode: Mode,
-) -> Result<SharedAttempt, StoreError> {
-    if !mode.is_exclusive() {
-        return store.try_acquire_shared(claim, mode).await;
-    }
-    Ok(match store.try_acquire(claim).await? {
-        Attempt::Granted(grant) => SharedAttempt::Admitted(Membership::new(
-            grant.ttl,
-            grant.holds,
-            grant.token,
-            claim.owner,
-        )),
-        Attempt::Busy(busy) => SharedAttempt::Busy(busy),
-    })
-}
-
-pub(crate) async fn release(
-    store: &dyn DistributedLock,
-    claim: &Claim,
-    mode: Mode,
-) -> Result<Release, StoreError> {
-    if mode.is_exclusive() {
-        store.release(claim).await
-    } else {
-        store.release_shared(claim).await
-    }
-}
-
-/// The owners that hold a lock, in any mode.
-pub(crate) async fn holders(
-    store: &dyn DistributedLock,
-    key: &LockKey,
-) -> Result<Vec<OwnerId>, StoreError> {
-    let holder = store.inspect(key).await?.and_then(|info| info.holder);
-    let owner = holder.map(|holder| holder.owner);
-    if owner != Some(OwnerId::GROUP) || store.capabilities().sharing == Sharing::None {
-        return Ok(owner.into_iter().collect());
-    }
-    let members = store.inspect_group(key).await?.members;
-    Ok(members.iter().map(|member| member.owner).collect())
-}
-
-/// Renews one lock with a claim of its own.
+/// Renews one lock with the given claim, which may have another TTL.
 pub(crate) async fn renew(
     store: &dyn DistributedLock,
     held: &Held,

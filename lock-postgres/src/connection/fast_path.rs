@@ -1,13 +1,10 @@
-//! Statements for a batch of one request. In plain SQL, acquiring a free lock and releasing one for which
-//! nobody waits take the server a fifth less time than in the function. Everything else is left to the
-//! function, which the same statement calls.
+//! Statements for a batch of one request. In plain SQL, acquiring a free lock and releasing one without waiters
+//! take the server a fifth less time than in the function. Everything else is left to the function, which the same
+//! statement calls.
 
 use std::sync::Arc;
 
-use crate::{
-    ops::request::{Request, Verb},
-    schema::Names,
-};
+use crate::{connection::request::Request, schema::Names};
 
 pub(crate) struct Single {
     acquire: Arc<str>,
@@ -16,8 +13,8 @@ pub(crate) struct Single {
     requests: u32,
 }
 
-/// So many requests have to pass before these statements are prepared: that takes a millisecond and a round
-/// trip for each of them, which a program that needs one lock would not get back.
+/// The number of requests before these statements are prepared: that takes a millisecond and a round trip for each
+/// of them, which a program that needs one lock would not get back.
 const WARM_UP: u32 = 32;
 
 /// The clock is read after the row is locked. Only a lock that is free may take the advisory lock, and only
@@ -41,10 +38,9 @@ const RELEASE: &str = "
 impl Single {
     /// `run` calls the function for batches.
     pub(crate) fn new(names: &Names, run: &str) -> Self {
-        // The row is looked up from its newest version backwards, as in the function. If another session has
-        // just changed it, this statement does not see the new version, but the function does: each statement
-        // in a volatile function has a snapshot of its own.
-        // https://www.postgresql.org/docs/current/xfunc-volatility.html
+        // The row is looked up from its newest version backwards, as in the function. If another session has just
+        // changed it, this statement does not see the new version, but the function does: each statement in a
+        // volatile function has its own snapshot. https://www.postgresql.org/docs/current/xfunc-volatility.html
         let statement = |change: &str, answer: &str, holds: u8| {
             names.sql(&format!(
                 "WITH done AS (
@@ -54,7 +50,9 @@ impl Single {
                             FOR UPDATE SKIP LOCKED)
                     RETURNING l.token
                 )
-                SELECT '{answer}', token, {holds}, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
+                SELECT '{answer}' AS answer, token AS r_token, {holds} AS r_holds, NULL AS r_owner,
+                    NULL AS r_label, NULL AS r_host, NULL AS r_pid, NULL AS held_us, NULL AS remaining_us,
+                    NULL AS place, NULL AS queued, NULL AS wake, NULL AS r_revocation
                     FROM done
                 UNION ALL
                 SELECT run.* FROM ({run}) run WHERE NOT EXISTS (SELECT FROM done)"
@@ -69,9 +67,9 @@ impl Single {
 
     /// The statement for this request, if there is one. It has the parameters and the answer of the function.
     pub(crate) fn statement(&mut self, request: &Request) -> Option<Arc<str>> {
-        let statement = match request.verb {
-            Verb::Acquire => &self.acquire,
-            Verb::Release => &self.release,
+        let statement = match request {
+            Request::Acquire(_) => &self.acquire,
+            Request::Release(_) => &self.release,
             _ => return None,
         };
         self.requests = self.requests.saturating_add(1);

@@ -12,11 +12,14 @@ use tokio::{
 };
 
 use crate::{
-    connection::{Connector, Session},
+    connection::{
+        Connector, Session,
+        request::{Answer, Request},
+        session::Statement,
+    },
     ops::{
         admin::View,
-        batcher::{Batcher, Job, Queued, ReplyTo, Rows, Statement},
-        request::{Answer, Request},
+        batcher::{Batcher, Job, Queued, ReplyTo, Rows},
     },
     wait::{
         heartbeat::{Background, HEARTBEAT},
@@ -111,7 +114,7 @@ impl ConnectionTask {
         Ok(self.send(view).await?.rows)
     }
 
-    /// Sends a statement alone.
+    /// Sends a statement outside a batch.
     pub(crate) async fn send(
         &self,
         statement: impl Statement + 'static,

@@ -27,9 +27,11 @@ use tokio::{
 };
 
 use crate::{
-    connection::dial::{address, backoff, reach, with_host, without_timeouts},
+    connection::{
+        dial::{address, backoff, reach, with_host, without_timeouts},
+        quorum,
+    },
     record::{entry, text},
-    topology::quorum,
     url::Watched,
 };
 

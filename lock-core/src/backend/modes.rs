@@ -1,0 +1,126 @@
+//! One set of operations for all modes, over a store that has a fast path for exclusive holds.
+//!
+//! The fast path sees a group as one holder, [`OwnerId::GROUP`], and so misses the exclusive hold of an owner
+//! that also reads. This module decides when to look for such a hold in the group.
+
+use crate::{Attempt, Busy, Claim, Mode, OwnerId, Release, Renewal, SharedAttempt, SharedRenewal};
+
+/// The two paths of a store, and the operations that choose between them.
+pub trait Modes: Sync {
+    type Error;
+
+    /// Makes one attempt on the fast path.
+    fn acquire_exclusive(
+        &self,
+        claim: &Claim,
+    ) -> impl Future<Output = Result<Attempt, Self::Error>> + Send;
+
+    /// Releases a hold that is in no group, or cancels a queued request.
+    fn release_exclusive(
+        &self,
+        claim: &Claim,
+    ) -> impl Future<Output = Result<Release, Self::Error>> + Send;
+
+    /// Makes one attempt to join or found a group.
+    fn acquire_member(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> impl Future<Output = Result<SharedAttempt, Self::Error>> + Send;
+
+    /// Makes one exclusive attempt within the group that has refused the fast path with `busy`.
+    fn upgrade_member(
+        &self,
+        claim: &Claim,
+        busy: Busy,
+    ) -> impl Future<Output = Result<SharedAttempt, Self::Error>> + Send;
+
+    /// Renews a hold in any mode, and downgrades it if `mode` is weaker.
+    fn renew_member(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> impl Future<Output = Result<SharedRenewal, Self::Error>> + Send;
+
+    /// Releases a hold in a group.
+    fn release_member(
+        &self,
+        claim: &Claim,
+    ) -> impl Future<Output = Result<Release, Self::Error>> + Send;
+
+    /// Returns the holder that may have a hold which the fast path has missed: the group, or the claim's owner
+    /// if the group has just ended.
+    fn possible_holder(
+        &self,
+        claim: &Claim,
+    ) -> impl Future<Output = Result<Option<OwnerId>, Self::Error>> + Send;
+
+    /// Makes one attempt in any mode.
+    fn acquire_in(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> impl Future<Output = Result<SharedAttempt, Self::Error>> + Send {
+        async move {
+            if !mode.is_exclusive() {
+                return self.acquire_member(claim, mode).await;
+            }
+            let attempt = self.acquire_exclusive(claim).await?;
+            match attempt {
+                Attempt::Busy(busy) if may_be_upgrade(claim, &busy) => {
+                    self.upgrade_member(claim, busy).await
+                }
+                attempt => Ok(attempt.into_shared(claim.owner)),
+            }
+        }
+    }
+
+    /// Completes an exclusive renewal, given the fast path's result.
+    fn complete_renewal(
+        &self,
+        claim: &Claim,
+        renewal: Renewal,
+    ) -> impl Future<Output = Result<Renewal, Self::Error>> + Send {
+        async move {
+            let is_missed = matches!(renewal, Renewal::Gone { .. }) && !claim.is_only_hold();
+            if !is_missed || self.possible_holder(claim).await?.is_none() {
+                return Ok(renewal);
+            }
+            Ok(self.renew_member(claim, Mode::Exclusive).await?.into())
+        }
+    }
+
+    /// Releases a hold or cancels a request that was made in `mode`.
+    fn release_in(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> impl Future<Output = Result<Release, Self::Error>> + Send {
+        async move {
+            if !mode.is_exclusive() {
+                let release = self.release_member(claim).await?;
+                if release != Release::NotHeld {
+                    return Ok(release);
+                }
+                // Shared requests wait in the queue of exclusive ones.
+                return self.release_exclusive(claim).await;
+            }
+            let release = self.release_exclusive(claim).await?;
+            if release != Release::NotHeld || claim.is_only_hold() {
+                return Ok(release);
+            }
+            let holder = self.possible_holder(claim).await?;
+            match holder {
+                Some(OwnerId::GROUP) => self.release_member(claim).await,
+                Some(_) => self.release_exclusive(claim).await,
+                None => Ok(release),
+            }
+        }
+    }
+}
+
+/// Whether an exclusive request may come from a member of the group that has refused it.
+pub fn may_be_upgrade(claim: &Claim, busy: &Busy) -> bool {
+    let holder = busy.holder.as_ref();
+    holder.is_some_and(|holder| holder.owner == OwnerId::GROUP) && !claim.is_only_hold()
+}

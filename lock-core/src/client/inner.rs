@@ -1,0 +1,201 @@
+//! The state that a client shares with its clones and guards.
+
+use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
+
+use futures_util::poll;
+
+use crate::{
+    Asker, Claim, Clock, DistributedLock, Error, LockKey, Mode, Release, Renewal, Result,
+    StoreError, Ttl,
+    admission::Admission,
+    backend::timeout,
+    client::{
+        builder::Options,
+        random_ids::RandomIds,
+        reentry::ReentryTable,
+        shutdown::{Lifecycle, Phase},
+    },
+    metrics::Metrics,
+    store::{cannot_share, dispatch},
+    watchdog::{
+        Watchdog,
+        held::{Held, LeaseStart, Terms},
+        renewals,
+    },
+};
+
+#[derive(Debug)]
+pub(crate) struct Inner {
+    pub(crate) store: Arc<dyn DistributedLock>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) options: Options,
+    pub(crate) asker: Arc<Asker>,
+    pub(crate) watchdog: Watchdog,
+    pub(crate) reentry: ReentryTable,
+    pub(crate) admission: Arc<Admission>,
+    /// Whether the store serves requests in the order in which they were sent.
+    pub(super) in_order: bool,
+    pub(crate) random_ids: RandomIds,
+    pub(crate) metrics: Arc<Metrics>,
+    /// The store's longest lease.
+    pub(crate) max_ttl: Ttl,
+    pub(super) max_ttl_setting: Option<&'static str>,
+    pub(crate) lifecycle: Lifecycle,
+}
+
+impl Inner {
+    /// Refuses a ttl that is too long for the store.
+    pub(crate) fn check_ttl(&self, ttl: Ttl) -> Result<()> {
+        if ttl <= self.max_ttl {
+            return Ok(());
+        }
+        let (ttl, longest) = (ttl.as_duration(), self.describe_max_ttl());
+        Err(Error::InvalidConfig {
+            what: format!("ttl is {ttl:?}; on this store it must be at most {longest}"),
+        })
+    }
+
+    /// The store's longest lease, and the setting that raises it.
+    pub(crate) fn describe_max_ttl(&self) -> String {
+        let longest = self.max_ttl.as_duration();
+        match self.max_ttl_setting {
+            Some(setting) => format!("{longest:?} (limited by {setting})"),
+            None => format!("{longest:?}"),
+        }
+    }
+
+    /// Refuses a call from the phase `until` on.
+    pub(crate) fn check_open(&self, until: Phase) -> Result<()> {
+        if self.lifecycle.has_reached(until) || self.is_forked() {
+            Err(Error::Closed)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Refuses a mode that the store does not have, before anything is sent.
+    pub(crate) fn check_mode(&self, key: &LockKey, mode: Mode) -> Result<()> {
+        if mode.is_exclusive() || self.store.capabilities().sharing.allows(mode) {
+            return Ok(());
+        }
+        Err(Error::store("acquire", key, cannot_share()))
+    }
+
+    /// Whether this is a copy in a forked child process, which has no watchdog.
+    pub(crate) fn is_forked(&self) -> bool {
+        self.watchdog.is_forked()
+    }
+
+    pub(crate) async fn sleep(&self, duration: Duration) {
+        self.clock.sleep_until(self.clock.now() + duration).await;
+    }
+
+    /// Sends one request to the store, and waits for the operation time-out at most.
+    pub(crate) async fn send<T>(
+        &self,
+        request: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
+        self.send_within(self.options.operation_timeout, request, || ())
+            .await
+    }
+
+    /// Calls `sent` once the request is on its way, unless it is answered at once.
+    pub(crate) async fn send_within<T>(
+        &self,
+        limit: Duration,
+        request: impl Future<Output = Result<T, StoreError>>,
+        sent: impl FnOnce(),
+    ) -> Result<T, StoreError> {
+        let mut request = pin!(request);
+        // A store in memory answers at once, sooner than a timer is set.
+        if let Poll::Ready(answer) = poll!(&mut request) {
+            return answer;
+        }
+        sent();
+        match Box::pin(timeout(limit, request)).await {
+            Ok(answer) => answer,
+            Err(_) => Err(StoreError::transient(format!(
+                "no answer in time; the operation timeout is {:?}",
+                self.options.operation_timeout
+            ))),
+        }
+    }
+
+    /// Registers a grant with the watchdog, unless the client has reached the phase `until`.
+    pub(crate) fn register(
+        &self,
+        claim: Claim,
+        granted: LeaseStart,
+        terms: Terms,
+        until: Phase,
+    ) -> Result<Arc<Held>> {
+        // A first lease that `min_hold` has made longer is still renewed after a third of the TTL.
+        let mut schedule = granted;
+        if terms.ttl < claim.ttl {
+            schedule.ttl = granted.ttl.min(terms.ttl);
+        }
+        let id = self.watchdog.next_id();
+        let held = Arc::new(Held::new(id, claim, granted, terms));
+        self.watchdog.watch(held.clone(), schedule);
+        // After `watch`, so that a lock is either seen by a shutdown or refused here.
+        if let Err(closed) = self.check_open(until) {
+            self.watchdog.forget(id);
+            held.holding.ended(granted.sent);
+            return Err(closed);
+        }
+        Ok(held)
+    }
+
+    /// Renews a lock for `ttl`, now. The lock may be lost afterwards, whatever the result.
+    pub(crate) async fn renew(&self, held: &Held, ttl: Ttl) -> Result<(), StoreError> {
+        let claim = Claim {
+            ttl,
+            ..held.claim.clone()
+        };
+        let sent = self.clock.now();
+        let answer = tokio::select! {
+            biased;
+            answer = self.send(renewals::renew(&*self.store, held, claim)) => answer,
+            _ = held.lost(&*self.clock) => Err(StoreError::transient("no reply before the lease ended")),
+        };
+        let now = self.clock.now();
+        held.holding.metrics().renewed(&answer, now.since(sent));
+        match answer? {
+            Renewal::Renewed {
+                ttl: granted,
+                revocation,
+            } => {
+                held.set_release_request(revocation);
+                let granted = LeaseStart { sent, ttl: granted };
+                if held.renewed(now, granted) {
+                    held.set_ttl(ttl);
+                    self.watchdog.renewed(held.id, granted);
+                }
+            }
+            Renewal::Gone { taken_over } => drop(held.gone(taken_over, now)),
+        }
+        Ok(())
+    }
+
+    /// Sends the release of a lock whose last guard is gone.
+    pub(crate) async fn release(&self, held: &Held) -> Result<Release, StoreError> {
+        let mode = held.mode();
+        let release = dispatch::release(&*self.store, &held.claim, mode);
+        let sent = || {
+            if self.in_order && mode.is_exclusive() {
+                self.admission.released(&held.claim.key);
+            }
+        };
+        let limit = self.options.operation_timeout;
+        let answer = self.send_within(limit, release, sent).await;
+        held.holding.metrics().released(&answer);
+        answer
+    }
+}
+
+impl Drop for Inner {
+    /// Waits for unsent releases: the process may end next, and the watchdog's thread with it.
+    fn drop(&mut self) {
+        self.watchdog.finish(Duration::from_secs(1));
+    }
+}

@@ -1,0 +1,153 @@
+//! What a new session finds out about its server.
+
+use lock_core::StoreError;
+use sqlx::{AssertSqlSafe, PgConnection, Row, postgres::PgRow};
+
+use super::Backend;
+use crate::schema::{self, Names};
+
+/// The settings of a server that matter for locks.
+#[derive(Clone, Debug)]
+pub(crate) struct ServerFacts {
+    pub(crate) fsync: bool,
+    pub(crate) full_page_writes: bool,
+    pub(crate) synchronous_commit: String,
+    pub(crate) synchronous_standbys: bool,
+    /// When it was started.
+    pub(crate) started: String,
+    /// The version of the functions that are used; `None` if tables are missing.
+    pub(crate) version: Option<i32>,
+    /// The UNLOGGED tables of distlock, which a crash empties.
+    pub(crate) unlogged: Vec<String>,
+    /// Whether an operator has made the server, the database or the role read-only.
+    pub(crate) read_only: bool,
+}
+
+/// Whether a new session would be read-only. Behind a pooler, this session may be older than the setting of
+/// the role or the database. It reads these settings in their order of precedence.
+const READ_ONLY: &str = "coalesce(
+    (SELECT split_part(setting, '=', 2)::bool
+        FROM pg_db_role_setting, unnest(setconfig) AS setting
+        WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+            AND setrole IN (0, (SELECT oid FROM pg_roles WHERE rolname = session_user))
+            AND starts_with(setting, 'default_transaction_read_only=')
+        ORDER BY setrole = 0, setdatabase = 0 LIMIT 1),
+    current_setting('default_transaction_read_only')::bool)";
+
+/// The server's reply to the first query of a session.
+pub(super) struct Probe {
+    pub(super) facts: ServerFacts,
+    pub(super) backend: Backend,
+    /// As in `server_version_num`.
+    pub(super) server_version: i32,
+    /// The OID of the table with the locks.
+    pub(super) lock_table: Option<u32>,
+    /// The setting `distlock.session`, which a pooler refuses or drops.
+    pub(super) marker: Option<String>,
+    is_standby: bool,
+    encoding: String,
+}
+
+impl Probe {
+    pub(super) async fn send(
+        connection: &mut PgConnection,
+        names: &Names,
+        pooled: bool,
+    ) -> Result<Self, sqlx::Error> {
+        // Without parameters, so that it is one simple query: behind a pooler, two messages may reach two
+        // servers.
+        let mut sql = names.sql(&query(pooled)).to_string();
+        if pooled {
+            // A pooler may send a query that begins with SELECT to a replica.
+            sql = format!("BEGIN; SET LOCAL search_path = pg_catalog; {sql}; COMMIT");
+        }
+        let rows = sqlx::raw_sql(AssertSqlSafe(sql))
+            .fetch_all(connection)
+            .await?;
+        Self::read(rows.first().ok_or(sqlx::Error::RowNotFound)?)
+    }
+
+    fn read(row: &PgRow) -> Result<Self, sqlx::Error> {
+        let lock_table: Option<i64> = row.try_get("lock_table")?;
+        Ok(Self {
+            facts: ServerFacts {
+                fsync: row.try_get("fsync")?,
+                full_page_writes: row.try_get("full_page_writes")?,
+                synchronous_commit: row.try_get("synchronous_commit")?,
+                synchronous_standbys: row.try_get("synchronous_standbys")?,
+                started: row.try_get("started")?,
+                version: row.try_get("schema_version")?,
+                read_only: row.try_get("read_only")?,
+                unlogged: row.try_get("unlogged")?,
+            },
+            backend: Backend {
+                pid: row.try_get("pid")?,
+                started: row.try_get("backend_started")?,
+            },
+            server_version: row.try_get("server_version")?,
+            lock_table: lock_table.and_then(|oid| u32::try_from(oid).ok()),
+            marker: row.try_get("marker")?,
+            is_standby: row.try_get("is_standby")?,
+            encoding: row.try_get("encoding")?,
+        })
+    }
+
+    /// Fails if the server cannot keep locks.
+    pub(super) fn check(&self) -> Result<(), StoreError> {
+        if self.is_standby {
+            return Err(StoreError::transient(
+                "the server is a standby; locks need the primary",
+            ));
+        }
+        let (major, encoding) = (self.server_version / 10_000, &self.encoding);
+        if major < 14 {
+            let message = format!("Postgres 14 or newer is needed, this is {major}");
+            return Err(StoreError::permanent(message));
+        }
+        if encoding != "UTF8" {
+            let message = format!("the database's encoding is {encoding}; locks need UTF8");
+            return Err(StoreError::permanent(message));
+        }
+        Ok(())
+    }
+}
+
+/// The query also turns off `transaction_timeout`, on servers that have it.
+fn query(pooled: bool) -> String {
+    let read_only = if pooled {
+        READ_ONLY
+    } else {
+        "current_setting('default_transaction_read_only')::bool"
+    };
+    // Neon turns both settings off, since its own storage servers keep the data.
+    let is_neon = "current_setting('neon.timeline_id', true) IS NOT NULL";
+    format!(
+        "SELECT pg_backend_pid() AS pid,
+            (SELECT extract(epoch FROM backend_start)::text
+                FROM pg_stat_get_activity(pg_backend_pid())) AS backend_started,
+            pg_is_in_recovery() AS is_standby,
+            current_setting('server_version_num')::integer AS server_version,
+            current_setting('server_encoding') AS encoding,
+            current_setting('distlock.session', true) AS marker,
+            current_setting('fsync')::bool OR {is_neon} AS fsync,
+            current_setting('full_page_writes')::bool OR {is_neon} AS full_page_writes,
+            current_setting('synchronous_commit') AS synchronous_commit,
+            current_setting('synchronous_standby_names') <> '' AS synchronous_standbys,
+            to_regclass('public.distlock_lock')::oid::bigint AS lock_table,
+            {read_only} AS read_only,
+            (SELECT set_config(name, '0', false) FROM pg_settings
+                WHERE name = 'transaction_timeout'
+                    AND current_setting('distlock.session', true) <> ''),
+            ARRAY(SELECT relname::text FROM pg_class WHERE relpersistence = 'u' AND oid IN (
+                to_regclass('public.distlock_lock'), to_regclass('public.distlock_queue'),
+                to_regclass('public.distlock_process'), to_regclass('public.distlock_floor'),
+                to_regclass('public.distlock_limit'))) AS unlogged,
+            CASE WHEN to_regclass('public.distlock_lock') IS NOT NULL
+                AND to_regclass('public.distlock_queue') IS NOT NULL
+                AND to_regclass('public.distlock_process') IS NOT NULL
+                AND to_regclass('public.distlock_floor') IS NOT NULL
+            THEN {} END AS schema_version,
+            extract(epoch FROM pg_postmaster_start_time())::text AS started",
+        schema::newest_version()
+    )
+}

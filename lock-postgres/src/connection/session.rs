@@ -1,0 +1,143 @@
+//! A session of the server, and the statements that it runs.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use lock_core::StoreError;
+use sqlx::{AssertSqlSafe, Connection, PgConnection, Row, postgres::PgRow};
+
+use super::{Connector, ServerFacts};
+use crate::{
+    connection::{
+        fast_path::Single,
+        request::{Columns, Reply, Request},
+    },
+    error::store_error,
+    schema::Names,
+};
+
+/// A session of the server. It only carries requests; no lock depends on it.
+pub(crate) struct Session {
+    pub(crate) connection: PgConnection,
+    pub(super) pooled: bool,
+    pub(super) run: Arc<str>,
+    /// `None` behind a pooler, where planning its longer statements would take more time than they save.
+    pub(super) single: Option<Single>,
+    pub(crate) begin: Arc<str>,
+    pub(crate) backend: Backend,
+    pub(crate) facts: ServerFacts,
+    /// How often the primary had changed before.
+    pub(crate) changes: u64,
+}
+
+/// Identifies a server process, even after its pid was reused.
+#[derive(Clone, Debug)]
+pub(crate) struct Backend {
+    pub(super) pid: i32,
+    pub(super) started: Option<String>,
+}
+
+/// A statement that is sent outside a batch, and retried if the connection breaks.
+#[async_trait]
+pub(crate) trait Statement: Send + Sync {
+    async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error>;
+}
+
+impl Session {
+    /// Sends a batch, and returns the replies in the order of the requests. With `simple`, a single request may
+    /// take the fast path.
+    pub(crate) async fn send(
+        &mut self,
+        connector: &Connector,
+        requests: &[&Request],
+        may_notify: bool,
+        simple: bool,
+    ) -> Result<Vec<Reply>, sqlx::Error> {
+        let mut columns = Columns::default();
+        for request in requests {
+            columns.push(request, connector.min_ttl);
+        }
+        let single = match (requests, &mut self.single) {
+            ([request], Some(single)) if simple => single.statement(request),
+            _ => None,
+        };
+        let statement = single.unwrap_or_else(|| self.run.clone());
+        let query = sqlx::query(AssertSqlSafe(statement))
+            .persistent(!self.pooled)
+            .bind(connector.process)
+            .bind(may_notify)
+            .bind(columns.operations)
+            .bind(columns.keys)
+            .bind(columns.owners)
+            .bind(columns.holds)
+            .bind(columns.ttls)
+            .bind(columns.labels)
+            .bind(columns.hosts)
+            .bind(columns.pids)
+            .bind(columns.alone);
+        let rows = if self.pooled {
+            let begin = AssertSqlSafe(self.begin.clone());
+            let mut transaction = self.connection.begin_with(begin).await?;
+            let rows = query.fetch_all(&mut *transaction).await?;
+            transaction.commit().await?;
+            rows
+        } else {
+            query.fetch_all(&mut self.connection).await?
+        };
+        if rows.len() != requests.len() {
+            return Err(sqlx::Error::Protocol(format!(
+                "{} answers to {} requests",
+                rows.len(),
+                requests.len()
+            )));
+        }
+        rows.iter()
+            .zip(requests)
+            .map(|(row, request)| Reply::read(row, request, connector.min_ttl))
+            .collect()
+    }
+
+    /// Runs a query of one statement and returns its rows.
+    pub(crate) async fn rows(
+        &mut self,
+        query: sqlx::query::Query<'_, sqlx::Postgres, sqlx::postgres::PgArguments>,
+    ) -> Result<Vec<PgRow>, sqlx::Error> {
+        let query = query.persistent(!self.pooled);
+        if self.pooled {
+            let begin = AssertSqlSafe(self.begin.clone());
+            let mut transaction = self.connection.begin_with(begin).await?;
+            let rows = query.fetch_all(&mut *transaction).await?;
+            transaction.commit().await?;
+            Ok(rows)
+        } else {
+            query.fetch_all(&mut self.connection).await
+        }
+    }
+
+    /// Ends a server process whose connection was abandoned during a statement, so that the statement cannot
+    /// take effect after later ones.
+    pub(crate) async fn terminate(&mut self, backend: &Backend) -> Result<(), sqlx::Error> {
+        let (false, Some(started)) = (self.pooled, &backend.started) else {
+            return Ok(());
+        };
+        let query = sqlx::query(
+            "SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_get_activity($1)
+             WHERE extract(epoch FROM backend_start)::text = $2",
+        )
+        .bind(backend.pid)
+        .bind(started.clone());
+        match self.rows(query).await?.first() {
+            Some(row) if !row.try_get::<bool, _>(0)? => Err(sqlx::Error::Protocol(
+                "the server process does not terminate".into(),
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Runs a query that returns one row.
+pub(crate) async fn one(session: &mut Session, sql: &str) -> Result<PgRow, StoreError> {
+    let query = sqlx::query(AssertSqlSafe(sql.to_owned()));
+    let row = session.rows(query).await.map_err(store_error)?.pop();
+    row.ok_or_else(|| StoreError::permanent("the server returned no row"))
+}

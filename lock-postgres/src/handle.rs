@@ -1,0 +1,113 @@
+//! A handle to the database: its connection task and its waiters.
+
+use crate::{
+    builder::{Listen, PostgresLockBuilder, SchemaMode},
+    connection::Connector,
+    health::{self, topology},
+    ops::{shared::GroupRows, task::ConnectionTask},
+    sweeper::Sweeper,
+    wait::{
+        heartbeat::Background,
+        listener::{Waiters, arrives},
+    },
+};
+use lock_core::{
+    Capabilities, DistributedLock, Durability, Error, Result, Sharing, StoreError, StoreErrorKind,
+    TokenSource, backend::RowEngine,
+};
+use std::sync::Arc;
+
+/// A store that keeps locks in a Postgres database.
+///
+/// It uses one connection for requests, one for notifications while there are waiters, and one for
+/// each [`dedicated`](lock_core::DistributedLock::dedicated) handle, such as the watchdog's, regardless of the
+/// number of locks and waiters.
+///
+/// # Examples
+///
+/// ```no_run
+/// use std::{num::NonZeroU32, sync::Arc, time::Duration};
+/// use lock_core::LockClient;
+/// use lock_postgres::PostgresLock;
+///
+/// # async fn example() -> lock_core::Result<()> {
+/// let store = PostgresLock::connect("postgres://app@localhost/shop").await?;
+/// let client = LockClient::new(Arc::new(store));
+/// let guard = client.acquire("orders/42").await?;
+/// guard.release().await?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct PostgresLock {
+    pub(crate) connector: Arc<Connector>,
+    pub(crate) waiters: Arc<Waiters>,
+    pub(crate) task: Arc<ConnectionTask>,
+    pub(crate) capabilities: Capabilities,
+    pub(crate) polls: bool,
+    pub(crate) groups: RowEngine<GroupRows>,
+}
+
+impl PostgresLock {
+    pub(crate) async fn open(builder: PostgresLockBuilder) -> Result<Self> {
+        let connect = |source| Error::Store {
+            operation: "connect",
+            key: None,
+            source,
+        };
+        let mut basic = Capabilities::new("postgres", TokenSource::ServerClock, Durability::Disk);
+        basic.in_order = true;
+        let connector = Arc::new(Connector::new(&builder, basic.min_ttl));
+        if builder.schema_mode == SchemaMode::Ensure {
+            connector.ensure_schema().await.map_err(connect)?;
+        }
+        let mut session = connector.connect().await.map_err(connect)?;
+        topology::check(&connector).await.map_err(connect)?;
+        let waiters = Arc::new(Waiters::default());
+        let background = Background {
+            listen: builder.listen.clone(),
+            poll_interval: builder.poll_interval,
+            sweeper: builder
+                .sweep_interval
+                .map(|interval| Sweeper::new(interval, builder.keep_idle)),
+        };
+        let polls = match &builder.listen {
+            Listen::SameUrl => connector.is_pooled(),
+            Listen::Never => true,
+            Listen::Url(hosts) => !arrives(&hosts.each, &mut session).await,
+        };
+        let capabilities = health::capabilities(basic, &session.facts, polls);
+        for warning in &capabilities.warnings {
+            tracing::warn!("{warning}");
+        }
+        let task = ConnectionTask::new(
+            connector.clone(),
+            waiters.clone(),
+            builder.batch_limit,
+            Some(background),
+        );
+        task.start(session);
+        let task = Arc::new(task);
+        Ok(Self {
+            connector,
+            waiters,
+            groups: GroupRows::engine(task.clone()),
+            task,
+            capabilities,
+            polls,
+        })
+    }
+
+    /// Whether the functions in the database support shared locks.
+    pub(crate) fn shares(&self) -> bool {
+        self.capabilities.sharing == Sharing::Full
+    }
+
+    pub(crate) fn can_share(&self) -> Result<(), StoreError> {
+        if self.shares() {
+            return Ok(());
+        }
+        let why = "the functions in the database are too old for shared locks; run ensure_schema() or \
+            sql/schema.sql as the owner of the tables, and connect again";
+        Err(StoreError::new(StoreErrorKind::NotSupported, why))
+    }
+}

@@ -1,0 +1,72 @@
+//! Exclusive holds: each operation is one request in a batch.
+
+use lock_core::{Attempt, Claim, OwnerId, Release, Renewal, Result, StoreError, backend::Modes};
+
+use crate::{
+    connection::request::{Answer, Request, unexpected_reply},
+    handle::PostgresLock,
+    ops::task::Delay,
+};
+
+impl PostgresLock {
+    /// One exclusive attempt.
+    pub(crate) async fn acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        let delay = if claim.queue && self.waiters.may_wait(claim.hold) {
+            Delay::ForBatch
+        } else {
+            Delay::None
+        };
+        let request = Request::Acquire(claim.clone());
+        match self.task.request(request, delay).await? {
+            Answer::Attempt(attempt) => Ok(attempt),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    pub(crate) async fn extend(&self, claim: &Claim, delay: Delay) -> Result<Renewal, StoreError> {
+        let request = Request::Renew(claim.clone());
+        let renewal = match self.task.request(request, delay).await? {
+            Answer::Renewal(renewal) => renewal,
+            other => return Err(unexpected_reply(&other)),
+        };
+        self.complete_renewal(claim, renewal).await
+    }
+
+    pub(crate) async fn release_or_withdraw(&self, claim: &Claim) -> Result<Release, StoreError> {
+        if self.waiters.was_withdrawn(claim.hold) && self.is_absent(claim).await? {
+            return Ok(Release::NotHeld);
+        }
+        let request = Request::Release(claim.clone());
+        let answer = self.task.request(request, Delay::None).await?;
+        if claim.queue
+            && matches!(
+                answer,
+                Answer::Release(Release::Withdrawn | Release::NotHeld)
+            )
+        {
+            self.waiters.note_withdrawn(claim.hold);
+        }
+        match answer {
+            Answer::Release(Release::Withdrawn) if self.shares() => {
+                // The waiters behind it may now fit into a group.
+                if let Err(error) = self.notify_next(&claim.key).await {
+                    tracing::debug!(%error, "waiters were not notified; they poll");
+                }
+                Ok(Release::Withdrawn)
+            }
+            Answer::Release(release) => Ok(release),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// Whether the claim's owner neither holds the lock nor waits for it. The client repeats a withdrawal in case an
+    /// attempt is applied late; unlike a release, this read does not compete for the row of the lock.
+    async fn is_absent(&self, claim: &Claim) -> Result<bool, StoreError> {
+        let Some(info) = self.read_lock(&claim.key).await? else {
+            return Ok(true);
+        };
+        let holder = info.holder.map(|holder| holder.owner);
+        let mut owners = info.waiters.iter().map(|waiter| waiter.owner).chain(holder);
+        Ok(!owners.any(|owner| owner == claim.owner || owner == OwnerId::GROUP))
+    }
+}

@@ -1,0 +1,11 @@
+//! A Lua script that a connection can run.
+
+/// A script, and the hash by which the server knows it.
+#[derive(Debug)]
+pub(crate) struct Lua {
+    pub(crate) text: String,
+    pub(crate) sha: String,
+    pub(crate) only_reads: bool,
+    /// Whether it may grant or renew a lock, so that replicas may have to acknowledge it.
+    pub(crate) grants: bool,
+}

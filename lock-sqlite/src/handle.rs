@@ -1,0 +1,133 @@
+//! A handle to a file: its connections and its waiters.
+
+use crate::{
+    builder::Settings,
+    connection::{Connection, File},
+    disk,
+    error::foreign_value,
+    health::version,
+    ops::shared::GroupRows,
+    record::Foreign,
+    schema,
+    wait::{
+        claims::HandleId,
+        waiters::{Waiters, waiters_of},
+    },
+};
+use lock_core::{
+    Capabilities, Claim, DistributedLock, Durability, Sharing, StoreError, TokenSource, Ttl,
+    backend::{KeyBatcher, RowEngine},
+};
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+/// A store that keeps locks in one SQLite file, for the processes of one machine.
+///
+/// Its futures must run on a tokio runtime with the timer enabled. Within a process, all handles to
+/// one file know each other's waiters, even across runtimes.
+///
+/// It uses one connection for writing and one for reading, regardless of the number of locks and
+/// waiters.
+#[derive(Debug)]
+pub struct SqliteLock {
+    pub(crate) settings: Settings,
+    pub(crate) writer: Connection,
+    pub(crate) reader: Connection,
+    pub(crate) waiters: Arc<Waiters>,
+    pub(crate) groups: RowEngine<GroupRows>,
+    /// Set when the file has the tables for shared locks.
+    pub(crate) can_share: AtomicBool,
+    /// Adds these tables once for concurrent requests.
+    pub(crate) migration: KeyBatcher<(), (), ()>,
+    pub(crate) handle: HandleId,
+    pub(crate) file: File,
+    pub(crate) capabilities: Capabilities,
+    pub(crate) closed: AtomicBool,
+}
+
+impl Drop for SqliteLock {
+    fn drop(&mut self) {
+        self.waiters.forget(self.handle);
+    }
+}
+
+impl SqliteLock {
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn claim_window(&self) -> i64 {
+        self.settings.claim_window.as_millis() as i64
+    }
+
+    pub(crate) fn foreign(&self, why: Foreign) -> StoreError {
+        foreign_value(&self.file.path, &why.0)
+    }
+
+    pub(crate) fn json(&self, list: &impl serde::Serialize) -> Result<String, StoreError> {
+        serde_json::to_string(list)
+            .map_err(|why| StoreError::permanent("cannot write JSON").with_source(why))
+    }
+
+    pub(crate) fn ttl(&self, claim: &Claim) -> Ttl {
+        claim.ttl.max(self.capabilities.min_ttl)
+    }
+
+    pub(crate) async fn can_share(&self) -> Result<(), StoreError> {
+        if self.is_closed() {
+            return Err(StoreError::closed());
+        }
+        if self.can_share.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let file = self.file.clone();
+        let add = move |requests: Vec<()>| {
+            let file = file.clone();
+            async move {
+                file.within_limit(schema::add_sharing(&file)).await?;
+                Ok(requests)
+            }
+        };
+        self.migration.send((), (), add).await?;
+        self.can_share.store(true, Ordering::Release);
+        Ok(())
+    }
+}
+
+pub(crate) async fn open(path: PathBuf, settings: Settings) -> Result<SqliteLock, StoreError> {
+    let file = File::new(path, settings.busy_timeout);
+    let mut connection = file.within_limit(schema::open(&file)).await?;
+    let version = schema::sqlite_version(&mut connection).await;
+    let version = version.map_err(|why| file.error(why))?;
+    let mut capabilities = Capabilities::new("sqlite", TokenSource::ServerClock, Durability::Disk);
+    capabilities.sharing = Sharing::Full;
+    capabilities.in_order = true;
+    capabilities.warnings.extend(disk::warning(&file.path));
+    if let Some(warning) = version::warning(&version) {
+        tracing::warn!(file = %file.path.display(), "{warning}");
+        capabilities.warnings.push(warning);
+    }
+    let writer = Connection::open(file.clone(), connection).await?;
+    let waiters = waiters_of(&file.path, settings.claim_window);
+    Ok(SqliteLock {
+        capabilities,
+        settings,
+        groups: RowEngine::new(GroupRows {
+            writer: writer.clone(),
+            waiters: waiters.clone(),
+        }),
+        writer,
+        reader: Connection::unopened(file.clone()),
+        waiters,
+        can_share: AtomicBool::new(false),
+        migration: KeyBatcher::default(),
+        handle: HandleId::new(),
+        file,
+        closed: AtomicBool::new(false),
+    })
+}

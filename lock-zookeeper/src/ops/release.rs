@@ -1,0 +1,139 @@
+//! Releasing a hold, or leaving the queue.
+
+use futures_util::future::join;
+use lock_core::{Claim, Release, Result, StoreError};
+use zookeeper_client::{Client, Error};
+
+use crate::{
+    error::{repeat_if_disconnected, store_error},
+    handle::StoreState,
+    record::{Node, claim_path, lock_path},
+};
+
+impl StoreState {
+    pub(crate) async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        let lock = lock_path(&self.root, &claim.key);
+        let id = claim_path(&lock, claim);
+        let was_held = self.claims.get(&id).map(|claim_node| claim_node.is_held);
+        let mut tries = 0;
+        let released = repeat_if_disconnected(|| {
+            tries += 1;
+            self.release_once(claim)
+        });
+        match (released.await?, was_held) {
+            // An earlier request, whose answer was lost, has deleted the node.
+            (Release::NotHeld, Some(true)) if tries > 1 => {
+                let session = self.sessions.latest().await?;
+                let holds = self.leave(&session, claim, &lock).await?;
+                Ok(Release::Released { holds })
+            }
+            (Release::NotHeld, Some(false)) if tries > 1 => Ok(Release::Withdrawn),
+            (released, _) => Ok(released),
+        }
+    }
+
+    async fn release_once(&self, claim: &Claim) -> Result<Release, StoreError> {
+        let lock = lock_path(&self.root, &claim.key);
+        let id = claim_path(&lock, claim);
+        // The claim is removed only when its node is gone: until then its timer must run.
+        let claim_node = self
+            .claims
+            .get(&id)
+            .filter(|claim_node| !claim_node.may_have_two_nodes);
+        let Some(claim_node) = claim_node else {
+            return self.release_all(claim, &id, &lock).await;
+        };
+        let session = &claim_node.session;
+        if let Some(version) = claim_node.version_if_alone {
+            let mut end = session.new_multi_writer();
+            let ended = end.add_check_version(&lock, version);
+            let ended = ended.and_then(|()| end.add_delete(&claim_node.path, None));
+            ended.map_err(store_error)?;
+            match end.commit().await.map_err(Error::from) {
+                Ok(_) => {
+                    self.claims.remove(&id);
+                    return Ok(Release::Released { holds: 0 });
+                }
+                // Another claim has entered the lock, or this one has ended.
+                Err(Error::BadVersion | Error::NoNode | Error::RuntimeInconsistent) => {}
+                Err(why) => return Err(store_error(why)),
+            }
+        }
+        let deleted = session.delete(&claim_node.path, None);
+        let (deleted, stat) = join(deleted, session.check_stat(&lock)).await;
+        match deleted {
+            Ok(()) | Err(Error::NoNode) => drop(self.claims.remove(&id)),
+            Err(why) => return Err(store_error(why)),
+        }
+        let holds = match stat {
+            // Only a lock that was entered again may still be held.
+            Ok(None) => 0,
+            Ok(Some(stat)) if stat.data_length == 0 => 0,
+            _ => self.leave(session, claim, &lock).await?,
+        };
+        Ok(match deleted {
+            Err(_) => Release::NotHeld,
+            Ok(()) if claim_node.is_held => Release::Released { holds },
+            Ok(()) => Release::Withdrawn,
+        })
+    }
+
+    /// Releases a claim that may have a node of another process, or more than one.
+    pub(crate) async fn release_all(
+        &self,
+        claim: &Claim,
+        id: &str,
+        lock: &str,
+    ) -> Result<Release, StoreError> {
+        let session = self.session_of(id).await?;
+        let queue = self.read_queue(&session, lock).await?;
+        let own = queue.nodes_of(claim);
+        let was_held = own.iter().any(|node| queue.is_held_by(&node.name));
+        remove(&session, lock, &own).await?;
+        self.claims.remove(id);
+        Ok(match (own.is_empty(), was_held) {
+            (true, _) => Release::NotHeld,
+            (false, false) => Release::Withdrawn,
+            (false, true) => Release::Released {
+                holds: queue.other_holds(claim),
+            },
+        })
+    }
+
+    /// Removes what is left of a claim, and returns how many other holds its owner has.
+    async fn leave(&self, session: &Client, claim: &Claim, lock: &str) -> Result<u32, StoreError> {
+        let queue = self.read_queue(session, lock).await?;
+        remove(session, lock, &queue.nodes_of(claim)).await?;
+        Ok(queue.other_holds(claim))
+    }
+}
+
+/// Removes nodes of a lock, if they are still there: all at once, so that a request that fails leaves no half.
+pub(crate) async fn remove(
+    session: &Client,
+    lock: &str,
+    nodes: &[&Node],
+) -> Result<(), StoreError> {
+    if nodes.is_empty() {
+        return Ok(());
+    }
+    let paths = nodes.iter().map(|node| format!("{lock}/{}", node.name));
+    let paths: Vec<_> = paths.collect();
+    let mut all = session.new_multi_writer();
+    for path in &paths {
+        all.add_delete(path, None).map_err(store_error)?;
+    }
+    match all.commit().await.map_err(Error::from) {
+        Ok(_) => return Ok(()),
+        // One of them has just gone.
+        Err(Error::NoNode | Error::RuntimeInconsistent) => {}
+        Err(why) => return Err(store_error(why)),
+    }
+    for path in &paths {
+        match session.delete(path, None).await {
+            Ok(()) | Err(Error::NoNode) => {}
+            Err(why) => return Err(store_error(why)),
+        }
+    }
+    Ok(())
+}
