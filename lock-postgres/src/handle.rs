@@ -12,8 +12,8 @@ use crate::{
     },
 };
 use lock_core::{
-    Capabilities, DistributedLock, Durability, Error, Result, Sharing, StoreError, StoreErrorKind,
-    TokenSource, backend::RowEngine,
+    Capabilities, Durability, Error, Result, Sharing, StoreError, StoreErrorKind, TokenSource,
+    backend::RowEngine,
 };
 use std::sync::Arc;
 

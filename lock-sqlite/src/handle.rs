@@ -15,7 +15,7 @@ use crate::{
     },
 };
 use lock_core::{
-    Capabilities, Claim, DistributedLock, Durability, Sharing, StoreError, TokenSource, Ttl,
+    Capabilities, Claim, Durability, Sharing, StoreError, TokenSource, Ttl,
     backend::{KeyBatcher, RowEngine},
 };
 use std::{

@@ -11,9 +11,7 @@ use crate::{
     },
     record::Data,
 };
-use lock_core::{
-    Capabilities, Claim, DistributedLock, Result, StoreError, Ttl, backend::KeyBatcher,
-};
+use lock_core::{Capabilities, Claim, Result, StoreError, Ttl, backend::KeyBatcher};
 use std::sync::Arc;
 use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Error, Permission};
 

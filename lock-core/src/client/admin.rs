@@ -3,8 +3,8 @@
 use std::num::NonZeroU32;
 
 use crate::{
-    DistributedLock, Error, FencingToken, Finding, GroupInfo, LockClient, LockInfo, LockKey,
-    LockPage, OwnerId, Page, Result, types::key::check_text,
+    Error, FencingToken, Finding, GroupInfo, LockClient, LockInfo, LockKey, LockPage, OwnerId,
+    Page, Result, types::key::check_text,
 };
 
 impl LockClient {

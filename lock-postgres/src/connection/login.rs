@@ -7,7 +7,7 @@ use crate::{
     schema::{self},
 };
 use lock_core::StoreError;
-use sqlx::{AssertSqlSafe, ConnectOptions, Connection, PgConnection, postgres::PgConnectOptions};
+use sqlx::{AssertSqlSafe, ConnectOptions, PgConnection, postgres::PgConnectOptions};
 use std::{
     io,
     sync::{Arc, atomic::Ordering},

@@ -16,7 +16,7 @@ use std::{
 };
 
 use lock_core::{StoreError, Ttl, backend::timeout};
-use sqlx::{ConnectOptions, Connection, Row, postgres::PgConnectOptions};
+use sqlx::{ConnectOptions, Connection, postgres::PgConnectOptions};
 use uuid::Uuid;
 
 pub(crate) use self::{

@@ -11,7 +11,7 @@ use lock_core::{
     HoldId, LockKey, Mode,
     backend::{FRONT, Focus, permits},
 };
-use sqlx::{AssertSqlSafe, Row, postgres::PgRow};
+use sqlx::{AssertSqlSafe, postgres::PgRow};
 use std::num::NonZeroU32;
 use uuid::Uuid;
 

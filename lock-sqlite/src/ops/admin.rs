@@ -1,8 +1,6 @@
 //! Inspecting and managing locks, for operators.
 
-use lock_core::{
-    DistributedLock, FencingToken, LockInfo, LockKey, LockPage, OwnerId, Page, StoreError,
-};
+use lock_core::{FencingToken, LockInfo, LockKey, LockPage, OwnerId, Page, StoreError};
 use sqlx::query;
 
 use crate::{

@@ -12,8 +12,8 @@ use std::{
 
 use async_trait::async_trait;
 use lock_core::{
-    Asker, Attempt, Busy, Claim, DistributedLock, FencingToken, GroupInfo, GroupWaiter, HoldId,
-    LockInfo, LockKey, Mode, Moment, OwnerId, Release, SharedAttempt, SharedRenewal, StoreError,
+    Asker, Attempt, Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey,
+    Mode, Moment, OwnerId, Release, SharedAttempt, SharedRenewal, StoreError,
     backend::{
         Change, FRONT, Focus, Group, GroupMember, GroupRecord, LockState, Modes, Outcome, Rows,
         Update, Written, shared_asker, sole_member,
