@@ -247,27 +247,24 @@ pub mod blocking;
 mod connect;
 #[cfg(feature = "config")]
 mod settings;
+mod stores;
 
 pub use connect::{connect, open, store_of};
 pub use lock_core::*;
 #[cfg(feature = "config")]
 pub use settings::*;
 
-#[cfg(feature = "etcd")]
-#[doc(inline)]
-pub use lock_etcd as etcd;
-#[cfg(feature = "postgres")]
-#[doc(inline)]
-pub use lock_postgres as postgres;
-#[cfg(feature = "redis")]
-#[doc(inline)]
-pub use lock_redis as redis;
-#[cfg(feature = "sqlite")]
-#[doc(inline)]
-pub use lock_sqlite as sqlite;
-#[cfg(feature = "zookeeper")]
-#[doc(inline)]
-pub use lock_zookeeper as zookeeper;
+macro_rules! export_stores {
+    ($($feature:literal, $module:ident, $krate:ident::$config:ident, $stems:expr;)*) => {$(
+        #[cfg(feature = $feature)]
+        #[doc(inline)]
+        pub use $krate as $module;
+        #[cfg(all(feature = $feature, feature = "config"))]
+        #[doc(inline)]
+        pub use $krate::config::*;
+    )*};
+}
+stores::with_stores!(export_stores);
 
 /// The examples of the README and of the book are tests.
 #[cfg(doctest)]

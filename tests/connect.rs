@@ -39,15 +39,7 @@ async fn an_unknown_scheme_lists_the_known_ones() {
             matches!(error, Error::InvalidConfig { .. }),
             "{url}: {error}"
         );
-        for scheme in [
-            "memory:",
-            "sqlite:",
-            "redis:",
-            "rediss:",
-            "postgres:",
-            "postgresql:",
-            "etcd:",
-        ] {
+        for scheme in ["memory:", "sqlite:", "redis:", "postgres:", "etcd:", "zk:"] {
             assert!(error.to_string().contains(scheme), "{url}: {error}");
         }
     }

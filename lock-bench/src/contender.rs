@@ -88,6 +88,8 @@ pub enum Kind {
     Redlock,
     /// ZooKeeper.
     ZooKeeper,
+    /// Any other store that distlock supports.
+    Other,
 }
 
 impl Kind {
@@ -106,7 +108,8 @@ impl Kind {
             Some("postgres") => Ok(Self::Postgres),
             Some("etcd") => Ok(Self::Etcd),
             Some("zookeeper") => Ok(Self::ZooKeeper),
-            _ => Err(Error::Usage(
+            Some(_) => Ok(Self::Other),
+            None => Err(Error::Usage(
                 "the store URL must begin with `memory:`, `sqlite:`, `redis:`, `redlock:`, `postgres:`, \
                  `etcd:` or `zk:`"
                     .to_owned(),
@@ -126,7 +129,7 @@ impl Kind {
 
     /// Whether the benchmark has a baseline for it, the bare store.
     pub(crate) fn has_baseline(self) -> bool {
-        !matches!(self, Self::Redlock | Self::ZooKeeper)
+        !matches!(self, Self::Redlock | Self::ZooKeeper | Self::Other)
     }
 
     /// Whether it answers without waiting for a disk.
@@ -145,6 +148,7 @@ impl fmt::Display for Kind {
             Self::Etcd => "etcd",
             Self::Redlock => "redlock",
             Self::ZooKeeper => "zookeeper",
+            Self::Other => "other",
         })
     }
 }

@@ -5,7 +5,7 @@ use std::{fmt, future::ready, sync::Arc, time::Duration};
 use etcd_client::{Client, ConnectOptions};
 use lock_core::{
     Error, Result, StoreError,
-    backend::{Boxed, Credentials},
+    backend::{Boxed, Credentials, DEFAULT_PREFIX},
 };
 use percent_encoding::percent_decode_str;
 use url::Url;
@@ -75,7 +75,7 @@ impl EtcdLockBuilder {
     fn new(source: Source) -> Self {
         Self {
             source,
-            prefix: "distlock".to_owned(),
+            prefix: DEFAULT_PREFIX.to_owned(),
             operation_timeout: settings::OPERATION_TIMEOUT.default,
             lease_pool: settings::LEASE_POOL.default,
         }
@@ -220,15 +220,7 @@ impl EtcdLockBuilder {
     }
 
     fn check(&self) -> Result<()> {
-        let prefix = &self.prefix;
-        let bad = |c: char| c.is_control() || c == ':';
-        if prefix.is_empty() || prefix.len() > 100 || prefix.contains(bad) {
-            let what = format!(
-                "the prefix is {prefix:?}; it must have 1 to 100 bytes, without colons and control \
-                 characters"
-            );
-            return Err(Error::InvalidConfig { what });
-        }
+        settings::PREFIX.check("prefix", &self.prefix)?;
         settings::OPERATION_TIMEOUT.check(self.operation_timeout)?;
         Ok(())
     }

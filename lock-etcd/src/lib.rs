@@ -28,6 +28,8 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod builder;
+#[doc(hidden)]
+pub mod config;
 mod connection;
 mod error;
 mod fence;
@@ -36,8 +38,7 @@ mod health;
 mod lease;
 mod ops;
 mod record;
-#[doc(hidden)]
-pub mod settings;
+mod settings;
 mod store;
 mod wait;
 

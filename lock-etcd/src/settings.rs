@@ -1,21 +1,29 @@
-//! Settings with their ranges and defaults.
+//! The ranges and defaults of the settings.
 
 use std::time::Duration;
 
-use lock_core::backend::Setting;
+use lock_core::backend::{NameRule, Setting};
 
-/// How long one request may take, with connecting and asking other members.
-pub const OPERATION_TIMEOUT: Setting<Duration> = Setting {
+pub(crate) const OPERATION_TIMEOUT: Setting<Duration> = Setting {
     name: "operation_timeout",
-    least: Duration::from_millis(1),
-    most: Duration::from_secs(366 * 24 * 60 * 60),
+    min: Duration::from_millis(1),
+    max: Duration::from_secs(366 * 24 * 60 * 60),
     default: Duration::from_secs(3),
+    about: "Request timeout, including connecting and retries on other members. Keep it below `operation_timeout`.",
 };
 
-/// How many unused leases are kept for the next locks.
-pub const LEASE_POOL: Setting<usize> = Setting {
+pub(crate) const LEASE_POOL: Setting<usize> = Setting {
     name: "lease_pool",
-    least: 0,
-    most: 10_000,
+    min: 0,
+    max: 10_000,
     default: 128,
+    about: "Maximum idle leases kept for reuse.",
+};
+
+pub(crate) const PREFIX: NameRule = NameRule {
+    expected: "1 to 100 bytes, without colons and control characters",
+    is_valid: |prefix| {
+        let is_reserved = |c: char| c.is_control() || c == ':';
+        (1..=100).contains(&prefix.len()) && !prefix.contains(is_reserved)
+    },
 };

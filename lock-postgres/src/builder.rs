@@ -287,13 +287,14 @@ impl PostgresLockBuilder {
     }
 
     fn check(&self) -> Result<()> {
-        self.names.check()?;
+        settings::SCHEMA.check("schema", &self.names.schema)?;
+        settings::PREFIX.check("prefix", &self.names.prefix)?;
         settings::REQUEST_TIMEOUT.check(self.request_timeout)?;
         settings::BATCH_LIMIT.check(self.batch_limit)?;
         settings::POLL_INTERVAL.check(self.poll_interval)?;
-        // Only `settings` limit it: a longer interval does no harm.
+        // The maximum applies only to settings files: a longer interval is harmless.
         let sweep = settings::SWEEP_INTERVAL;
-        let every = self.sweep_interval.map(|every| every.min(sweep.most));
+        let every = self.sweep_interval.map(|every| every.min(sweep.max));
         Ok(every.map_or(Ok(()), |every| sweep.check(every))?)
     }
 }

@@ -15,6 +15,8 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod builder;
+#[doc(hidden)]
+pub mod config;
 mod connection;
 mod error;
 mod fence;
@@ -23,8 +25,7 @@ mod health;
 mod ops;
 mod record;
 mod schema;
-#[doc(hidden)]
-pub mod settings;
+mod settings;
 mod store;
 mod sweeper;
 mod transaction;

@@ -2,10 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use lock_core::{Error, Result, StoreError, backend::jitter};
+use lock_core::{
+    Result, StoreError,
+    backend::{DEFAULT_PREFIX, jitter},
+};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, Row};
 
-use crate::error::{sqlstate, store_error};
+use crate::{
+    error::{sqlstate, store_error},
+    settings::DEFAULT_SCHEMA,
+};
 
 /// The tables and functions. They are in a file for operators who migrate by hand.
 const SCHEMA: &str = include_str!("../sql/schema.sql");
@@ -24,39 +30,13 @@ pub(crate) struct Names {
 impl Default for Names {
     fn default() -> Self {
         Self {
-            schema: "public".to_owned(),
-            prefix: "distlock".to_owned(),
+            schema: DEFAULT_SCHEMA.to_owned(),
+            prefix: DEFAULT_PREFIX.to_owned(),
         }
     }
 }
 
 impl Names {
-    pub(crate) fn check(&self) -> Result<()> {
-        let starts = |name: &str, first: fn(char) -> bool| name.starts_with(first);
-        let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        let invalid = |what: String| Err(Error::InvalidConfig { what });
-        if !starts(&self.schema, |c| c.is_ascii_alphabetic() || c == '_')
-            || !self.schema.chars().all(is_word)
-            || self.schema.len() > 63
-        {
-            return invalid(format!(
-                "the schema {:?} is not a word of 1 to 63 ASCII letters, digits and underscores",
-                self.schema
-            ));
-        }
-        if !starts(&self.prefix, |c| c.is_ascii_lowercase() || c == '_')
-            || !self.prefix.chars().all(|c| is_word(c) && !c.is_uppercase())
-            || self.prefix.len() > 40
-        {
-            return invalid(format!(
-                "the table prefix {:?} is not a word of 1 to 40 lowercase ASCII letters, digits \
-                 and underscores",
-                self.prefix
-            ));
-        }
-        Ok(())
-    }
-
     /// Replaces the default names in a statement.
     pub(crate) fn sql(&self, statement: &str) -> Arc<str> {
         statement
@@ -324,8 +304,7 @@ mod tests {
     #[test]
     fn names_are_words() {
         let is_valid = |schema: &str, prefix: &str| {
-            let (schema, prefix) = (schema.to_owned(), prefix.to_owned());
-            Names { schema, prefix }.check().is_ok()
+            (crate::settings::SCHEMA.is_valid)(schema) && (crate::settings::PREFIX.is_valid)(prefix)
         };
         assert!(is_valid("_App1", "_locks1"));
         assert!(is_valid(&"s".repeat(63), &"p".repeat(40)));

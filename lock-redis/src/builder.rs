@@ -9,7 +9,7 @@ use std::{
 
 use lock_core::{
     DistributedLock, Error, Result, StoreError,
-    backend::{Boxed, Credentials},
+    backend::{Boxed, Credentials, DEFAULT_PREFIX},
 };
 use redis::{Client, ConnectionInfo, io::tcp::TcpSettings};
 
@@ -52,7 +52,7 @@ pub struct RedisLockBuilder {
     /// Whether `nodes` are independent servers.
     is_redlock: bool,
     credentials: Option<Credentials>,
-    options: Options,
+    pub(crate) options: Options,
 }
 
 // Only the function for the credentials keeps this from being automatic. It is called, but never changed.
@@ -72,7 +72,7 @@ pub(crate) struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            prefix: "distlock".to_owned(),
+            prefix: DEFAULT_PREFIX.to_owned(),
             operation_timeout: settings::OPERATION_TIMEOUT.default,
             claim_window: settings::CLAIM_WINDOW.default,
             token_retention: settings::TOKEN_RETENTION.default,
@@ -190,12 +190,6 @@ impl RedisLockBuilder {
     pub fn max_ttl(mut self, longest: Duration) -> Self {
         self.options.max_ttl = longest;
         self
-    }
-
-    /// Returns the number of acknowledgments and the maximum TTL, as the URL or the setters give them.
-    #[doc(hidden)]
-    pub fn url_options(&self) -> (u32, Duration) {
-        (self.options.acks, self.options.max_ttl)
     }
 
     /// Sets a function that provides the user and password for each new connection, overriding
@@ -382,15 +376,7 @@ fn reason(why: &redis::RedisError) -> String {
 
 impl Options {
     fn check(&self) -> Result<()> {
-        let prefix = &self.prefix;
-        let bad = |c: char| c.is_control() || matches!(c, '{' | '}');
-        if prefix.is_empty() || prefix.len() > 100 || prefix.contains(bad) {
-            let what = format!(
-                "the prefix is {prefix:?}; it must have 1 to 100 bytes, without braces and control \
-                 characters"
-            );
-            return Err(Error::InvalidConfig { what });
-        }
+        settings::PREFIX.check("prefix", &self.prefix)?;
         settings::OPERATION_TIMEOUT.check(self.operation_timeout)?;
         settings::CLAIM_WINDOW.check(self.claim_window)?;
         settings::TOKEN_RETENTION.check(self.token_retention)?;

@@ -30,6 +30,8 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod builder;
+#[doc(hidden)]
+pub mod config;
 mod connection;
 mod error;
 mod fence;
@@ -37,8 +39,7 @@ mod health;
 mod node;
 mod ops;
 mod record;
-#[doc(hidden)]
-pub mod settings;
+mod settings;
 mod store;
 mod topology;
 mod url;

@@ -32,6 +32,8 @@
 //! ```
 
 mod builder;
+#[doc(hidden)]
+pub mod config;
 mod connection;
 mod disk;
 mod error;
@@ -40,8 +42,7 @@ mod health;
 mod ops;
 mod record;
 mod schema;
-#[doc(hidden)]
-pub mod settings;
+mod settings;
 mod statements;
 mod store;
 mod sweeper;

@@ -2,7 +2,10 @@
 
 use std::{fmt, time::Duration};
 
-use lock_core::{Error, Result, backend::Boxed};
+use lock_core::{
+    Error, Result,
+    backend::{Boxed, DEFAULT_PREFIX},
+};
 use percent_encoding::percent_decode_str;
 use url::Url;
 
@@ -110,7 +113,7 @@ impl ZooKeeperLockBuilder {
             #[cfg(feature = "tls")]
             tls: None,
             chroot,
-            prefix: "distlock".to_owned(),
+            prefix: DEFAULT_PREFIX.to_owned(),
             operation_timeout: settings::OPERATION_TIMEOUT.default,
         })
     }
@@ -190,14 +193,7 @@ impl ZooKeeperLockBuilder {
 
     async fn connect_here(#[allow(unused_mut)] mut self) -> Result<ZooKeeperLock> {
         settings::OPERATION_TIMEOUT.check(self.operation_timeout)?;
-        if !settings::is_prefix(&self.prefix) {
-            return Err(Error::InvalidConfig {
-                what: format!(
-                    "the prefix is {:?}; it must be 1 to 100 bytes that can be the name of a node",
-                    self.prefix
-                ),
-            });
-        }
+        settings::PREFIX.check("prefix", &self.prefix)?;
         #[cfg(feature = "tls")]
         if let Some(certificates) = &self.certificates {
             let read = certificates.read().map_err(|why| Error::InvalidConfig {

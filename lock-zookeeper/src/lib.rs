@@ -24,14 +24,15 @@
 
 mod builder;
 mod claims;
+#[doc(hidden)]
+pub mod config;
 mod connection;
 mod error;
 mod handle;
 mod health;
 mod ops;
 mod record;
-#[doc(hidden)]
-pub mod settings;
+mod settings;
 mod store;
 mod wait;
 

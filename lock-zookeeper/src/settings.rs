@@ -1,21 +1,21 @@
-//! The settings, with their ranges and defaults.
+//! The ranges and defaults of the settings.
 
 use std::time::Duration;
 
-use lock_core::backend::Setting;
+use lock_core::backend::{NameRule, Setting};
 
-/// How long a request may take, connecting included.
-pub const OPERATION_TIMEOUT: Setting<Duration> = Setting {
+pub(crate) const OPERATION_TIMEOUT: Setting<Duration> = Setting {
     name: "operation_timeout",
-    least: Duration::from_millis(1),
-    most: Duration::from_secs(60 * 60),
+    min: Duration::from_millis(1),
+    max: Duration::from_secs(60 * 60),
     default: Duration::from_secs(3),
+    about: "Request timeout, including connecting. Keep it below `operation_timeout`.",
 };
 
-/// Whether a store may have this prefix.
-pub fn is_prefix(text: &str) -> bool {
-    text.len() <= 100 && is_name(text)
-}
+pub(crate) const PREFIX: NameRule = NameRule {
+    expected: "1 to 100 bytes that form a valid node name",
+    is_valid: |prefix| prefix.len() <= 100 && is_name(prefix),
+};
 
 /// Whether ZooKeeper accepts it as the name of a node (`PathUtils.validatePath` in its source).
 pub(crate) fn is_name(text: &str) -> bool {

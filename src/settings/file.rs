@@ -8,17 +8,14 @@ use std::{
 };
 
 use config::{Config, File, FileFormat, Map, Value, ValueKind};
+use lock_core::backend::config::InvalidSetting;
 use serde::{
     Deserialize, Deserializer,
     de::{IgnoredAny, MapAccess, Visitor},
 };
 use yaml_rust2::{Event, parser::Parser};
 
-use super::{
-    check::Problem,
-    keys::{KEYS, Range},
-    load::invalid,
-};
+use super::{keys::KEYS, load::invalid};
 use crate::Result;
 
 /// The size limit of a file, also after YAML aliases are expanded.
@@ -62,7 +59,7 @@ pub(super) fn read(path: &Path, required: bool) -> Result<Option<Map<String, Val
         _ => None,
     };
     match twice {
-        Some(name) => Err(Problem::new(&name, "it is set twice")),
+        Some(name) => Err(InvalidSetting::new(&name, "it is set twice")),
         None => check_texts(&values, text),
     }
     .map_err(|why| invalid(format!("{why} (in {})", path.display())))?;
@@ -173,17 +170,15 @@ impl<'de> Visitor<'de> for Names {
 
 /// Refuses texts that the parser has read as a number or a flag, and so changed: `007` is 7. With such a prefix,
 /// a program would use other locks than with another format.
-fn check_texts(values: &Map<String, Value>, file: &str) -> Result<(), Problem> {
-    let texts = KEYS
-        .iter()
-        .filter(|key| matches!(key.range, Range::Text(_)));
+fn check_texts(values: &Map<String, Value>, file: &str) -> Result<(), InvalidSetting> {
+    let texts = KEYS.iter().filter(|key| key.range.is_string());
     for key in texts {
         let (value, name) = match key.name.split_once('.') {
             Some((section, name)) => match values.get(section).map(|section| &section.kind) {
                 Some(ValueKind::Table(section)) => (section.get(name), name),
                 _ => continue,
             },
-            None => (values.get(key.name), key.name),
+            None => (values.get(&key.name), key.name.as_str()),
         };
         let read = match value.map(|value| &value.kind) {
             Some(
@@ -201,7 +196,7 @@ fn check_texts(values: &Map<String, Value>, file: &str) -> Result<(), Problem> {
                 "it is read as {read}, which is not a string; put the value in quotes, or write \
                  `\"{read}\"` to keep the locks of a client that read it this way"
             );
-            return Err(Problem::new(key.name, what));
+            return Err(InvalidSetting::new(&key.name, what));
         }
     }
     Ok(())

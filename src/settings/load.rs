@@ -9,12 +9,11 @@ use std::{
 };
 
 use config::{Config, ConfigError, Environment, Map, Value, ValueKind};
+use lock_core::backend::config::{InvalidSetting, Key};
 
 use super::{
-    LockConfig,
-    check::{self, Problem},
-    file,
-    keys::{self, KEYS, Range},
+    LockConfig, check, file,
+    keys::{self, KEYS},
 };
 use crate::{Error, Result};
 
@@ -188,7 +187,7 @@ fn trim(values: &mut Map<String, Value>, section: &str) {
         match &mut value.kind {
             ValueKind::Table(section) => trim(section, &format!("{name}.")),
             ValueKind::String(text)
-                if keys::find(&name).is_some_and(|key| !matches!(key.range, Range::Text(_))) =>
+                if keys::find(&name).is_some_and(|key| !key.range.is_string()) =>
             {
                 *text = text.trim().to_owned();
             }
@@ -232,9 +231,11 @@ impl Source {
         }
         for name in &names {
             let section = name.split('.').next().unwrap_or(name);
-            let what = if !keys::is_compiled_in(section) {
+            let store = keys::store_of_section(section);
+            let is_section = name == "tls" || store.is_some_and(|store| store.name == name);
+            let what = if store.is_some_and(|store| store.defaults().is_none()) {
                 format!("the store is not compiled in; enable the feature `{section}`")
-            } else if !keys::is_section(name) && keys::find(name).is_none() {
+            } else if !is_section && keys::find(name).is_none() {
                 format!("there is no such setting{}", similar(name))
             } else {
                 continue;
@@ -330,11 +331,11 @@ fn similar(name: &str) -> String {
     let name = name.to_lowercase().replace('-', "_");
     let last_of = |name: &'_ str| name.rsplit('.').next().unwrap_or_default().to_owned();
     let last = last_of(&name);
-    let shares = |key: &&keys::Key| {
-        let known = last_of(key.name);
+    let shares = |key: &&Key| {
+        let known = last_of(&key.name);
         known == last || known.contains(&last) || last.contains(&known)
     };
-    let distance = |key: &&keys::Key| strsim::damerau_levenshtein(&last_of(key.name), &last);
+    let distance = |key: &&Key| strsim::damerau_levenshtein(&last_of(&key.name), &last);
     let keys = || KEYS.iter().filter(|_| (1..100).contains(&last.len()));
     let nearest = || keys().min_by_key(distance).filter(|key| distance(key) <= 2);
     match keys().find(shares).or_else(nearest) {
@@ -353,7 +354,7 @@ fn refused(why: &ConfigError, origins: &Origins) -> Error {
             key,
             ..
         } => {
-            let wanted = key.as_deref().and_then(keys::find).map(keys::Key::wanted);
+            let wanted = key.as_deref().and_then(keys::find).map(keys::expected);
             let (is, wanted) = (
                 in_short(&unexpected.to_string()),
                 wanted.unwrap_or_else(|| (*expected).to_owned()),
@@ -363,7 +364,7 @@ fn refused(why: &ConfigError, origins: &Origins) -> Error {
         other => (None, other.to_string()),
     };
     match key {
-        Some(key) => with_origin(&key, &Problem::new(&key, what).to_string(), origins),
+        Some(key) => with_origin(&key, &InvalidSetting::new(&key, what).to_string(), origins),
         None => invalid(what),
     }
 }

@@ -3,14 +3,18 @@
 use std::collections::BTreeMap;
 
 use config::{Map, Value, ValueKind};
+use lock_core::backend::{
+    config::{Key, Range},
+    url::{has_scheme, redact},
+};
 
 use super::{
     LockConfig, StoreUrl,
-    check::{ambiguous_prefix, is_time},
-    keys::{self, KEYS},
+    check::{ambiguous_prefix, is_valid_duration},
+    keys::{self, KEYS, format_value, in_section},
     load::{LockConfigLoader, Source, merge},
 };
-use crate::Result;
+use crate::{Result, store_of, stores::Store};
 
 /// The settings that decide which locks are used; from [`LockConfigLoader::load_store`].
 #[derive(Clone, Debug)]
@@ -61,25 +65,23 @@ impl LockConfigLoader {
         let (config, origins, values) = merge(sources)?;
         passed_over.extend(ambiguous_prefix(&config));
         let values = flat(&values);
-        let used = KEYS.iter().filter(|key| use_of(key.name, &url) == Use::Yes);
-        let from_url = from_url(&config);
+        let used = KEYS
+            .iter()
+            .filter(|key| use_of(&key.name, &url) == Use::Yes);
+        let in_url = keys_in_url(&config);
         let in_force = used.filter_map(|key| {
-            if let Some(value) = from_url.get(key.name) {
-                return Some(SettingInForce {
-                    key: key.name,
-                    value: value.clone(),
-                    origin: origins.get("url").cloned(),
-                });
-            }
-            let value = match values.get(key.name) {
-                Some(value) if key.name.ends_with("url") => StoreUrl::new(value).to_string(),
-                Some(value) => value.clone(),
-                None => key.default.written()?,
+            let name = key.name.as_str();
+            let (value, source) = match (in_url.iter().find(|it| it.name == name), values.get(name))
+            {
+                (Some(in_url), _) => (format_value(&in_url.value)?, "url"),
+                (_, Some(url)) if matches!(key.range, Range::Url) => (redact(url), name),
+                (_, Some(value)) => (value.clone(), name),
+                (_, None) => (format_value(&key.value)?, name),
             };
             Some(SettingInForce {
-                key: key.name,
+                key: name,
                 value,
-                origin: origins.get(key.name).cloned(),
+                origin: origins.get(source).cloned(),
             })
         });
         Ok(StoreSettings {
@@ -90,32 +92,16 @@ impl LockConfigLoader {
     }
 }
 
-/// The settings that are at their defaults, but have a value in the URL.
-#[cfg(feature = "redis")]
-fn from_url(config: &LockConfig) -> BTreeMap<&'static str, String> {
-    use humantime_serde::re::humantime::format_duration;
-
-    let mut values = BTreeMap::new();
-    let Ok(builder) = lock_redis::RedisLock::builder(config.url.expose()) else {
-        return values;
-    };
-    let (acks, max_ttl) = builder.url_options();
-    let (set, default) = (
-        config.redis.clone().unwrap_or_default(),
-        super::RedisConfig::default(),
-    );
-    if set.acks == default.acks && acks != default.acks {
-        values.insert("redis.acks", acks.to_string());
+/// Returns the keys that take their value from the URL.
+fn keys_in_url(config: &LockConfig) -> Vec<Key> {
+    let url = config.url.expose();
+    if let Some((name, section)) = config.sections().next() {
+        return in_section(name, section.keys_in_url(url));
     }
-    if set.max_ttl == default.max_ttl && max_ttl != default.max_ttl {
-        values.insert("redis.max_ttl", format_duration(max_ttl).to_string());
-    }
-    values
-}
-
-#[cfg(not(feature = "redis"))]
-fn from_url(_: &LockConfig) -> BTreeMap<&'static str, String> {
-    BTreeMap::new()
+    let defaults = Store::of(url).and_then(|store| Some((store.name, store.defaults()?)));
+    defaults.map_or(Vec::new(), |(name, section)| {
+        in_section(name, section.keys_in_url(url))
+    })
 }
 
 /// What a tool does with a setting.
@@ -130,15 +116,18 @@ enum Use {
 
 /// How a tool uses a key or a section.
 fn use_of(name: &str, url: &StoreUrl) -> Use {
-    let store = url.store();
-    let section = name.split('.').next().unwrap_or(name);
-    let fits = match section {
+    let url = url.expose();
+    // For a store that is not compiled in, opening it reports that instead.
+    let defaults = Store::of(url).and_then(Store::defaults);
+    let descriptor = defaults.as_ref().map(|it| it.descriptor());
+    let fits = match name.split('.').next().unwrap_or(name) {
         "url" | "ttl" => true,
-        "prefix" => matches!(store, Some("redis" | "postgres" | "etcd" | "zookeeper")),
-        "tls" => url.is_for_tls(),
-        // If the URL has parameters, they count instead.
-        "sqlite" => store == Some("sqlite") && !url.expose().contains('?'),
-        "redis" | "postgres" | "etcd" | "zookeeper" => store == Some(section),
+        "prefix" => descriptor.is_none_or(|it| it.prefix.is_ok()),
+        "tls" => descriptor.is_none_or(|it| has_scheme(url, it.tls_schemes)),
+        section if keys::store_of_section(section).is_some() => {
+            store_of(url) == Some(section)
+                && defaults.is_none_or(|it| it.conflict_with(url).is_none())
+        }
         _ => return Use::No,
     };
     if fits { Use::Yes } else { Use::Unfit }
@@ -183,11 +172,11 @@ fn retain(
         }
         // Other programs may ignore this variable, so a wrong value is no error here.
         (_, Use::Yes) if name == "ttl" && source.is_variables() => {
-            let is_time = is_time(name, &value.to_string());
-            if !is_time {
+            let is_valid = is_valid_duration(name, &value.to_string());
+            if !is_valid {
                 pass(name, "it is not a duration such as 30s, or out of range");
             }
-            is_time
+            is_valid
         }
         (_, Use::Yes) => true,
         (_, Use::No) if is_known(name) => false,

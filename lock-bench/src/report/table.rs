@@ -245,6 +245,7 @@ pub(super) fn store(kind: Kind) -> &'static str {
         Kind::Etcd => "etcd",
         Kind::Redlock => "Redlock",
         Kind::ZooKeeper => "ZooKeeper",
+        Kind::Other => "Other store",
     }
 }
 

@@ -2,6 +2,7 @@
 //! use it.
 
 mod batcher;
+pub mod config;
 mod grant;
 mod group;
 mod key_batcher;
@@ -11,6 +12,7 @@ mod setting;
 mod state;
 mod text;
 mod time;
+pub mod url;
 
 pub use batcher::{Batcher, QueuedRequest, Transport};
 pub use grant::change_grant;
@@ -18,7 +20,7 @@ pub use group::{Group, GroupMember, fits, larger, next, shared_asker, sole_membe
 pub use key_batcher::KeyBatcher;
 pub use modes::{Modes, may_be_upgrade};
 pub use rows::{FRONT, Focus, RowEngine, Rows, Update, Written};
-pub use setting::Setting;
+pub use setting::{DEFAULT_PREFIX, NameRule, Setting};
 pub use state::{Change, GroupRecord, LockState, Outcome, Permits, Queued, permits};
 pub use text::{end_of_prefix, version_numbers};
 pub use time::{backoff, jitter, timeout};

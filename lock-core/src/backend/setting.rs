@@ -1,23 +1,30 @@
-//! A setting of a store: its range and its default.
+//! The valid values of settings, shared by a store's builder and its section in a settings file.
 
 use std::{fmt, time::Duration};
 
-/// A setting, for both the builder of the store and the configuration of applications.
+use crate::Error;
+
+/// The prefix of keys and tables if none is set.
+pub const DEFAULT_PREFIX: &str = "distlock";
+
+/// A duration or a count, with its range and default.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting<T> {
-    /// The name of the builder's method, and of the key.
+    /// The name of the builder method and of the key.
     pub name: &'static str,
-    /// The least value.
-    pub least: T,
-    /// The greatest value.
-    pub most: T,
+    /// The smallest valid value.
+    pub min: T,
+    /// The largest valid value.
+    pub max: T,
     /// The value if it is not set.
     pub default: T,
+    /// The description in the manual.
+    pub about: &'static str,
 }
 
-/// A value as people write it.
+/// A value that an error message can show.
 pub trait Shown: PartialOrd + Copy {
-    /// Its text.
+    /// Formats the value.
     fn shown(self) -> String;
 }
 
@@ -44,20 +51,46 @@ impl<T: Shown> Setting<T> {
     ///
     /// # Errors
     ///
-    /// The value and the range.
+    /// Names the setting, the value and the range.
     pub fn check(&self, value: T) -> Result<(), OutOfRange> {
-        if value >= self.least && value <= self.most {
+        if value >= self.min && value <= self.max {
             return Ok(());
         }
-        let [value, least, most] = [value, self.least, self.most].map(T::shown);
+        let [value, min, max] = [value, self.min, self.max].map(T::shown);
         let name = self.name;
         Err(OutOfRange(format!(
-            "{name} is {value}; it must be between {least} and {most}"
+            "{name} is {value}; it must be between {min} and {max}"
         )))
     }
 }
 
-/// Why a setting is refused.
+/// The rule for a string that becomes part of a name in the store, such as the prefix.
+#[derive(Clone, Copy, Debug)]
+pub struct NameRule {
+    /// Completes "it must have".
+    pub expected: &'static str,
+    /// Whether a string follows the rule.
+    pub is_valid: fn(&str) -> bool,
+}
+
+impl NameRule {
+    /// Checks the value of the setting `name`.
+    ///
+    /// # Errors
+    ///
+    /// Names the setting, the value and the rule.
+    pub fn check(&self, name: &str, value: &str) -> Result<(), OutOfRange> {
+        if (self.is_valid)(value) {
+            return Ok(());
+        }
+        let expected = self.expected;
+        Err(OutOfRange(format!(
+            "the {name} is {value:?}; it must have {expected}"
+        )))
+    }
+}
+
+/// The error for an invalid value.
 #[derive(Debug)]
 pub struct OutOfRange(String);
 
@@ -67,15 +100,15 @@ impl fmt::Display for OutOfRange {
     }
 }
 
-impl From<OutOfRange> for crate::Error {
-    fn from(why: OutOfRange) -> Self {
-        Self::InvalidConfig { what: why.0 }
+impl From<OutOfRange> for Error {
+    fn from(error: OutOfRange) -> Self {
+        Self::InvalidConfig { what: error.0 }
     }
 }
 
 impl From<OutOfRange> for crate::StoreError {
-    fn from(why: OutOfRange) -> Self {
-        Self::permanent(why.0)
+    fn from(error: OutOfRange) -> Self {
+        Self::permanent(error.0)
     }
 }
 
@@ -84,17 +117,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ends_belong_to_the_range() {
+    fn the_range_is_inclusive() {
         let limit = Setting {
             name: "limit",
-            least: Duration::from_millis(1),
-            most: Duration::from_secs(366 * 24 * 60 * 60),
+            min: Duration::from_millis(1),
+            max: Duration::from_secs(366 * 24 * 60 * 60),
             default: Duration::from_secs(3),
+            about: "",
         };
-        assert!(limit.check(limit.least).is_ok() && limit.check(limit.most).is_ok());
-        let why = limit.check(Duration::ZERO).unwrap_err();
+        assert!(limit.check(limit.min).is_ok() && limit.check(limit.max).is_ok());
+        let error = limit.check(Duration::ZERO).unwrap_err();
         let text = "limit is 0ns; it must be between 1ms and 366 days";
-        assert_eq!(why.to_string(), text);
-        assert!(limit.check(limit.most * 2).is_err());
+        assert_eq!(error.to_string(), text);
+        assert!(limit.check(limit.max * 2).is_err());
     }
 }

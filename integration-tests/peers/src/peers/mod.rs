@@ -27,7 +27,7 @@ pub(crate) fn roster(kind: Kind) -> Vec<Box<dyn Contender>> {
             all.push(Box::new(etcd_rpc::EtcdRpc));
             all.push(Box::new(tokio_etcd_lock::TokioEtcdLock));
         }
-        Kind::Memory | Kind::Sqlite | Kind::Redlock | Kind::ZooKeeper => {}
+        _ => {}
     }
     all
 }

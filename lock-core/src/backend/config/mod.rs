@@ -1,0 +1,107 @@
+//! How a store describes itself to the `distlock` crate: URL schemes, settings, and how to open it.
+//!
+//! Stores compile their description unconditionally. A `config` feature per store would need
+//! `lock-NAME?/config` in `distlock`, and Cargo resolves such a dependency even if it is disabled.
+//! The SQLite driver would then conflict with an application's rusqlite.
+
+pub mod duration;
+mod key;
+mod target;
+
+use std::{fmt, sync::Arc};
+
+pub use key::{Key, Range, Value};
+pub use target::{Pem, StoreUrl, Target, TlsConfig};
+
+use super::{Boxed, NameRule};
+use crate::{DistributedLock, Error, Result};
+
+/// A future that opens a store. It does no I/O before it is polled.
+pub type Opening = Boxed<Result<Arc<dyn DistributedLock>>>;
+
+/// A store's section of the settings. Its default value opens a plain URL.
+pub trait StoreConfig {
+    /// Describes the store.
+    fn descriptor(&self) -> Descriptor;
+
+    /// Returns one key for each field, with its current value. The caller checks the ranges.
+    fn keys(&self) -> Vec<Key>;
+
+    /// Checks rules that involve several keys.
+    ///
+    /// # Errors
+    ///
+    /// Names the invalid key, with its section.
+    fn check(&self) -> Result<(), InvalidSetting> {
+        Ok(())
+    }
+
+    /// Returns the reason why this section cannot be used with `url`, if any.
+    fn conflict_with(&self, _url: &str) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns the keys that take their value from `url` rather than from this section.
+    fn keys_in_url(&self, _url: &str) -> Vec<Key> {
+        Vec::new()
+    }
+
+    /// Parses the URL and prepares to open the store with these settings.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the URL or a certificate is invalid.
+    fn open(&self, target: Target<'_>) -> Result<Opening>;
+}
+
+/// The fixed properties of a store.
+#[derive(Clone, Copy, Debug)]
+pub struct Descriptor {
+    /// All its URL schemes, in lowercase.
+    pub schemes: &'static [&'static str],
+    /// The schemes that can use certificates.
+    pub tls_schemes: &'static [&'static str],
+    /// The rule for its prefix, or the error message if it has none.
+    pub prefix: Result<NameRule, &'static str>,
+    /// Whether a password in the URL may contain a `#` that is not percent-encoded.
+    pub allows_raw_password: bool,
+}
+
+/// Erases the type of a future that opens a store.
+pub fn opening<S: DistributedLock>(
+    store: impl Future<Output = Result<S>> + Send + 'static,
+) -> Opening {
+    Box::pin(async { Ok(Arc::new(store.await?) as _) })
+}
+
+/// The error for a key of the settings.
+#[derive(Debug)]
+pub struct InvalidSetting {
+    /// The key, with its section.
+    pub key: String,
+    message: String,
+}
+
+impl InvalidSetting {
+    /// Creates an error. `message` must not contain a secret.
+    pub fn new(key: &str, message: impl Into<String>) -> Self {
+        Self {
+            key: key.to_owned(),
+            message: message.into(),
+        }
+    }
+}
+
+impl fmt::Display for InvalidSetting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "`{}`: {}", self.key, self.message)
+    }
+}
+
+impl From<InvalidSetting> for Error {
+    fn from(error: InvalidSetting) -> Self {
+        Self::InvalidConfig {
+            what: error.to_string(),
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The settings that all stores have in common: URL, prefix and certificates.
+
+use std::{
+    fmt, fs,
+    path::{Path, PathBuf},
+};
+
+use serde::Deserialize;
+
+use super::InvalidSetting;
+use crate::backend::{DEFAULT_PREFIX, url::redact};
+
+/// The store to open.
+#[derive(Clone, Copy)]
+pub struct Target<'a> {
+    /// The URL, which may contain a password.
+    pub url: &'a str,
+    /// The prefix of keys or tables.
+    pub prefix: &'a str,
+    /// The `tls` section.
+    pub tls: Option<&'a TlsConfig>,
+}
+
+/// The contents of the files in the `tls` section.
+pub struct Pem {
+    /// The CA certificates.
+    pub ca: Option<Vec<u8>>,
+    /// The client certificate and its key.
+    pub identity: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+impl<'a> Target<'a> {
+    /// Returns the target for a plain URL.
+    pub fn new(url: &'a str) -> Self {
+        Self {
+            url,
+            prefix: DEFAULT_PREFIX,
+            tls: None,
+        }
+    }
+
+    /// Reads the files of the `tls` section, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Names the file that cannot be read.
+    pub fn read_certificates(&self) -> Result<Option<Pem>, InvalidSetting> {
+        let Some(tls) = self.tls else {
+            return Ok(None);
+        };
+        let read = |key: &str, path: &Path| {
+            fs::read(path).map_err(|error| {
+                InvalidSetting::new(key, format!("{} cannot be read: {error}", path.display()))
+            })
+        };
+        let ca = tls.ca.as_ref().map(|ca| read("tls.ca", ca)).transpose()?;
+        let identity = match (&tls.certificate, &tls.key) {
+            (Some(certificate), Some(key)) => {
+                Some((read("tls.certificate", certificate)?, read("tls.key", key)?))
+            }
+            _ => None,
+        };
+        Ok(Some(Pem { ca, identity }))
+    }
+}
+
+/// PEM files for TLS connections.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TlsConfig {
+    /// The CA certificates to trust instead of the system roots.
+    pub ca: Option<PathBuf>,
+    /// The client certificate.
+    pub certificate: Option<PathBuf>,
+    /// The private key for the client certificate.
+    pub key: Option<PathBuf>,
+}
+
+/// The URL of a store.
+///
+/// It may contain a password, so `Debug` and `Display` show only the scheme, hosts and path.
+#[derive(Clone, Default, Deserialize, Eq, PartialEq)]
+#[serde(transparent)]
+pub struct StoreUrl(String);
+
+impl StoreUrl {
+    /// Wraps any string. It is validated when it is used.
+    pub fn new(url: impl Into<String>) -> Self {
+        Self(url.into())
+    }
+
+    /// Returns the whole URL, including its password.
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<&str> for StoreUrl {
+    fn from(url: &str) -> Self {
+        Self::new(url)
+    }
+}
+
+impl fmt::Display for StoreUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&redact(&self.0))
+    }
+}
+
+impl fmt::Debug for StoreUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "StoreUrl({self})")
+    }
+}

@@ -1,0 +1,165 @@
+//! Splits URLs with several hosts, which the `url` crate rejects, and prints URLs without secrets.
+
+/// The parts of `scheme://authority/path?query#fragment`, still percent-encoded.
+///
+/// It has no `Debug`, because any part may contain a password.
+#[derive(Clone, Copy)]
+pub struct Parts<'a> {
+    /// The scheme, in its original case.
+    pub scheme: &'a str,
+    /// The login and the hosts: `user:password@h1:1,h2:2`.
+    pub authority: &'a str,
+    /// Empty, or starts with a slash.
+    pub path: &'a str,
+    /// The text after the `?`.
+    pub query: Option<&'a str>,
+    /// The text after the `#`.
+    pub fragment: Option<&'a str>,
+}
+
+impl<'a> Parts<'a> {
+    /// Splits `url` as RFC 3986 does. Returns `None` if it has no `://`.
+    pub fn split(url: &'a str) -> Option<Self> {
+        let (scheme, rest) = url.split_once("://")?;
+        Some(Self::split_after(scheme, rest, 0))
+    }
+
+    /// Splits `rest`, ignoring delimiters in its first `skip` bytes.
+    fn split_after(scheme: &'a str, rest: &'a str, skip: usize) -> Self {
+        let end = rest[skip..].find(['/', '?', '#']);
+        let (authority, rest) = rest.split_at(end.map_or(rest.len(), |end| skip + end));
+        let (rest, fragment) = split_optional(rest, '#');
+        let (path, query) = split_optional(rest, '?');
+        Self {
+            scheme,
+            authority,
+            path,
+            query,
+            fragment,
+        }
+    }
+
+    /// Returns the text before the last `@` of the authority.
+    pub fn login(&self) -> Option<&'a str> {
+        self.authority.rsplit_once('@').map(|(login, _)| login)
+    }
+
+    /// Returns each `host[:port]`. There is at least one, which may be empty.
+    pub fn hosts(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        let start = self.authority.rfind('@').map_or(0, |at| at + 1);
+        self.authority[start..].split(',')
+    }
+
+    /// Whether a `/`, `?` or `#` in the password seems to have ended the authority early.
+    fn has_cut_password(&self) -> bool {
+        let first_parameter = self.query.and_then(|query| query.split('=').next());
+        let mut parts = [Some(self.path), first_parameter, self.fragment].into_iter();
+        parts.any(|part| part.is_some_and(|part| part.contains('@')))
+    }
+}
+
+/// Splits `host[:port]`, where the host may be an IPv6 address in brackets.
+pub fn split_port(address: &str) -> (&str, Option<&str>) {
+    match address.rsplit_once(':') {
+        Some((host, port)) if !port.contains(']') => (host, Some(port)),
+        _ => (address, None),
+    }
+}
+
+/// Whether `url` has one of `schemes`, in any case.
+pub fn has_scheme(url: &str, schemes: &[&str]) -> bool {
+    url.split_once(':')
+        .is_some_and(|(scheme, _)| schemes.iter().any(|it| it.eq_ignore_ascii_case(scheme)))
+}
+
+/// Returns the scheme, hosts and path of `url`, or `…` if it is malformed: a password could then be
+/// anywhere in it.
+pub fn redact(url: &str) -> String {
+    let parts = match (Parts::split(url), url.split_once(':')) {
+        (Some(parts), _) => parts,
+        // Without `//`, other text before a colon may be a secret.
+        (None, Some((scheme, rest))) if has_scheme(url, &["memory", "sqlite", "unix"]) => {
+            if !rest.starts_with('/') {
+                return format!("{}:…", scheme.to_ascii_lowercase());
+            }
+            Parts::split_after(scheme, rest, 0)
+        }
+        _ => return "…".to_owned(),
+    };
+    let is_scheme = |c: char| c.is_ascii_alphanumeric() || "+-.".contains(c);
+    if !parts.scheme.chars().all(is_scheme)
+        || !parts.hosts().all(is_address)
+        || parts.has_cut_password()
+        || url.contains(char::is_control)
+    {
+        return "…".to_owned();
+    }
+    let hosts = parts.hosts().collect::<Vec<_>>().join(",");
+    let slashes = if hosts.is_empty() { "" } else { "//" };
+    let scheme = parts.scheme.to_ascii_lowercase();
+    format!("{scheme}:{slashes}{hosts}{}", parts.path)
+}
+
+fn is_address(address: &str) -> bool {
+    let (host, port) = split_port(address.trim());
+    let is_host = match host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
+        Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
+        None => !host.contains([':', '[', ']', ' ']),
+    };
+    is_host && port.is_none_or(|port| port.is_empty() || port.parse::<u16>().is_ok())
+}
+
+fn split_optional(text: &str, delimiter: char) -> (&str, Option<&str>) {
+    text.split_once(delimiter)
+        .map_or((text, None), |(before, after)| (before, Some(after)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_is_split_at_its_first_delimiters() {
+        let parts = Parts::split("Zk://me:p@w,d@a:1,[::1]/x/y?k=/?#f?#").unwrap();
+        assert_eq!((parts.scheme, parts.login()), ("Zk", Some("me:p@w,d")));
+        assert!(parts.hosts().eq(["a:1", "[::1]"]));
+        assert_eq!(
+            (parts.path, parts.query, parts.fragment),
+            ("/x/y", Some("k=/?"), Some("f?#"))
+        );
+        assert!(Parts::split("zk://").unwrap().hosts().eq([""]));
+        assert!(Parts::split("zk:a").is_none());
+    }
+
+    #[test]
+    fn a_redacted_url_has_only_scheme_hosts_and_path() {
+        for (url, expected) in [
+            ("REDIS://me:hunter2@host:7/0?x=y", "redis://host:7/0"),
+            ("etcd://u:hun,ter2@a:1,[::1]", "etcd://a:1,[::1]"),
+            ("postgres://a:1,b:2/d?password=a@b", "postgres://a:1,b:2/d"),
+            ("redis+sentinel://a,b/main?x=y", "redis+sentinel://a,b/main"),
+            ("sqlite:///a/b.db", "sqlite:/a/b.db"),
+            ("sqlite:/a/b.db?x=y", "sqlite:/a/b.db"),
+            ("sqlite:b.db", "sqlite:…"),
+        ] {
+            assert_eq!(redact(url), expected);
+        }
+    }
+
+    #[test]
+    fn nothing_of_a_malformed_url_is_shown() {
+        for url in [
+            "redis://me:hunter2",
+            "postgres://u:12/hunter2@h/d",
+            "etcd://u:12#hunter2@h",
+            "etcd://u:12?hunter2@h",
+            "etcd://u:hunter2,b",
+            "me:hunter2@redis://h",
+            "hunter2",
+            "hunter2:x",
+            "mysql:hunter2",
+        ] {
+            assert_eq!(redact(url), "…", "{url}");
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! The store's URL schemes and its section of the settings. The `distlock` crate re-exports the types.
+
+use std::time::Duration;
+
+use lock_core::{
+    Result,
+    backend::config::{Descriptor, Key, Opening, StoreConfig, Target, duration, opening},
+};
+use serde::Deserialize;
+
+use crate::{ZooKeeperLock, settings};
+
+/// The `zookeeper` section of the settings, with the options of
+/// [`ZooKeeperLockBuilder`](crate::ZooKeeperLockBuilder).
+#[derive(Clone, Debug, Deserialize, PartialEq)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ZooKeeperConfig {
+    /// The timeout for one request, including connecting.
+    #[serde(deserialize_with = "duration::required")]
+    pub operation_timeout: Duration,
+}
+
+impl Default for ZooKeeperConfig {
+    fn default() -> Self {
+        Self {
+            operation_timeout: settings::OPERATION_TIMEOUT.default,
+        }
+    }
+}
+
+impl StoreConfig for ZooKeeperConfig {
+    fn descriptor(&self) -> Descriptor {
+        Descriptor {
+            schemes: &["zk", "zks"],
+            tls_schemes: &["zks"],
+            prefix: Ok(settings::PREFIX),
+            allows_raw_password: false,
+        }
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        vec![settings::OPERATION_TIMEOUT.key(self.operation_timeout)]
+    }
+
+    fn open(&self, target: Target<'_>) -> Result<Opening> {
+        #[allow(unused_mut, reason = "only TLS changes it")]
+        let mut builder = ZooKeeperLock::builder(target.url)?
+            .prefix(target.prefix)
+            .operation_timeout(self.operation_timeout);
+        #[cfg(feature = "tls")]
+        if let Some(pem) = target.read_certificates()? {
+            // A file that is not UTF-8 is rejected later, as an invalid certificate.
+            let text = |pem: Vec<u8>| String::from_utf8_lossy(&pem).into_owned();
+            if let Some(ca) = pem.ca {
+                builder = builder.ca_certificate(text(ca))?;
+            }
+            if let Some((certificate, key)) = pem.identity {
+                builder = builder.identity(text(certificate), text(key))?;
+            }
+        }
+        Ok(opening(builder.connect()))
+    }
+}
