@@ -68,6 +68,28 @@ fn load_url(url: &str) -> Result<LockConfig, Error> {
         .load()
 }
 
+/// Released versions accept these, so they must stay valid.
+#[test]
+fn unusual_urls_stay_valid() {
+    for url in [
+        "etcd://me:a#b/c?d@e@a, b:1 ,[::1]//",
+        "etcd://me:%zz@h:",
+        "zk://me:p@w,d@a,[::1]:1/a%20b/?",
+        "zk://me:@h:?auth=digest",
+        "postgres://me:p@w,d@a,b/d?unknown=1#comment",
+        "postgres://me@/d?host=a,b&port=1,",
+        "postgres://%2Frun,h/d?sslmode=disable\n",
+        "redis://h/0?unknown=1&db=2&max_ttl=9s",
+        "redis+cluster://:p@w,d@a,[::1]:1?protocol=resp3#comment",
+        "redis+sentinel://me:p@w,d@[::1],b:1//main//2/?acks=1#comment",
+        "redis-sentinel://h?sentinelMasterId=main&sentinel_password=a@b",
+        "redlock://:p@w,d@a,b,c/1",
+        "redlock://:one@a,u:t@wo@b,:three@c?max_ttl=9",
+    ] {
+        load_url(url).expect(url);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         cases: 600,
