@@ -26,7 +26,8 @@ async fn a_thousand_locks_and_hundreds_of_waiters_are_cheap() {
         client.build().unwrap()
     };
     let (holders, waiters) = (patient().await, patient().await);
-    let held = join_all((0..1000).map(|n| holders.acquire(format!("held {n}")))).await;
+    let hold = |n| holders.lock(format!("held {n}")).wait(PATIENCE).acquire();
+    let held = join_all((0..1000).map(hold)).await;
     let held: Vec<_> = held.into_iter().map(Result::unwrap).collect();
     let busy = holders.acquire("busy").await.unwrap();
     let rate = async |time: Duration| {

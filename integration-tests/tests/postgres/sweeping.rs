@@ -44,7 +44,7 @@ async fn sweepers_and_locks_do_not_meet() {
         let (store, last) = (place.store().await, last.clone());
         tasks.push(tokio::spawn(async move {
             let mut grants = 0_u64;
-            while Instant::now() < end {
+            while Instant::now() < end || grants < 7 {
                 let lock = (task + grants as usize) % 4;
                 let a = claim(&format!("k{lock}"), 5_000);
                 if let Attempt::Granted(grant) = store.try_acquire(&a).await.unwrap() {

@@ -96,8 +96,12 @@ async fn an_asynchronous_standby_takes_over() {
     let grant = granted(other.try_acquire(&rival).await.unwrap());
     assert!(grant.token > late.token());
     let reason = tokio::time::timeout(secs(20), late.lost()).await.unwrap();
+    // A renewal that comes before the rival finds the lock free, as after a forced release.
     assert!(
-        matches!(reason, LostReason::TakenOver | LostReason::Expired),
+        matches!(
+            reason,
+            LostReason::TakenOver | LostReason::ForceReleased | LostReason::Expired
+        ),
         "{reason:?}"
     );
     let mut renewed = false;

@@ -13,13 +13,14 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::{sync::Barrier, task::JoinSet, time::timeout};
 
-use crate::conformance::{
-    PATIENCE, Subject,
-    actor::{Actor, LONG, SHORT, Stalls, WATCHED, assert_not_early, client, key, until},
-    spy::{Notifications, Spy},
-};
 use crate::{
-    DistributedLock, Error, Fairness, FencingToken, LockClient, LockKey, LostReason, OwnerId, Wait,
+    Attempt, DistributedLock, Error, Fairness, FencingToken, LockClient, LockKey, LostReason,
+    OwnerId, Wait,
+    conformance::{
+        PATIENCE, Subject,
+        actor::{Actor, LONG, SHORT, Stalls, WATCHED, assert_not_early, client, key, until},
+        spy::{Notifications, Spy},
+    },
 };
 
 /// An acquisition without a wait makes one attempt, says who holds the lock, and does not queue. Clauses
@@ -252,7 +253,10 @@ pub async fn clients_that_give_up_leave_no_trace(subject: &dyn Subject) {
     let is_empty = async || holder.sees().await.waiters.is_empty();
     until("all have left the queue", is_empty).await;
     holder.leaves().await;
-    holder.rival("next").enters().await;
+    // An attempt that its deadline has cut off may still be applied, and is then canceled again.
+    let next = holder.rival("next");
+    let is_granted = async || matches!(next.tries().await, Attempt::Granted(_));
+    until("the lock is free", is_granted).await;
 }
 
 /// An increment that is not atomic, by many tasks of several clients, loses nothing; tokens grow in
