@@ -1,4 +1,4 @@
-//! The URL and the options of a store.
+//! The builder of a store.
 
 use std::{fmt, future::ready, sync::Arc, time::Duration};
 
@@ -7,10 +7,8 @@ use lock_core::{
     Error, Result, StoreError,
     backend::{Boxed, Credentials, DEFAULT_PREFIX},
 };
-use percent_encoding::percent_decode_str;
-use url::Url;
 
-use crate::{EtcdLock, connection::Cluster, handle::Handle, settings};
+use crate::{EtcdLock, connection::Cluster, handle::Handle, settings, url};
 
 /// A builder for an [`EtcdLock`], returned by [`EtcdLock::builder`].
 ///
@@ -61,11 +59,20 @@ impl fmt::Debug for EtcdLockBuilder {
 
 impl EtcdLockBuilder {
     pub(crate) fn from_url(url: &str) -> Result<Self> {
-        let source = read_url(url).map_err(|why| Error::InvalidConfig {
-            // Not the URL: it may contain a password.
-            what: format!("the etcd URL cannot be used: {why}"),
+        let target = url::parse(url).map_err(|error| Error::InvalidConfig {
+            what: format!("the etcd URL cannot be used: {error}"),
         })?;
-        Ok(Self::new(source))
+        let fixed = |login: (String, String)| -> Credentials {
+            Arc::new(move || Box::pin(ready(Ok(login.clone()))))
+        };
+        Ok(Self::new(Source::Members {
+            addresses: target.addresses,
+            login: target.login.map(fixed),
+            #[cfg(feature = "tls")]
+            tls: target
+                .uses_tls
+                .then(|| Box::new(etcd_client::TlsOptions::new().with_native_roots())),
+        }))
     }
 
     pub(crate) fn with_client(client: Client) -> Self {
@@ -226,87 +233,9 @@ impl EtcdLockBuilder {
     }
 }
 
-fn read_url(url: &str) -> Result<Source, &'static str> {
-    let (scheme, rest) = url.split_once("://").ok_or("it has no `://`")?;
-    let secure = match scheme.to_ascii_lowercase().as_str() {
-        "etcd" => false,
-        "etcds" => true,
-        _ => return Err("it begins with neither `etcd://` nor `etcds://`"),
-    };
-    if secure && !cfg!(feature = "tls") {
-        return Err("`etcds://` needs the feature `tls`");
-    }
-    let rest = rest.trim_end_matches('/');
-    let (login, hosts) = match rest.rsplit_once('@') {
-        Some((user, hosts)) => {
-            let user = read_user(user)?;
-            let login: Credentials = Arc::new(move || Box::pin(ready(Ok(user.clone()))));
-            (Some(login), hosts)
-        }
-        None => (None, rest),
-    };
-    let transport = if secure { "https" } else { "http" };
-    let addresses: Vec<_> = hosts
-        .split(',')
-        .map(|host| read_address(transport, host.trim()))
-        .collect::<Result<_, _>>()?;
-    Ok(Source::Members {
-        #[cfg(feature = "tls")]
-        tls: secure.then(|| Box::new(etcd_client::TlsOptions::new().with_native_roots())),
-        addresses,
-        login,
-    })
-}
-
-fn read_user(user: &str) -> Result<(String, String), &'static str> {
-    let (name, password) = user
-        .split_once(':')
-        .ok_or("a user needs a password: `user:password@`")?;
-    let decode = |text: &str| {
-        percent_decode_str(text)
-            .decode_utf8()
-            .map(|text| text.into_owned())
-            .map_err(|_| "the user or the password is not UTF-8")
-    };
-    match (decode(name)?, decode(password)?) {
-        (name, _) if name.is_empty() => Err("the user has no name"),
-        user => Ok(user),
-    }
-}
-
-fn read_address(transport: &str, host: &str) -> Result<String, &'static str> {
-    // Not as an http URL: the parser drops port 80 there, as the default.
-    let url = Url::parse(&format!("etcd://{host}")).map_err(|_| "a member has no address")?;
-    let rest = [Some(url.path()), url.query(), url.fragment()];
-    match url.host_str() {
-        Some(name) if rest == [Some(""), None, None] => {
-            let port = url.port().unwrap_or(2379);
-            Ok(format!("{transport}://{name}:{port}"))
-        }
-        _ => Err("a member must be `host` or `host:port`, without a path"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn addresses(url: &str) -> Vec<String> {
-        match read_url(url) {
-            Ok(Source::Members { addresses, .. }) => addresses,
-            _ => panic!("{url}"),
-        }
-    }
-
-    #[test]
-    fn members_are_read() {
-        assert_eq!(addresses("etcd://h"), ["http://h:2379"]);
-        assert_eq!(
-            addresses("ETCD://u:p@a:1,b,[::1]:3/"),
-            ["http://a:1", "http://b:2379", "http://[::1]:3"]
-        );
-        assert_eq!(addresses("etcd://h:80"), ["http://h:80"]);
-    }
 
     #[test]
     fn secrets_stay_out_of_debug_and_errors() {

@@ -2,7 +2,10 @@
 
 use std::{fmt, time::Duration};
 
-use lock_core::{Result, backend::Boxed};
+use lock_core::{
+    Result,
+    backend::{Boxed, url::warn_ignored},
+};
 
 use crate::{
     PostgresLock,
@@ -277,12 +280,7 @@ impl PostgresLockBuilder {
 
     async fn connect_here(self) -> Result<PostgresLock> {
         self.check()?;
-        for parameter in &self.ignored {
-            tracing::warn!(
-                parameter,
-                "a parameter of the URL is not known and has no effect"
-            );
-        }
+        warn_ignored("Postgres", &self.ignored);
         PostgresLock::open(self).await
     }
 

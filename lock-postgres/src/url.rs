@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use lock_core::{Error, Result};
+use lock_core::{
+    Error, Result,
+    backend::url::{Parts, parameter_name},
+};
 use sqlx::{
     ConnectOptions,
     postgres::{PgConnectOptions, PgSslMode},
@@ -67,48 +70,57 @@ fn is_known(parameter: &str) -> bool {
 /// It may contain a password, so no error repeats it. Unknown parameters are removed, since sqlx would log
 /// their values.
 pub(crate) fn parse(url: &str) -> Result<Target> {
-    let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    if !matches!(scheme, "postgres" | "postgresql") {
-        return Err(invalid(
-            "it does not start with postgres:// or postgresql://",
-        ));
+    let parts = Parts::split(url).filter(|it| matches!(it.scheme, "postgres" | "postgresql"));
+    let parts =
+        parts.ok_or_else(|| invalid("it does not start with postgres:// or postgresql://"))?;
+    let urls = host_urls(&parts)?;
+    let count = urls.len();
+    let mut hosts = Hosts {
+        each: Vec::with_capacity(count),
+        connect_timeout: None,
+        read_write: false,
+    };
+    let (mut known, mut ignored) = (Vec::new(), Vec::new());
+    for (name, value) in urls[0].query_pairs().into_owned() {
+        if is_known(&name) {
+            known.push((name, value));
+        } else if !hosts.apply(&name, &value, count)? {
+            ignored.push(parameter_name(&name, parts.query));
+        }
     }
-    let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-    let login = authority.rfind('@').map_or(0, |at| at + 1);
-    let (login, hosts) = authority.split_at(login);
-    // The crate `url` does not accept `USER@/DATABASE?host=HOST`.
-    let is_elsewhere = hosts.is_empty() && !login.is_empty();
-    let hosts = if is_elsewhere { "localhost" } else { hosts };
-    let urls = hosts
-        .split(',')
-        .map(|host| Url::parse(&format!("{scheme}://{login}{host}{rest}")));
-    let mut urls: Vec<Url> = urls.collect::<Result<_, _>>().map_err(|_| malformed())?;
+    for (index, url) in urls.into_iter().enumerate() {
+        hosts.each.push(host_options(url, &known, index, count)?);
+    }
+    Ok(Target { hosts, ignored })
+}
 
-    let parameters: Vec<_> = urls[0].query_pairs().into_owned().collect();
-    if is_elsewhere && !parameters.iter().any(|(name, _)| name == "host") {
+/// Returns a URL for each host. The hosts are listed in the authority, or in the parameters [`LISTS`].
+fn host_urls(parts: &Parts<'_>) -> Result<Vec<Url>> {
+    // The `url` crate rejects `USER@/DATABASE?host=HOST`.
+    let lacks_host = parts.login().is_some() && parts.hosts().eq([""]);
+    let hosts = parts
+        .hosts()
+        .map(|host| if lacks_host { "localhost" } else { host });
+    let urls = hosts.map(|host| Url::parse(&parts.with_host(host)));
+    let urls: Vec<Url> = urls.collect::<Result<_, _>>().map_err(|_| malformed())?;
+    let parameters = urls[0].query_pairs();
+    if lacks_host && !parameters.into_iter().any(|(name, _)| name == "host") {
         return Err(malformed());
     }
-    let lengths = parameters
-        .iter()
-        .filter(|(name, _)| LISTS.contains(&&**name))
-        .map(|(_, values)| values.split(',').count());
-    let count = lengths.max().unwrap_or(1).max(urls.len());
-    if urls.len() == 1 {
-        urls.resize(count, urls[0].clone());
+    let lists = parameters.filter(|(name, _)| LISTS.contains(&&**name));
+    let longest = lists.map(|(_, values)| values.split(',').count()).max();
+    match (&urls[..], longest) {
+        ([url], Some(count)) => Ok(vec![url.clone(); count]),
+        _ => Ok(urls),
     }
-    let mut target = Target {
-        hosts: Hosts {
-            each: Vec::with_capacity(count),
-            connect_timeout: None,
-            read_write: false,
-        },
-        ignored: Vec::new(),
-    };
-    let mut known = Vec::new();
-    for (name, value) in parameters {
-        match &*name {
-            "target_session_attrs" if matches!(&*value, "primary" | "read-write") => {
-                target.hosts.read_write = count > 1 && value == "read-write";
+}
+
+impl Hosts {
+    /// Applies a parameter of libpq that sqlx lacks, for `count` hosts. Returns `false` if it has no effect.
+    fn apply(&mut self, name: &str, value: &str, count: usize) -> Result<bool> {
+        match name {
+            "target_session_attrs" if matches!(value, "primary" | "read-write") => {
+                self.read_write = count > 1 && value == "read-write";
             }
             "target_session_attrs" if count > 1 => {
                 return Err(invalid(
@@ -116,52 +128,50 @@ pub(crate) fn parse(url: &str) -> Result<Target> {
                 ));
             }
             "connect_timeout" if value.parse::<i32>().is_ok() => {
-                let seconds = value.parse().unwrap_or(0); // as in libpq, without a limit up to 0
-                target.hosts.connect_timeout = (seconds > 0).then(|| Duration::from_secs(seconds));
+                // As in libpq, zero or less means no limit.
+                let seconds = value.parse().unwrap_or(0);
+                self.connect_timeout = (seconds > 0).then(|| Duration::from_secs(seconds));
             }
             "connect_timeout" if count > 1 => {
                 return Err(invalid("connect_timeout is not a number of seconds"));
             }
-            _ if is_known(&name) => known.push((name, value)),
-            _ => target.ignored.push(name),
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+}
+
+/// Returns the options for the host at `index` of `count`, with only the `known` parameters.
+fn host_options(
+    mut url: Url,
+    known: &[(String, String)],
+    index: usize,
+    count: usize,
+) -> Result<PgConnectOptions> {
+    url.set_query(None);
+    for (name, value) in known {
+        let is_list = count > 1 && LISTS.contains(&&**name);
+        let values: Vec<_> = value.split(',').collect();
+        let value = match values[..] {
+            _ if !is_list => value,
+            [port] if name == "port" => port,
+            _ if values.len() == count => values[index],
+            _ => return Err(uneven()),
+        };
+        // An empty list entry selects the default.
+        if !(is_list && value.is_empty()) {
+            url.query_pairs_mut().append_pair(name, value);
         }
     }
-    if urls.len() != count {
-        return Err(uneven());
+    let options = PgConnectOptions::from_url(&url).map_err(|_| malformed())?;
+    if options.get_host().contains(',') {
+        return Err(invalid(
+            "PGHOST names several hosts; write them into the URL",
+        ));
     }
     let is_ca = |name: &str| ["sslrootcert", "ssl-root-cert", "ssl-ca"].contains(&name);
     let ca = known.iter().rfind(|(name, _)| is_ca(name));
-    let ca = ca.map(|(_, value)| value.as_str());
-    for (number, mut url) in urls.into_iter().enumerate() {
-        if url.query().is_some() {
-            let mut query = url.query_pairs_mut();
-            query.clear();
-            for (name, value) in &known {
-                let mut value = &**value;
-                if count > 1 && LISTS.contains(&&**name) {
-                    let values: Vec<_> = value.split(',').collect();
-                    value = match values[..] {
-                        [port] if name == "port" => port,
-                        _ if values.len() == count => values[number],
-                        _ => return Err(uneven()),
-                    };
-                    if value.is_empty() {
-                        continue; // the default
-                    }
-                }
-                query.append_pair(name, value);
-            }
-        }
-        let options = PgConnectOptions::from_url(&url).map_err(|_| malformed())?;
-        let options = with_ca(options, ca);
-        if options.get_host().contains(',') {
-            return Err(invalid(
-                "PGHOST names several hosts; write them into the URL",
-            ));
-        }
-        target.hosts.each.push(options);
-    }
-    Ok(target)
+    Ok(with_ca(options, ca.map(|(_, value)| value.as_str())))
 }
 
 /// Applies `sslrootcert` as libpq does ("Parameter Key Words" in its manual): a CA is there to check the server,

@@ -9,7 +9,7 @@ use std::{
 
 use lock_core::{
     DistributedLock, Error, Result, StoreError,
-    backend::{Boxed, Credentials, DEFAULT_PREFIX},
+    backend::{Boxed, Credentials, DEFAULT_PREFIX, url::warn_ignored},
 };
 use redis::{Client, ConnectionInfo, io::tcp::TcpSettings};
 
@@ -18,7 +18,7 @@ use crate::{
     connection::{sentinel::Sentinels, server::Server, uptime::Voter},
     error::store_error,
     settings,
-    url::{self, Watched},
+    url::{self, SentinelConfig},
 };
 
 /// A builder for a [`RedisLock`], returned by [`RedisLock::builder`].
@@ -42,7 +42,7 @@ use crate::{
 pub struct RedisLockBuilder {
     client: Client,
     /// The Sentinels in the URL, if any.
-    watched: Option<Watched>,
+    sentinel: Option<SentinelConfig>,
     /// The nodes of a cluster or the independent servers in the URL, if any.
     nodes: Vec<(String, u16)>,
     /// The login for each of `nodes`; empty if all have the client's.
@@ -95,7 +95,7 @@ impl RedisLockBuilder {
     pub(crate) fn from_url(url: &str) -> Result<Self> {
         let url::Target {
             info,
-            watched,
+            sentinel,
             nodes,
             logins,
             is_redlock,
@@ -109,7 +109,7 @@ impl RedisLockBuilder {
         let tcp = TcpSettings::default().set_nodelay(true);
         let client = Client::open(info.set_tcp_settings(tcp)).map_err(|why| unusable(&why))?;
         let mut builder = Self::with_client(client);
-        builder.watched = watched;
+        builder.sentinel = sentinel;
         builder.nodes = nodes;
         builder.is_redlock = is_redlock;
         (builder.logins, builder.ignored) = (logins, ignored);
@@ -121,7 +121,7 @@ impl RedisLockBuilder {
     pub(crate) fn with_client(client: Client) -> Self {
         Self {
             client,
-            watched: None,
+            sentinel: None,
             nodes: Vec::new(),
             logins: Vec::new(),
             ignored: Vec::new(),
@@ -311,12 +311,7 @@ impl RedisLockBuilder {
     /// The first server of the URL, and all of them if it has several.
     fn servers(self) -> Result<(Server, Vec<Server>, Options)> {
         self.options.check()?;
-        for parameter in &self.ignored {
-            tracing::warn!(
-                parameter,
-                "the Redis URL has an unknown parameter, which is ignored"
-            );
-        }
+        warn_ignored("Redis", &self.ignored);
         #[cfg(feature = "tls")]
         if matches!(
             self.client.get_connection_info().addr(),
@@ -327,10 +322,10 @@ impl RedisLockBuilder {
             let _ = rustls::crypto::ring::default_provider().install_default();
         }
         let limit = self.options.operation_timeout;
-        let sentinels = match &self.watched {
-            Some(watched) => {
+        let sentinels = match &self.sentinel {
+            Some(sentinel) => {
                 let master = self.client.get_connection_info();
-                let sentinels = Sentinels::new(watched, master, limit);
+                let sentinels = Sentinels::new(sentinel, master, limit);
                 Some(sentinels.map_err(|why| unusable(&why))?)
             }
             None => None,

@@ -1,7 +1,8 @@
 //! Reads URLs: of a server, of Sentinels, of a cluster, and of independent servers.
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeSet, fmt, time::Duration};
 
+use lock_core::backend::url::{Parts, parameter_name, split_port};
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
 
 use crate::error::store_error;
@@ -11,7 +12,7 @@ use crate::error::store_error;
 pub(crate) struct Target {
     /// How to reach the server; with Sentinels, they replace the address.
     pub(crate) info: ConnectionInfo,
-    pub(crate) watched: Option<Watched>,
+    pub(crate) sentinel: Option<SentinelConfig>,
     /// Hosts and ports of cluster nodes or independent servers; empty for a single server.
     pub(crate) nodes: Vec<(String, u16)>,
     /// The login for each of `nodes`; empty if all have that of `info`.
@@ -30,7 +31,7 @@ impl Target {
     fn new(info: ConnectionInfo) -> Self {
         Self {
             info,
-            watched: None,
+            sentinel: None,
             nodes: Vec::new(),
             logins: Vec::new(),
             is_redlock: false,
@@ -42,8 +43,8 @@ impl Target {
 }
 
 /// A master with Sentinels.
-#[derive(Clone)]
-pub(crate) struct Watched {
+#[derive(Clone, Default)]
+pub(crate) struct SentinelConfig {
     /// The name that the Sentinels have for it.
     pub(crate) name: String,
     pub(crate) sentinels: Vec<ConnectionAddr>,
@@ -52,18 +53,17 @@ pub(crate) struct Watched {
     pub(crate) password: Option<String>,
 }
 
-impl fmt::Debug for Watched {
+impl fmt::Debug for SentinelConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Not the password.
-        f.debug_struct("Watched")
+        f.debug_struct("SentinelConfig")
             .field("name", &self.name)
             .field("sentinels", &self.sentinels)
             .finish_non_exhaustive()
     }
 }
 
-/// The default port of a Sentinel.
-const PORT: &str = "26379";
+const SENTINEL_PORT: u16 = 26379;
 
 /// Reads a URL.
 ///
@@ -77,165 +77,176 @@ const PORT: &str = "26379";
 ///
 /// What is wrong, without the URL: it may contain a password.
 pub(crate) fn parse(url: &str) -> Result<Target, String> {
-    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
-    let scheme = scheme.to_ascii_lowercase().replace('+', "-");
-    match scheme.split_once('-') {
-        Some((server @ ("redis" | "rediss"), "sentinel")) => sentinels(server, rest),
-        Some((server @ ("redis" | "rediss"), "cluster")) => {
-            let target = several(server, rest, false)?;
-            match target.info.redis_settings().db() {
-                0 => Ok(target),
-                _ => Err("a cluster has database 0 only".to_owned()),
-            }
-        }
-        _ if scheme == "redlock" => redlock("redis", rest),
-        _ if scheme == "redlocks" => redlock("rediss", rest),
-        _ => single(url),
+    let Some(parts) = Parts::split(url) else {
+        return single(url, false);
+    };
+    let with_scheme = |scheme| Parts { scheme, ..parts };
+    match &*parts.scheme.to_ascii_lowercase().replace('+', "-") {
+        "redis-sentinel" => sentinels(with_scheme("redis")),
+        "rediss-sentinel" => sentinels(with_scheme("rediss")),
+        "redis-cluster" => cluster(with_scheme("redis")),
+        "rediss-cluster" => cluster(with_scheme("rediss")),
+        "redlock" => redlock(with_scheme("redis")),
+        "redlocks" => redlock(with_scheme("rediss")),
+        _ => single(url, false),
     }
 }
 
-fn single(url: &str) -> Result<Target, String> {
+/// Parses the URL of one server, which may be one of those of a Redlock.
+fn single(url: &str, is_redlock: bool) -> Result<Target, String> {
     let mut target = Target::new(info(url)?);
-    let (_, query) = url.split_once('?').unwrap_or_default();
+    target.is_redlock = is_redlock;
+    let is_socket = matches!(target.info.addr(), ConnectionAddr::Unix(_));
+    let query = url.split_once('?').map(|(_, query)| query);
     for (name, value) in pairs(query) {
-        match &*name {
-            "acks" => target.acks = number(&value)?,
-            "max_ttl" => target.max_ttl = Some(seconds(&value)?),
+        let has_effect = match &*name {
+            "acks" => {
+                target.acks = number(&value)?;
+                true
+            }
+            "max_ttl" => {
+                target.max_ttl = Some(seconds(&value)?);
+                is_redlock
+            }
             // redis-rs reads these (`connection.rs`).
-            "protocol" | "db" | "user" | "pass" => {}
+            "protocol" => true,
+            "db" | "user" | "pass" => is_socket,
             // Ignoring this typo would leave locks unprotected.
             _ if matches!(&*name.to_ascii_lowercase(), "ack" | "acks") => {
                 return Err(format!("its parameter {name:?} is unknown; write `acks`"));
             }
-            _ => target.ignored.push(name),
+            _ => false,
+        };
+        if !has_effect {
+            target.ignored.push(parameter_name(&name, query));
         }
     }
     Ok(target)
 }
 
-fn redlock(server: &str, rest: &str) -> Result<Target, String> {
-    let target = several(server, rest, true)?;
-    let mut hosts: Vec<_> = target.nodes.iter().collect();
-    hosts.sort();
-    hosts.dedup();
-    if hosts.len() < 3 || hosts.len() < target.nodes.len() {
+fn cluster(parts: Parts<'_>) -> Result<Target, String> {
+    let nodes = parts
+        .hosts()
+        .map(|host| single(&parts.with_host(host), false));
+    let target = merge(nodes.collect::<Result<_, _>>()?);
+    if target.info.redis_settings().db() != 0 {
+        return Err("a cluster has database 0 only".to_owned());
+    }
+    Ok(target)
+}
+
+fn redlock(parts: Parts<'_>) -> Result<Target, String> {
+    let has_own_logins = parts.authority.split(',').all(|it| it.contains('@'));
+    let authorities = parts.authority.split(|c| has_own_logins && c == ',');
+    let mut servers = Vec::new();
+    for parts in authorities.map(|authority| Parts { authority, ..parts }) {
+        for host in parts.hosts() {
+            servers.push(single(&parts.with_host(host), true)?);
+        }
+    }
+    let logins = servers.iter().filter(|_| has_own_logins);
+    let logins = logins.map(|server| server.info.clone()).collect();
+    let target = merge(servers);
+    let distinct: BTreeSet<_> = target.nodes.iter().collect();
+    if distinct.len() < 3 || distinct.len() < target.nodes.len() {
         return Err("it must name at least 3 servers, each of them once".to_owned());
     }
-    Ok(Target {
-        is_redlock: true,
-        ..target
-    })
+    Ok(Target { logins, ..target })
 }
 
-/// Reads a URL with several hosts, each as if it were the only one.
-fn several(server: &str, rest: &str, may_have_own_logins: bool) -> Result<Target, String> {
-    let end = rest.find(['/', '?']).unwrap_or(rest.len());
-    let (authority, path) = rest.split_at(end);
-    let has_own_logins = authority.contains(',') && authority.split(',').all(|it| it.contains('@'));
-    let (login, hosts) = match login_and_hosts(authority) {
-        _ if may_have_own_logins && has_own_logins => ("", authority),
-        parts => parts,
-    };
-    let (mut nodes, mut logins) = (Vec::new(), Vec::new());
-    let mut first = None;
-    for host in hosts.split(',') {
-        let node = single(&format!("{server}://{login}{host}{path}"))?;
-        if let ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } =
-            node.info.addr()
-        {
-            nodes.push((host.clone(), *port));
-        }
-        if may_have_own_logins && has_own_logins {
-            logins.push(node.info.clone());
-        }
-        first.get_or_insert(node);
+/// Returns the first of one or more servers, with the addresses of all.
+fn merge(mut servers: Vec<Target>) -> Target {
+    let nodes = servers
+        .iter()
+        .filter_map(|server| match server.info.addr() {
+            ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
+                Some((host.clone(), *port))
+            }
+            _ => None,
+        });
+    Target {
+        nodes: nodes.collect(),
+        ..servers.swap_remove(0)
     }
-    let first = first.ok_or("it names no node")?;
-    Ok(Target {
-        nodes,
-        logins,
-        ..first
-    })
 }
 
-/// Splits user and password, up to the `@`, from the hosts.
-fn login_and_hosts(authority: &str) -> (&str, &str) {
-    let hosts = authority.rfind('@').map_or(0, |at| at + 1);
-    authority.split_at(hosts)
-}
-
-fn sentinels(server: &str, rest: &str) -> Result<Target, String> {
-    let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (authority, path) = place.split_once('/').unwrap_or((place, ""));
-    let (login, hosts) = login_and_hosts(authority);
-    let mut asked = Watched {
-        name: String::new(),
-        sentinels: Vec::new(),
-        user: None,
-        password: None,
-    };
+fn sentinels(parts: Parts<'_>) -> Result<Target, String> {
+    let mut config = SentinelConfig::default();
     let mut acks = 0;
-    for (name, value) in pairs(query) {
+    for (name, value) in pairs(parts.query) {
         match &*name {
             "acks" => acks = number(&value)?,
-            "sentinelMasterId" | "service_name" => asked.name = value,
-            "sentinel_username" => asked.user = Some(value),
-            "sentinel_password" => asked.password = Some(value),
+            "sentinelMasterId" | "service_name" => config.name = value,
+            "sentinel_username" => config.user = Some(value),
+            "sentinel_password" => config.password = Some(value),
             _ => {
                 return Err(format!(
-                    "its parameter {name:?} is unknown; there are sentinelMasterId, \
-                     sentinel_username, sentinel_password and acks"
+                    "its parameter {:?} is unknown; there are sentinelMasterId, \
+                     sentinel_username, sentinel_password and acks",
+                    parameter_name(&name, parts.query)
                 ));
             }
         }
     }
+    let database = read_sentinel_path(parts.path, &mut config.name)?;
+    let path = &format!("/{database}");
+    let server = Parts {
+        path,
+        query: None,
+        fragment: None,
+        ..parts
+    };
+    let mut master = None;
+    for host in parts.hosts() {
+        let url = match split_port(host) {
+            (_, Some(_)) => server.with_host(host),
+            (_, None) => server.with_host(&format!("{host}:{SENTINEL_PORT}")),
+        };
+        let info = info(&url)?;
+        config.sentinels.push(info.addr().clone());
+        master.get_or_insert(info);
+    }
+    Ok(Target {
+        sentinel: Some(config),
+        acks,
+        ..Target::new(master.ok_or("it names no Sentinel")?)
+    })
+}
+
+/// Parses `/NAME/DATABASE`, and returns the database. Sets `master` unless a parameter has named it.
+fn read_sentinel_path<'a>(path: &'a str, master: &mut String) -> Result<&'a str, String> {
     let is_number = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
     let parts: Vec<_> = path.split('/').filter(|part| !part.is_empty()).collect();
     let database = match parts[..] {
         [] => "0",
         [database] if is_number(database) => database,
-        [name] if asked.name.is_empty() => {
-            asked.name = name.to_owned();
+        [name] if master.is_empty() => {
+            *master = name.to_owned();
             "0"
         }
-        [name, database] if asked.name.is_empty() && is_number(database) => {
-            asked.name = name.to_owned();
+        [name, database] if master.is_empty() && is_number(database) => {
+            *master = name.to_owned();
             database
         }
         _ => return Err("its path is not NAME/DATABASE".to_owned()),
     };
     // Sentinel allows no other characters in a name.
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
-    if asked.name.is_empty() || !asked.name.bytes().all(is_plain) {
+    if master.is_empty() || !master.bytes().all(is_plain) {
         return Err(
             "it does not say which master the Sentinels watch: add /NAME or ?sentinelMasterId=NAME, \
              as in `sentinel monitor NAME`"
                 .to_owned(),
         );
     }
-    let mut master = None;
-    for host in hosts.split(',') {
-        let has_port = host.rsplit(']').next().unwrap_or(host).contains(':');
-        let port = if has_port { "" } else { ":" };
-        let port = format!("{port}{}", if has_port { "" } else { PORT });
-        let info = info(&format!("{server}://{login}{host}{port}/{database}"))?;
-        asked.sentinels.push(info.addr().clone());
-        master.get_or_insert(info);
-    }
-    Ok(Target {
-        watched: Some(asked),
-        acks,
-        ..Target::new(master.ok_or("it names no Sentinel")?)
-    })
+    Ok(database)
 }
 
-/// The parameters of a URL, decoded.
-fn pairs(query: &str) -> Vec<(String, String)> {
-    let url = redis::parse_redis_url(&format!("redis://h/?{query}"));
-    let pairs = url.iter().flat_map(|url| url.query_pairs());
-    pairs
-        .map(|(name, value)| (name.into_owned(), value.into_owned()))
-        .collect()
+/// Decodes the parameters of a URL.
+fn pairs(query: Option<&str>) -> Vec<(String, String)> {
+    let url = redis::parse_redis_url(&format!("redis://h/?{}", query.unwrap_or_default()));
+    let pairs = url.iter().flat_map(|url| url.query_pairs().into_owned());
+    pairs.collect()
 }
 
 fn number(acks: &str) -> Result<u32, String> {
@@ -258,9 +269,9 @@ fn info(url: &str) -> Result<ConnectionInfo, String> {
 mod tests {
     use super::*;
 
-    fn watched(url: &str) -> (ConnectionInfo, Watched) {
+    fn sentinel(url: &str) -> (ConnectionInfo, SentinelConfig) {
         let target = parse(url).unwrap();
-        (target.info, target.watched.unwrap())
+        (target.info, target.sentinel.unwrap())
     }
 
     #[test]
@@ -270,31 +281,33 @@ mod tests {
             "redis+sentinel://me:pass%20word@a:1,b/main/3",
             "REDIS-sentinel://me:pass%20word@a:1,b/3?service_name=main",
         ] {
-            let (master, watched) = watched(url);
-            assert_eq!(watched.name, "main", "{url}");
+            let (master, sentinel) = sentinel(url);
+            assert_eq!(sentinel.name, "main", "{url}");
             let sentinels = [("a", 1), ("b", 26379)];
             let sentinels = sentinels.map(|(host, port)| ConnectionAddr::Tcp(host.into(), port));
-            assert_eq!(watched.sentinels, sentinels, "{url}");
+            assert_eq!(sentinel.sentinels, sentinels, "{url}");
             let redis = master.redis_settings();
             assert_eq!(redis.db(), 3, "{url}");
             assert_eq!(redis.password(), Some("pass word"), "{url}");
             assert_eq!(
-                watched.password, None,
+                sentinel.password, None,
                 "the master's is not for the Sentinels"
             );
         }
-        let (_, watched) = watched(
+        let (_, sentinel) = sentinel(
             "redis+sentinel://[::1]:7,[::2]/main?sentinel_username=s&sentinel_password=p%40",
         );
-        assert_eq!(watched.user.as_deref(), Some("s"));
-        assert_eq!(watched.password.as_deref(), Some("p@"));
-        assert!(matches!(&watched.sentinels[1], ConnectionAddr::Tcp(host, 26379) if host == "::2"));
+        assert_eq!(sentinel.user.as_deref(), Some("s"));
+        assert_eq!(sentinel.password.as_deref(), Some("p@"));
+        assert!(
+            matches!(&sentinel.sentinels[1], ConnectionAddr::Tcp(host, 26379) if host == "::2")
+        );
     }
 
     #[test]
     fn the_url_of_a_server_stays_as_it_is() {
         let target = parse("redis://h:1/2").unwrap();
-        assert!(target.watched.is_none());
+        assert!(target.sentinel.is_none());
         assert_eq!(target.info.addr(), &ConnectionAddr::Tcp("h".into(), 1));
     }
 
@@ -342,7 +355,16 @@ mod tests {
         for url in ["redis://h?ack=1", "redis-cluster://h?ACKS=1"] {
             assert!(parse(url).unwrap_err().contains("write `acks`"), "{url}");
         }
-        assert_eq!(parse("redis://h?timeout=1").unwrap().ignored, ["timeout"]);
+        for (url, ignored) in [
+            ("redis://h?timeout=1&protocol=resp3", &["timeout"][..]),
+            ("redis://h?db=1&user=u&pass=p", &["db", "user", "pass"]),
+            ("unix:///s?db=1&user=u&pass=p", &[]),
+            ("redis-cluster://a,b?max_ttl=9", &["max_ttl"]),
+            ("redlock://a,b,c?max_ttl=9", &[]),
+            ("redis://me:12?hunter2@h", &["…"]),
+        ] {
+            assert_eq!(parse(url).unwrap().ignored, ignored, "{url}");
+        }
     }
 
     #[test]
@@ -366,6 +388,7 @@ mod tests {
             ("redis+sentinel://:hunter2@a/ma*in", "which master"),
             ("redis+sentinel://:hunter2@a/main/x", "NAME/DATABASE"),
             ("redis+sentinel://a/main?passwort=hunter2", "\"passwort\""),
+            ("redis+sentinel://me:x?hunter2@a/main", "is unknown"),
             ("redis+sentinel://:hunter2@/main", ""),
             ("redis+sentinel://:hunter2@a:x/main", ""),
             ("redis-cluster://:hunter2@a,b/1", "database 0 only"),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use distlock::backend::url::{Parts, split_port};
 use etcd_client::{
     Client, Compare, CompareOp, ConnectOptions, LeaseKeepAliveStream, LeaseKeeper, PutOptions, Txn,
     TxnOp,
@@ -57,19 +58,16 @@ type User = (String, String);
 
 /// Reads `etcd://user:password@host:port,host:port/…`.
 pub(crate) fn read(url: &str) -> Result<(Option<User>, Vec<String>)> {
-    let Some(rest) = url.strip_prefix("etcd://") else {
+    let parts = Parts::split_with_raw_password(url);
+    let Some(parts) = parts.filter(|it| it.scheme.eq_ignore_ascii_case("etcd")) else {
         let what = "the benchmark reaches etcd over `etcd://` only, without TLS";
         return Err(Error::Usage(what.to_owned()));
     };
-    let rest = rest.split(['/', '?']).next().unwrap_or_default();
-    let (user, hosts) = match rest.rsplit_once('@') {
-        Some((user, hosts)) => (user.split_once(':'), hosts),
-        None => (None, rest),
-    };
-    let user = user.map(|(name, password)| (name.to_owned(), password.to_owned()));
-    let addresses = hosts.split(',').map(|host| match host.rsplit_once(':') {
-        Some(_) => host.to_owned(),
-        None => format!("{host}:2379"),
+    let user = parts.user_and_password();
+    let user = user.map_err(|what| Error::Usage(what.to_owned()))?;
+    let addresses = parts.hosts().map(|host| {
+        let (host, port) = split_port(host.trim());
+        format!("{host}:{}", port.unwrap_or("2379"))
     });
     Ok((user, addresses.collect()))
 }

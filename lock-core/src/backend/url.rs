@@ -24,6 +24,14 @@ impl<'a> Parts<'a> {
         Some(Self::split_after(scheme, rest, 0))
     }
 
+    /// Like [`split`](Self::split), but the login extends to the last `@`, so that a password may
+    /// contain `/`, `?` and `#`. This suits URLs that have no other use for `@`.
+    pub fn split_with_raw_password(url: &'a str) -> Option<Self> {
+        let (scheme, rest) = url.split_once("://")?;
+        let login_end = rest.rfind('@').unwrap_or(0);
+        Some(Self::split_after(scheme, rest, login_end))
+    }
+
     /// Splits `rest`, ignoring delimiters in its first `skip` bytes.
     fn split_after(scheme: &'a str, rest: &'a str, skip: usize) -> Self {
         let end = rest[skip..].find(['/', '?', '#']);
@@ -50,6 +58,29 @@ impl<'a> Parts<'a> {
         self.authority[start..].split(',')
     }
 
+    /// Returns this URL with `host` as its only host, which an ordinary parser can read.
+    pub fn with_host(&self, host: &str) -> String {
+        let Self { scheme, path, .. } = self;
+        let login = self.login().map_or(String::new(), |it| format!("{it}@"));
+        let query = self.query.map_or(String::new(), |it| format!("?{it}"));
+        let fragment = self.fragment.map_or(String::new(), |it| format!("#{it}"));
+        format!("{scheme}://{login}{host}{path}{query}{fragment}")
+    }
+
+    /// Returns the decoded user and password, if there is a login.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the user or the colon is missing, or either part is not UTF-8.
+    pub fn user_and_password(&self) -> Result<Option<(String, String)>, &'static str> {
+        match self.login().map(|login| login.split_once(':')) {
+            None => Ok(None),
+            Some(None) => Err("a user needs a password: `user:password@`"),
+            Some(Some(("", _))) => Err("the user has no name"),
+            Some(Some((user, password))) => Ok(Some((decode(user)?, decode(password)?))),
+        }
+    }
+
     /// Whether a `/`, `?` or `#` in the password seems to have ended the authority early.
     fn has_cut_password(&self) -> bool {
         let first_parameter = self.query.and_then(|query| query.split('=').next());
@@ -63,6 +94,40 @@ pub fn split_port(address: &str) -> (&str, Option<&str>) {
     match address.rsplit_once(':') {
         Some((host, port)) if !port.contains(']') => (host, Some(port)),
         _ => (address, None),
+    }
+}
+
+/// Percent-decodes `text`. A `%` without two hexadecimal digits stands for itself.
+///
+/// # Errors
+///
+/// Fails if the result is not UTF-8.
+pub fn decode(text: &str) -> Result<String, &'static str> {
+    let mut chunks = text.split('%');
+    let mut bytes = Vec::from(chunks.next().unwrap_or_default());
+    for chunk in chunks {
+        let digits = chunk.get(..2).filter(|it| !it.starts_with('+'));
+        let (byte, rest) = match digits.and_then(|it| u8::from_str_radix(it, 16).ok()) {
+            Some(byte) => (byte, &chunk[2..]),
+            None => (b'%', chunk),
+        };
+        bytes.push(byte);
+        bytes.extend(rest.bytes());
+    }
+    String::from_utf8(bytes).map_err(|_| "a percent-encoded part is not UTF-8")
+}
+
+/// Returns the name of a parameter for a message, or `…` if it may be part of a password that
+/// contains a `?`.
+pub fn parameter_name(name: &str, query: Option<&str>) -> String {
+    let may_be_secret = query.is_some_and(|query| query.contains('@'));
+    if may_be_secret { "…" } else { name }.to_owned()
+}
+
+/// Logs a warning for each parameter that has no effect. Pass names from [`parameter_name`].
+pub fn warn_ignored(store: &str, parameters: &[String]) {
+    for parameter in parameters {
+        tracing::warn!(parameter, "a parameter of the {store} URL is ignored");
     }
 }
 
@@ -129,6 +194,32 @@ mod tests {
         );
         assert!(Parts::split("zk://").unwrap().hosts().eq([""]));
         assert!(Parts::split("zk:a").is_none());
+    }
+
+    #[test]
+    fn a_single_host_keeps_the_other_parts() {
+        let parts = Parts::split("x://u:p@a,b:2/d?k=v#f").unwrap();
+        assert_eq!(parts.with_host("b:2"), "x://u:p@b:2/d?k=v#f");
+        assert_eq!(Parts::split("x://a,b").unwrap().with_host("a"), "x://a");
+    }
+
+    #[test]
+    fn a_login_is_decoded() {
+        let login = |url| {
+            Parts::split_with_raw_password(url)?
+                .user_and_password()
+                .ok()?
+        };
+        for (url, user, password) in [
+            ("x://m%65:%C3%a9:@h", "me", "é:"),
+            ("x://me:a/b?c#d@e@h/", "me", "a/b?c#d@e"),
+            ("x://me:%%4%+1%é%41%@h", "me", "%%4%+1%éA%"),
+        ] {
+            assert_eq!(login(url), Some((user.into(), password.into())));
+        }
+        for url in ["x://h", "x://me@h", "x://:p@h", "x://me:%ff@h"] {
+            assert_eq!(login(url), None, "{url}");
+        }
     }
 
     #[test]

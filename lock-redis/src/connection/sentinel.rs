@@ -32,7 +32,7 @@ use crate::{
         quorum,
     },
     record::{entry, text},
-    url::Watched,
+    url::SentinelConfig,
 };
 
 /// The events of a failover ("Pub/Sub messages" in Sentinel's manual). The leader sends the last one only after it
@@ -170,18 +170,18 @@ impl Drop for Shared {
 impl Sentinels {
     /// The Sentinels are reached with the settings of `server`; each request may take `limit`.
     pub(crate) fn new(
-        watched: &Watched,
+        config: &SentinelConfig,
         server: &ConnectionInfo,
         limit: Duration,
     ) -> Result<Self, RedisError> {
         let mut login = redis::RedisConnectionInfo::default();
-        if let Some(user) = &watched.user {
+        if let Some(user) = &config.user {
             login = login.set_username(user);
         }
-        if let Some(password) = &watched.password {
+        if let Some(password) = &config.password {
             login = login.set_password(password);
         }
-        let clients = watched.sentinels.iter().map(|sentinel| {
+        let clients = config.sentinels.iter().map(|sentinel| {
             let (ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. }) =
                 sentinel
             else {
@@ -196,7 +196,7 @@ impl Sentinels {
             Client::open(info.set_redis_settings(login.clone()))
         });
         Ok(Self(Arc::new(Shared {
-            name: watched.name.clone(),
+            name: config.name.clone(),
             clients: clients.collect::<Result<_, _>>()?,
             limit,
             known: watch::Sender::default(),

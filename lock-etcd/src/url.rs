@@ -1,0 +1,69 @@
+//! Parses `etcd://[user:password@]host[:port],…`.
+
+use lock_core::backend::url::Parts;
+use url::Url;
+
+const DEFAULT_PORT: u16 = 2379;
+const NOT_A_MEMBER: &str = "a member must be `host` or `host:port`, without a path";
+
+/// The contents of a URL. It has no `Debug`, because of the password.
+pub(crate) struct Target {
+    /// The HTTP or HTTPS address of each member.
+    pub(crate) addresses: Vec<String>,
+    pub(crate) login: Option<(String, String)>,
+    #[cfg(feature = "tls")]
+    pub(crate) uses_tls: bool,
+}
+
+/// Parses a URL. The error does not repeat it, because it may contain a password.
+pub(crate) fn parse(url: &str) -> Result<Target, &'static str> {
+    let parts =
+        Parts::split_with_raw_password(url.trim_end_matches('/')).ok_or("it has no `://`")?;
+    let transport = match parts.scheme.to_ascii_lowercase().as_str() {
+        "etcd" => "http",
+        "etcds" if cfg!(feature = "tls") => "https",
+        "etcds" => return Err("`etcds://` needs the feature `tls`"),
+        _ => return Err("it begins with neither `etcd://` nor `etcds://`"),
+    };
+    if !parts.path.is_empty() || parts.query.is_some() || parts.fragment.is_some() {
+        return Err(NOT_A_MEMBER);
+    }
+    let addresses = parts.hosts().map(|host| address(transport, host.trim()));
+    Ok(Target {
+        login: parts.user_and_password()?,
+        addresses: addresses.collect::<Result<_, _>>()?,
+        #[cfg(feature = "tls")]
+        uses_tls: transport == "https",
+    })
+}
+
+fn address(transport: &str, host: &str) -> Result<String, &'static str> {
+    // In an HTTP URL, the parser would drop port 80 as the default.
+    let url = Url::parse(&format!("etcd://{host}")).map_err(|_| "a member has no address")?;
+    let name = url.host_str().ok_or(NOT_A_MEMBER)?;
+    let port = url.port().unwrap_or(DEFAULT_PORT);
+    Ok(format!("{transport}://{name}:{port}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_get_the_default_port() {
+        let addresses = |url| parse(url).unwrap().addresses;
+        assert_eq!(addresses("etcd://h"), ["http://h:2379"]);
+        assert_eq!(
+            addresses("ETCD://u:p@a:1,b,[::1]:3/"),
+            ["http://a:1", "http://b:2379", "http://[::1]:3"]
+        );
+        assert_eq!(addresses("etcd://h:80"), ["http://h:80"]);
+    }
+
+    #[test]
+    fn a_password_need_not_be_encoded() {
+        let target = parse("etcd://me:a#b/c?d@e%21@h").unwrap();
+        assert_eq!(target.login, Some(("me".into(), "a#b/c?d@e!".into())));
+        assert_eq!(target.addresses, ["http://h:2379"]);
+    }
+}
