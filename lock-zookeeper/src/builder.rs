@@ -1,17 +1,24 @@
-//! The builder of a store: the URL of the ensemble, and the settings.
+//! The builder of a store.
 
-use std::{fmt, time::Duration};
+use std::{
+    fmt,
+    future::ready,
+    panic::{RefUnwindSafe, UnwindSafe},
+    sync::Arc,
+    time::Duration,
+};
 
 use lock_core::{
-    Error, Result,
-    backend::{Boxed, DEFAULT_PREFIX},
+    Error, Result, StoreError,
+    backend::{Boxed, Credentials, DEFAULT_PREFIX},
 };
-use percent_encoding::percent_decode_str;
-use url::Url;
 
 #[cfg(feature = "tls")]
 use crate::connection::tls::{Certificates, Tls};
-use crate::{ZooKeeperLock, settings};
+use crate::{
+    ZooKeeperLock, settings,
+    url::{self, Auth},
+};
 
 /// A builder for a [`ZooKeeperLock`], returned by [`ZooKeeperLock::builder`].
 ///
@@ -32,7 +39,9 @@ use crate::{ZooKeeperLock, settings};
 pub struct ZooKeeperLockBuilder {
     /// `HOST:PORT` of the members.
     pub(crate) members: Vec<String>,
-    pub(crate) login: Option<Login>,
+    pub(crate) login: Option<Credentials>,
+    /// `None` if the URL has no parameter `auth`, which means `digest`.
+    pub(crate) auth: Option<Auth>,
     /// For `zks://` URLs.
     #[cfg(feature = "tls")]
     certificates: Option<Certificates>,
@@ -45,15 +54,9 @@ pub struct ZooKeeperLockBuilder {
     pub(crate) operation_timeout: Duration,
 }
 
-/// The user of the sessions.
-#[derive(Clone)]
-pub(crate) struct Login {
-    pub(crate) user: String,
-    pub(crate) password: String,
-    /// By SASL, for which the servers have a list of users. Otherwise by the scheme `digest`, which accepts every
-    /// user: the nodes are open only to those with the same password.
-    pub(crate) is_sasl: bool,
-}
+// Not automatic only because of the credentials callback, which is called but never changed.
+impl UnwindSafe for ZooKeeperLockBuilder {}
+impl RefUnwindSafe for ZooKeeperLockBuilder {}
 
 impl fmt::Debug for ZooKeeperLockBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -68,53 +71,24 @@ impl fmt::Debug for ZooKeeperLockBuilder {
 
 impl ZooKeeperLockBuilder {
     pub(crate) fn from_url(url: &str) -> Result<Self> {
-        Self::parse(url).map_err(|why| Error::InvalidConfig {
-            // Not the URL: it may contain a password.
-            what: format!("the ZooKeeper URL cannot be used: {why}"),
-        })
-    }
-
-    fn parse(url: &str) -> Result<Self, String> {
-        let (scheme, rest) = url.split_once("://").unwrap_or_default();
-        let is_secure = match scheme.to_ascii_lowercase().as_str() {
-            "zk" => false,
-            "zks" => true,
-            _ => return Err("it must begin with `zk://`, or `zks://` for TLS".to_owned()),
-        };
-        if is_secure && !cfg!(feature = "tls") {
-            return Err("`zks://` needs the feature `tls`".to_owned());
-        }
-        let (rest, parameters) = rest.split_once('?').unwrap_or((rest, ""));
-        if rest.contains('#') || parameters.contains('#') {
-            return Err("it has a `#`".to_owned());
-        }
-        let (authority, chroot) = match rest.find('/') {
-            Some(slash) => rest.split_at(slash),
-            None => (rest, ""),
-        };
-        let (login, hosts) = match authority.rsplit_once('@') {
-            Some((login, hosts)) => (Some(login), hosts),
-            None => (None, authority),
-        };
-        let members = hosts.split(',').map(|host| read_member(host, is_secure));
-        let chroot = decode(chroot.trim_end_matches('/'))?;
-        if chroot
-            .split('/')
-            .skip(1)
-            .any(|part| !settings::is_name(part))
-        {
-            return Err("its path cannot be that of a node".to_owned());
-        }
-        Ok(Self {
-            members: members.collect::<Result<_, String>>()?,
-            login: read_login(login, parameters)?,
+        let target = url::parse(url).map_err(|error| Error::InvalidConfig {
+            what: format!("the ZooKeeper URL cannot be used: {error}"),
+        })?;
+        let builder = Self {
+            members: target.members,
+            login: None,
+            auth: target.auth,
             #[cfg(feature = "tls")]
-            certificates: is_secure.then(Certificates::default),
+            certificates: target.uses_tls.then(Certificates::default),
             #[cfg(feature = "tls")]
             tls: None,
-            chroot,
+            chroot: target.chroot,
             prefix: DEFAULT_PREFIX.to_owned(),
             operation_timeout: settings::OPERATION_TIMEOUT.default,
+        };
+        Ok(match target.login {
+            Some(login) => builder.credentials(move || ready(Ok(login.clone()))),
+            None => builder,
         })
     }
 
@@ -130,6 +104,41 @@ impl ZooKeeperLockBuilder {
     /// greater than zero.
     pub fn operation_timeout(mut self, limit: Duration) -> Self {
         self.operation_timeout = limit;
+        self
+    }
+
+    /// Sets a function that provides the user and password for each new session, overriding those
+    /// in the URL.
+    ///
+    /// Use it with `?auth=sasl` for passwords that rotate. If a session reconnects and its password
+    /// is rejected, the next renewal moves its locks to a new session. The user must stay the same,
+    /// because the nodes' ACLs name it. With `digest`, they also name the password, which therefore
+    /// cannot rotate.
+    ///
+    /// The function runs as part of connecting, so it must return within the operation timeout.
+    /// After a transient error it is called again.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use lock_core::StoreError;
+    /// # async fn password() -> Result<String, std::io::Error> { Ok(String::new()) }
+    /// # async fn example() -> lock_core::Result<()> {
+    /// let store = lock_zookeeper::ZooKeeperLock::builder("zk://zk1,zk2,zk3?auth=sasl")?
+    ///     .credentials(|| async {
+    ///         let password = password().await;
+    ///         let password = password.map_err(|error| StoreError::transient(error.to_string()))?;
+    ///         Ok(("app".to_owned(), password))
+    ///     })
+    ///     .connect()
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn credentials<F>(mut self, provider: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<(String, String), StoreError>> + Send + 'static,
+    {
+        self.login = Some(Arc::new(move || Box::pin(provider())));
         self
     }
 
@@ -177,7 +186,8 @@ impl ZooKeeperLockBuilder {
     ///
     /// # Errors
     ///
-    /// * [`Error::InvalidConfig`] if an option is out of range or a certificate is invalid.
+    /// * [`Error::InvalidConfig`] if an option is out of range, a certificate is invalid, or the URL
+    ///   has `?auth=` without a login or [`credentials`](Self::credentials).
     /// * [`Error::Store`] if no member is reachable or the login is rejected.
     ///
     /// # Cancel safety
@@ -192,8 +202,7 @@ impl ZooKeeperLockBuilder {
     }
 
     async fn connect_here(#[allow(unused_mut)] mut self) -> Result<ZooKeeperLock> {
-        settings::OPERATION_TIMEOUT.check(self.operation_timeout)?;
-        settings::PREFIX.check("prefix", &self.prefix)?;
+        self.check()?;
         #[cfg(feature = "tls")]
         if let Some(certificates) = &self.certificates {
             let read = certificates.read().map_err(|why| Error::InvalidConfig {
@@ -209,7 +218,19 @@ impl ZooKeeperLockBuilder {
         })
     }
 
-    /// A member, as zookeeper-client reads it.
+    pub(crate) fn check(&self) -> Result<()> {
+        settings::OPERATION_TIMEOUT.check(self.operation_timeout)?;
+        settings::PREFIX.check("prefix", &self.prefix)?;
+        if self.auth.is_some() && self.login.is_none() {
+            let what = "the ZooKeeper URL has the parameter `auth`, but no user and password";
+            return Err(Error::InvalidConfig {
+                what: what.to_owned(),
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the address of a member in zookeeper-client's format.
     pub(crate) fn address(&self, member: &str) -> String {
         #[cfg(feature = "tls")]
         if self.tls.is_some() {
@@ -224,103 +245,25 @@ impl ZooKeeperLockBuilder {
     }
 }
 
-fn decode(text: &str) -> Result<String, String> {
-    match percent_decode_str(text).decode_utf8() {
-        Ok(text) => Ok(text.into_owned()),
-        Err(_) => Err("a percent-encoded part is not UTF-8".to_owned()),
-    }
-}
-
-/// `HOST:PORT` of a member.
-fn read_member(host: &str, is_secure: bool) -> Result<String, String> {
-    let url = Url::parse(&format!("zk://{host}")).map_err(|why| why.to_string())?;
-    let name = url.host_str().filter(|name| !name.is_empty());
-    let name = name.ok_or("it names a member without a host")?;
-    #[cfg(feature = "tls")]
-    if is_secure && crate::connection::tls::server_name(name).is_none() {
-        return Err("it names a member that no certificate can be for".to_owned());
-    }
-    let _ = is_secure;
-    Ok(format!("{name}:{}", url.port().unwrap_or(2181)))
-}
-
-/// Reads `USER:PASSWORD`, and the parameter that says what they are for.
-fn read_login(login: Option<&str>, parameters: &str) -> Result<Option<Login>, String> {
-    let is_sasl = match parameters {
-        "" | "auth=digest" => false,
-        "auth=sasl" => true,
-        _ => return Err("its parameters can only be `auth=digest` or `auth=sasl`".to_owned()),
-    };
-    let Some(login) = login else {
-        return match parameters {
-            "" => Ok(None),
-            _ => Err("its parameter `auth` is for a user and a password".to_owned()),
-        };
-    };
-    let (user, password) = login
-        .split_once(':')
-        .ok_or("a user needs a password: `user:password@`")?;
-    let (user, password) = (decode(user)?, decode(password)?);
-    if user.is_empty() {
-        return Err("the user has no name".to_owned());
-    }
-    // zookeeper-client puts the name between quotes without escaping it.
-    if is_sasl && user.contains(|c: char| matches!(c, '"' | '\\') || c.is_control()) {
-        return Err(
-            "the name of the user has quotes, backslashes or control characters".to_owned(),
-        );
-    }
-    Ok(Some(Login {
-        user,
-        password,
-        is_sasl,
-    }))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn urls_name_members_a_login_and_a_node() {
-        let read = |url| ZooKeeperLockBuilder::from_url(url).unwrap();
-        let builder = read("zk://me:p%40ss@a,b:1,[::1]:2/apps/x/");
-        assert_eq!(builder.members, ["a:2181", "b:1", "[::1]:2"]);
-        assert!(!format!("{builder:?}").contains("p@ss"));
-        assert_eq!(builder.root(), "/apps/x/distlock");
-        let login = builder.login.unwrap();
-        assert_eq!((&*login.user, &*login.password), ("me", "p@ss"));
-        assert!(!login.is_sasl);
-        let login = read("ZK://me:p@a/x?auth=sasl").login;
-        assert!(login.unwrap().is_sasl);
-        assert_eq!(read("zk://a").prefix("p").root(), "/p");
+    fn the_root_is_the_prefix_below_the_path() {
+        let builder = |url| ZooKeeperLockBuilder::from_url(url).unwrap();
+        assert_eq!(builder("zk://a/apps/x/").root(), "/apps/x/distlock");
+        assert_eq!(builder("zk://a").prefix("p").root(), "/p");
+        assert!(!format!("{:?}", builder("zk://me:hunter2@a")).contains("hunter2"));
     }
 
     #[test]
-    fn errors_name_the_wrong_part_without_secrets() {
-        for (url, said) in [
-            ("http://:hunter2@a", "zk://"),
-            ("hunter2", "zk://"),
-            ("zk://me:hunter2@", "host"),
-            ("zk://me:hunter2@a,,b", "host"),
-            ("zk://me:hunter2@a:x", "port"),
-            ("zk://me:hun#ter2@a", "#"),
-            ("zk://me:hunter2?@a", "port"),
-            ("zk://hunter2@a", "password"),
-            ("zk://:hunter2@a", "name"),
-            ("zk://m%22e:hunter2@a?auth=sasl", "quotes"),
-            ("zk://me:hunter2@a?auth=hunter2", "auth=sasl"),
-            ("zk://a?auth=sasl", "password"),
-            ("zk://a/b//c", "path"),
-            ("zk://a/../c", "path"),
-            ("zk://a?x=hunter2", "parameters"),
-        ] {
-            let why = ZooKeeperLockBuilder::from_url(url).unwrap_err().to_string();
-            assert!(
-                why.contains(said) && !why.contains("hunter2"),
-                "{url}: {why}"
-            );
-        }
+    fn auth_needs_a_login_or_a_callback() {
+        let builder = ZooKeeperLockBuilder::from_url("zk://a?auth=sasl").unwrap();
+        let error = builder.check().unwrap_err();
+        assert!(error.to_string().contains("`auth`"), "{error}");
+        let builder = builder.credentials(|| ready(Ok(("me".to_owned(), "x".to_owned()))));
+        builder.check().unwrap();
     }
 
     #[cfg(feature = "tls")]

@@ -59,6 +59,7 @@ impl StoreConfig for ZooKeeperConfig {
                 builder = builder.identity(text(certificate), text(key))?;
             }
         }
+        builder.check()?;
         Ok(opening(builder.connect()))
     }
 }

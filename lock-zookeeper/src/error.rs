@@ -8,9 +8,7 @@ use zookeeper_client::Error;
 /// The error of a failed request, with its kind.
 pub(crate) fn store_error(why: Error) -> StoreError {
     let kind = match why {
-        Error::NoAuth | Error::AuthFailed | Error::InvalidAcl | Error::BadArguments(_) => {
-            StoreErrorKind::Permanent
-        }
+        Error::NoAuth | Error::InvalidAcl | Error::BadArguments(_) => StoreErrorKind::Permanent,
         Error::Unimplemented => StoreErrorKind::NotSupported,
         // Connections, sessions, elections and quotas: all of them may pass.
         _ => StoreErrorKind::Transient,
@@ -25,6 +23,19 @@ pub(crate) fn store_error(why: Error) -> StoreError {
         _ => "",
     };
     StoreError::new(kind, format!("ZooKeeper: {why}{hint}")).with_source(why)
+}
+
+/// Converts the error of opening a session.
+///
+/// Only here is a rejected login permanent. An open session reconnects with its original password
+/// (`send_sasl` in zookeeper-client), and if that has rotated, the next session may succeed.
+pub(crate) fn connect_error(error: Error) -> StoreError {
+    match error {
+        Error::AuthFailed => {
+            StoreError::permanent(store_error(error).to_string()).with_source(Error::AuthFailed)
+        }
+        _ => store_error(error),
+    }
 }
 
 /// Runs an idempotent operation, and again whenever its connection breaks. The client holds new requests back until

@@ -34,6 +34,7 @@ mod ops;
 mod record;
 mod settings;
 mod store;
+mod url;
 mod wait;
 
 pub use builder::ZooKeeperLockBuilder;

@@ -111,8 +111,6 @@ impl ZooKeeper {
             );
             fs::write(data.join("zoo.cfg"), config).expect("a configuration");
         }
-        let users = "Server { org.apache.zookeeper.server.auth.DigestLoginModule required user_me=\"right\"; };";
-        fs::write(folder.path().join("users"), users).expect("a list of users");
         let members = ports[..size].iter().map(|port| Member {
             port: *port,
             process: None,
@@ -122,11 +120,19 @@ impl ZooKeeper {
             tls_port,
             folder,
         };
+        ensemble.set_password("right");
         for member in 0..size {
             ensemble.spawn(member);
         }
         ensemble.wait_until_ready();
         ensemble
+    }
+
+    /// Sets the SASL password of the user `me`. A member reads it when it starts.
+    pub fn set_password(&self, password: &str) {
+        let module = "org.apache.zookeeper.server.auth.DigestLoginModule";
+        let users = format!("Server {{ {module} required user_me=\"{password}\"; }};");
+        fs::write(self.folder.path().join("users"), users).expect("a list of users");
     }
 
     /// The URL with all members.

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // in what the tests share, too
 
 mod connections;
+mod credentials;
 mod failover;
 mod limits;
 mod neighbors;

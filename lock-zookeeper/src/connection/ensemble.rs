@@ -23,7 +23,7 @@ use tokio::{
 };
 use zookeeper_client::{Client, Connector, Error, SaslOptions};
 
-use crate::{builder::ZooKeeperLockBuilder, error::store_error};
+use crate::{builder::ZooKeeperLockBuilder, error::connect_error, url::Auth};
 
 /// The lengths that are requested to learn the shortest and the longest possible session. A shorter one would end
 /// whenever a busy machine stands still for a moment.
@@ -72,8 +72,10 @@ impl Ensemble {
     /// Asks all members for their limits, and checks that they form one ensemble. Members that answer much later than
     /// the first are left out.
     pub(crate) async fn limits(&self) -> Result<Limits, StoreError> {
+        let connector = &self.connector().await?;
         let members = self.options.members.iter();
-        let probes = members.map(|name| async move { (name.as_str(), self.probe(name).await) });
+        let probes = members
+            .map(|name| async move { (name.as_str(), self.probe_with(connector, name).await) });
         let mut probes: FuturesUnordered<_> = probes.collect();
         let mut errors = Vec::new();
         let (first, mut longest) = loop {
@@ -93,16 +95,25 @@ impl Ensemble {
             }
         };
         timeout(self.hedge_delay(), stragglers).await.ok();
-        let connector = self.connector(SHORT).with_detached();
-        let session = self.connect_to(first, connector).await?;
+        let connector = connector
+            .clone()
+            .with_session_timeout(SHORT)
+            .with_detached();
+        let session = self.connect_to(first, connector.clone()).await?;
         let shortest = session.session_timeout().min(longest);
-        self.check_members(session, first, &others).await?;
+        self.check_members(&connector, session, first, &others)
+            .await?;
         Ok(Limits { shortest, longest })
     }
 
     /// Opens a session on one member, and closes it again.
     pub(crate) async fn probe(&self, member: &str) -> Result<Member, StoreError> {
-        let session = self.connect_to(member, self.connector(LONG)).await?;
+        self.probe_with(&self.connector().await?, member).await
+    }
+
+    async fn probe_with(&self, connector: &Connector, member: &str) -> Result<Member, StoreError> {
+        let connector = connector.clone().with_session_timeout(LONG);
+        let session = self.connect_to(member, connector).await?;
         Ok(Member {
             // `SessionTrackerImpl.initializeNextSessionId` in the server's source.
             id: session.session_id().0.to_be_bytes()[0],
@@ -114,14 +125,14 @@ impl Ensemble {
     /// ensemble know a session. One that is late to answer is not checked.
     async fn check_members(
         &self,
+        connector: &Connector,
         session: Client,
         first: &str,
         others: &[&str],
     ) -> Result<(), StoreError> {
         let (session, mut seen) = (session.into_session(), Instant::now());
         for member in others {
-            let connector = self.connector(SHORT).with_detached();
-            let connector = connector.with_session(session.clone());
+            let connector = connector.clone().with_session(session.clone());
             let begin = Instant::now();
             let resumed = self.try_connect(connector, self.options.address(member));
             match timeout(self.hedge_delay(), resumed).await {
@@ -144,7 +155,9 @@ impl Ensemble {
     /// The client picks a member at random, which may hang. So further tries start while earlier ones are pending.
     pub(crate) async fn connect(&self, length: Duration) -> Result<Client, StoreError> {
         let connector = self
-            .connector(length)
+            .connector()
+            .await?
+            .with_session_timeout(length)
             // Leaves time to repeat a request on a new connection.
             .with_connection_timeout(self.options.operation_timeout / 2)
             // When this process ends, its locks stay held until their leases end.
@@ -172,7 +185,7 @@ impl Ensemble {
                         ));
                     }
                     Err(Error::NoHosts | Error::Timeout) => error = self.unreachable(),
-                    Err(error) => return Err(store_error(error)),
+                    Err(error) => return Err(connect_error(error)),
                 }
                 pause.await;
             }
@@ -213,7 +226,7 @@ impl Ensemble {
                 match self.try_connect(connector.clone(), address).await {
                     Ok(session) => return Ok(session),
                     Err(Error::NoHosts | Error::Timeout) => error = self.diagnose(member).await?,
-                    Err(error) => return Err(store_error(error)),
+                    Err(error) => return Err(connect_error(error)),
                 }
                 failures += 1;
                 sleep(backoff(failures, PAUSES[0], PAUSES[1])).await;
@@ -237,28 +250,32 @@ impl Ensemble {
         answer.await.unwrap_or(Err(Error::ClientClosed))
     }
 
-    fn connector(&self, length: Duration) -> Connector {
+    /// Returns a connector with the current credentials.
+    async fn connector(&self) -> Result<Connector, StoreError> {
+        let limit = self.options.operation_timeout;
         #[allow(unused_mut, reason = "only TLS changes it")]
         let mut connector = Client::connector()
-            .with_session_timeout(length)
             // Otherwise the client leaves a silent member only after two fifths of the session.
-            .with_connection_timeout(self.options.operation_timeout)
+            .with_connection_timeout(limit)
             .with_fail_eagerly();
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.options.tls {
             connector = connector.with_tls(tls.options.clone());
         }
-        match &self.options.login {
-            Some(login) if login.is_sasl => {
-                let (user, password) = (login.user.clone(), login.password.clone());
-                connector.with_sasl(SaslOptions::digest_md5(user, password))
-            }
-            Some(login) => {
-                let login = format!("{}:{}", login.user, login.password);
-                connector.with_auth("digest", login.as_bytes())
-            }
-            None => connector,
-        }
+        let Some(login) = &self.options.login else {
+            return Ok(connector);
+        };
+        let (user, password) = timeout(limit, login()).await.map_err(|_| {
+            StoreError::transient(format!(
+                "the credentials callback did not return within {limit:?}"
+            ))
+        })??;
+        let auth = self.options.auth.unwrap_or(Auth::Digest);
+        auth.check_user(&user).map_err(StoreError::permanent)?;
+        Ok(match auth {
+            Auth::Sasl => connector.with_sasl(SaslOptions::digest_md5(user, password)),
+            Auth::Digest => connector.with_auth("digest", format!("{user}:{password}").as_bytes()),
+        })
     }
 
     /// Why a member has not granted a session, which zookeeper-client only logs: `Ok` if another try may succeed

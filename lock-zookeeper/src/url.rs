@@ -1,0 +1,136 @@
+//! Parses `zk://[user:password@]host[:port],…[/path][?auth=sasl]`.
+
+use lock_core::backend::url::{Parts, decode};
+use url::Url;
+
+use crate::settings::is_name;
+
+const DEFAULT_PORT: u16 = 2181;
+
+/// The contents of a URL. It has no `Debug`, because of the password.
+pub(crate) struct Target {
+    /// `HOST:PORT` of each member.
+    pub(crate) members: Vec<String>,
+    pub(crate) login: Option<(String, String)>,
+    /// The parameter `auth`.
+    pub(crate) auth: Option<Auth>,
+    /// The parent of the prefix node: empty, or with a slash before each part.
+    pub(crate) chroot: String,
+    #[cfg(feature = "tls")]
+    pub(crate) uses_tls: bool,
+}
+
+/// How a session authenticates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Auth {
+    /// The `digest` scheme. It accepts any login, and the password is part of the identity.
+    Digest,
+    /// SASL with DIGEST-MD5. The servers check the password, and the identity is the user.
+    Sasl,
+}
+
+impl Auth {
+    /// Checks that the client can send this user name.
+    pub(crate) fn check_user(self, user: &str) -> Result<(), &'static str> {
+        // zookeeper-client quotes the name without escaping it.
+        let needs_escape = |c: char| matches!(c, '"' | '\\') || c.is_control();
+        if self == Self::Sasl && user.contains(needs_escape) {
+            return Err("the name of the user has quotes, backslashes or control characters");
+        }
+        Ok(())
+    }
+}
+
+/// Parses a URL. The error does not repeat it, because it may contain a password.
+pub(crate) fn parse(url: &str) -> Result<Target, String> {
+    const WRONG_SCHEME: &str = "it must begin with `zk://`, or `zks://` for TLS";
+    let parts = Parts::split(url).ok_or(WRONG_SCHEME)?;
+    let uses_tls = match parts.scheme.to_ascii_lowercase().as_str() {
+        "zk" => false,
+        "zks" if cfg!(feature = "tls") => true,
+        "zks" => return Err("`zks://` needs the feature `tls`".to_owned()),
+        _ => return Err(WRONG_SCHEME.to_owned()),
+    };
+    if parts.fragment.is_some() {
+        return Err("it has a `#`".to_owned());
+    }
+    let chroot = decode(parts.path.trim_end_matches('/'))?;
+    if !chroot.split('/').skip(1).all(is_name) {
+        return Err("its path cannot be that of a node".to_owned());
+    }
+    let members = parts.hosts().map(|host| member(host, uses_tls));
+    let members = members.collect::<Result<_, _>>()?;
+    let auth = match parts.query {
+        None | Some("") => None,
+        Some("auth=digest") => Some(Auth::Digest),
+        Some("auth=sasl") => Some(Auth::Sasl),
+        _ => return Err("its parameters can only be `auth=digest` or `auth=sasl`".to_owned()),
+    };
+    let login = parts.user_and_password()?;
+    if let (Some(auth), Some((user, _))) = (auth, &login) {
+        auth.check_user(user)?;
+    }
+    Ok(Target {
+        members,
+        login,
+        auth,
+        chroot,
+        #[cfg(feature = "tls")]
+        uses_tls,
+    })
+}
+
+/// Returns `HOST:PORT` of a member.
+#[cfg_attr(not(feature = "tls"), expect(unused_variables))]
+fn member(host: &str, uses_tls: bool) -> Result<String, String> {
+    let url = Url::parse(&format!("zk://{host}")).map_err(|error| error.to_string())?;
+    let name = url.host_str().filter(|name| !name.is_empty());
+    let name = name.ok_or("it names a member without a host")?;
+    #[cfg(feature = "tls")]
+    if uses_tls && crate::connection::tls::server_name(name).is_none() {
+        return Err("it names a member that no certificate can be for".to_owned());
+    }
+    Ok(format!("{name}:{}", url.port().unwrap_or(DEFAULT_PORT)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_name_members_a_login_and_a_node() {
+        let target = parse("zk://me:p%40ss@a,b:1,[::1]:2/apps/x/").unwrap();
+        assert_eq!(target.members, ["a:2181", "b:1", "[::1]:2"]);
+        assert_eq!(target.chroot, "/apps/x");
+        assert_eq!(target.login, Some(("me".into(), "p@ss".into())));
+        assert_eq!(target.auth, None);
+        let target = parse("ZK://me:p@a/x?auth=sasl").unwrap();
+        assert_eq!(target.auth, Some(Auth::Sasl));
+    }
+
+    #[test]
+    fn errors_name_the_wrong_part_without_secrets() {
+        for (url, expected) in [
+            ("http://:hunter2@a", "zk://"),
+            ("hunter2", "zk://"),
+            ("zk://me:hunter2@", "host"),
+            ("zk://me:hunter2@a,,b", "host"),
+            ("zk://me:hunter2@a:x", "port"),
+            ("zk://me:hun#ter2@a", "#"),
+            ("zk://me:hunter2?@a", "port"),
+            ("zk://hunter2@a", "password"),
+            ("zk://:hunter2@a", "name"),
+            ("zk://m%22e:hunter2@a?auth=sasl", "quotes"),
+            ("zk://me:hunter2@a?auth=hunter2", "auth=sasl"),
+            ("zk://a/b//c", "path"),
+            ("zk://a/../c", "path"),
+            ("zk://a?x=hunter2", "parameters"),
+        ] {
+            let error = parse(url).map(drop).unwrap_err();
+            assert!(
+                error.contains(expected) && !error.contains("hunter2"),
+                "{url}: {error}"
+            );
+        }
+    }
+}
