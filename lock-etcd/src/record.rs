@@ -250,6 +250,9 @@ pub(crate) fn token(created: i64) -> Result<FencingToken, StoreError> {
 
 #[cfg(test)]
 mod tests {
+    use etcd_client::proto::PbKeyValue;
+    use proptest::{prelude::*, sample::Index, test_runner::RngSeed};
+
     use super::*;
 
     #[test]
@@ -309,5 +312,76 @@ mod tests {
         let key = LockKey::new("a/b/c").unwrap();
         assert!(names.lock(&key).starts_with(&names.locks("a/b")));
         assert!(!names.lock(&key).starts_with(&names.locks("a/c")));
+    }
+
+    fn stored(key: Vec<u8>, value: Vec<u8>, revision: i64) -> KeyValue {
+        KeyValue(PbKeyValue {
+            key,
+            value,
+            create_revision: revision,
+            ..PbKeyValue::default()
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(1),
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn a_key_reads_back_and_a_damaged_one_does_not_panic(
+            name in "([%/:a\u{e9} ]|%2F|%25){1,12}",
+            lease in any::<i64>(),
+            cut in any::<Index>(),
+            junk in any::<[u8; 2]>(),
+        ) {
+            let (names, lock) = (Names::new("p/q"), LockKey::new(name).unwrap());
+            let mut key = format!("{}{lease:016x}", names.lock(&lock)).into_bytes();
+            prop_assert_eq!(names.read(&key), Some(lock));
+
+            let cut = cut.index(key.len());
+            prop_assert_eq!(names.read(&key[..cut]), None);
+            key.splice(cut..=cut, junk);
+            names.read(&key);
+        }
+
+        #[test]
+        fn a_value_reads_back_and_a_damaged_one_does_not_panic(
+            (owner, since, revision) in any::<(u128, u64, i64)>(),
+            holds in any::<[(u128, Option<(NonZeroU32, NonZeroU32)>); 2]>(),
+            (label, reason) in (prop::option::of("\\PC{1,20}"), prop::option::of("\\PC{1,20}")),
+            group in prop::option::of(1_u64..),
+            cut in any::<Index>(),
+            junk in "[\",:0-9a\u{e9}{}\\[\\]-]{0,4}",
+        ) {
+            let owner = OwnerId::from_u128(owner);
+            let holds = holds.map(|(hold, permits)| (HoldId::from_u128(hold), permits));
+            let value = Value {
+                owner,
+                holds: holds.iter().map(|(hold, _)| *hold).collect(),
+                since,
+                asker: Arc::new(Asker::new(label, "host".to_owned(), 7).unwrap()),
+                revocation: reason.map(Arc::from),
+                shared: holds.iter().filter_map(|(hold, it)| Some((*hold, (*it)?))).collect(),
+                group: group.and_then(FencingToken::new).map(|token| (token, owner)),
+            };
+            let read = |bytes| {
+                let key = b"p:k/0000000000000001".to_vec();
+                Names::new("p").entry(&stored(key, bytes, revision))
+            };
+            let mut bytes = value.to_bytes();
+            let entry = read(bytes.clone()).unwrap();
+            prop_assert_eq!(&entry.value, &value);
+            prop_assert_eq!(entry.holder(Duration::ZERO).is_ok(), revision > 0);
+
+            let cut = cut.index(bytes.len());
+            prop_assert!(!read(bytes[..cut].to_vec()).unwrap_err().is_transient());
+            bytes.splice(cut..=cut, junk.bytes());
+            if let Ok(entry) = read(bytes) {
+                drop((entry.holder(Duration::ZERO), entry.waiter()));
+            }
+        }
     }
 }

@@ -25,13 +25,18 @@ pub(crate) fn read(row: &PgRow) -> Result<(LockState, Version), sqlx::Error> {
     let limit = limit.and_then(|limit| u32::try_from(limit).ok());
     let state = LockState::new(
         moment(now),
-        token(Some(now.max(last + 1)))?,
+        next_token(now, last)?,
         group,
         json(row.try_get("waiters")?)?,
         row.try_get::<i32, _>("queued")?.max(0) as u32,
         limit.and_then(NonZeroU32::new),
     );
     Ok((state, row.try_get("version")?))
+}
+
+/// Returns the token for a new grant: the time in microseconds, but above the last token.
+fn next_token(now: i64, last: i64) -> Result<FencingToken, sqlx::Error> {
+    token(last.checked_add(1).map(|next| next.max(now)))
 }
 
 /// Reads the members. A single holder is a group of one with exclusive holds.
@@ -181,4 +186,89 @@ pub(crate) fn foreign_value(what: String) -> sqlx::Error {
         ))
         .into(),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use lock_core::{Asker, backend::Queued};
+    use proptest::{prelude::*, sample::Index, test_runner::RngSeed};
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(1),
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn a_written_group_reads_back_and_a_damaged_one_does_not_panic(
+            (owner, hold, permits) in any::<(u128, u128, (NonZeroU32, NonZeroU32))>(),
+            (number, millis) in (1..=i64::MAX, 0..1_i64 << 42),
+            label in prop::option::of("\\PC{1,20}"),
+            cut in any::<Index>(),
+            junk in "[\",:0-9a\u{e9}{}\\[\\]-]{0,4}",
+        ) {
+            let (owner, since) = (OwnerId::from_u128(owner), moment(millis * 1000));
+            let mut group = Group::new(token(Some(number)).unwrap(), owner, since);
+            group.members.push(GroupMember {
+                owner,
+                holds: vec![(HoldId::from_u128(hold), Mode::shared(permits.0, permits.1))],
+                asker: Arc::new(Asker::new(label, "host".to_owned(), 7).unwrap()),
+                since,
+                expires: moment(millis * 2000),
+                write_leases: BTreeMap::new(),
+                revocation: None,
+            });
+            let write = Write {
+                key: LockKey::new("k").unwrap(),
+                was: None,
+                group: Some(group.clone()),
+                entered: Vec::new(),
+                notified: Vec::new(),
+            };
+            let row = write.to_json(0).unwrap();
+            let since = moment(row["since"].as_i64().unwrap());
+            let mut read = Group::new(token(row["token"].as_i64()).unwrap(), OwnerId::GROUP, since);
+            let members = row["members"].as_str().unwrap();
+            json::<GroupRecord>(members).unwrap().restore(&mut read);
+            prop_assert_eq!(&read, &group);
+
+            let (head, tail) = members.split_at(members.floor_char_boundary(cut.index(members.len())));
+            prop_assert!(json::<GroupRecord>(head).is_err());
+            if let Ok(record) = json::<GroupRecord>(&format!("{head}{junk}{tail}")) {
+                record.restore(&mut read);
+            }
+        }
+
+        #[test]
+        fn waiters_with_any_numbers_are_read_or_rejected(
+            (seq, since, alive_until) in any::<(i64, i64, i64)>(),
+            (position, permits) in any::<(Option<u32>, Option<(u8, u8)>)>(),
+        ) {
+            let id = Uuid::from_u128(1);
+            let waiters = json!([{
+                "seq": seq, "owner": id, "hold": id, "label": null, "host": "h", "pid": 7,
+                "since": since, "alive_until": alive_until, "position": position, "permits": permits,
+            }]);
+            let waiters = json::<Vec<Queued>>(&waiters.to_string());
+            let has_zero = permits.is_some_and(|(permits, limit)| permits == 0 || limit == 0);
+            prop_assert_eq!(waiters.is_err(), has_zero);
+            let next = FencingToken::new(1).unwrap();
+            LockState::new(moment(since), next, None, waiters.unwrap_or_default(), 1, None);
+        }
+
+        #[test]
+        fn columns_with_any_values_are_read_or_rejected(
+            now in any::<i64>(),
+            last in prop_oneof![any::<i64>(), Just(i64::MAX)],
+            (label, host, pid) in any::<(Option<String>, Option<String>, Option<i64>)>(),
+        ) {
+            let next = next_token(now, last).ok().map(|token| token.as_u64() as i64);
+            prop_assert_eq!(next.is_some(), last < i64::MAX && (last >= 0 || now > 0));
+            prop_assert!(next.is_none_or(|next| next > last && next >= now));
+            drop(asker(label, host, pid));
+        }
+    }
 }

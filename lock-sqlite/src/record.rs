@@ -125,13 +125,89 @@ pub(crate) fn asker(
 }
 
 fn until(row: &SqliteRow, column: &str) -> Result<Duration, Foreign> {
-    Ok(millis(get::<i64>(row, column)? - get::<i64>(row, "now")?))
+    let end: i64 = get(row, column)?;
+    Ok(millis(end.saturating_sub(get(row, "now")?)))
 }
 
 fn since(row: &SqliteRow, column: &str) -> Result<Duration, Foreign> {
-    Ok(millis(get::<i64>(row, "now")? - get::<i64>(row, column)?))
+    let now: i64 = get(row, "now")?;
+    Ok(millis(now.saturating_sub(get(row, column)?)))
 }
 
 fn millis(millis: i64) -> Duration {
     Duration::from_millis(u64::try_from(millis).unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{prelude::*, test_runner::RngSeed};
+    use sqlx::{Connection, SqliteConnection};
+
+    use super::*;
+
+    /// A held lock with one waiter.
+    const ROW: &str =
+        "SELECT 'k' AS key, ?1 AS owner, ?2 AS label, 'h' AS host, ?3 AS pid, ?4 AS token,
+        ?3 AS holds, ?5 AS since, ?6 AS expires, ?7 AS now, ?2 AS revocation, ?1 AS waiter,
+        ?2 AS waiter_label, 'h' AS waiter_host, ?3 AS waiter_pid, ?5 AS waiter_since,
+        ?1 AS first_hold, ?6 AS first_until, ?3 AS position, 1 AS queued";
+
+    /// Has SQLite return [`ROW`]. The numbers are its parameters 3 to 7.
+    fn row(owner: &str, label: Option<&str>, numbers: [i64; 5]) -> SqliteRow {
+        let query = sqlx::query(ROW).bind(owner).bind(label);
+        let query = numbers.into_iter().fold(query, |query, it| query.bind(it));
+        let runtime = tokio::runtime::Builder::new_current_thread().build();
+        runtime.unwrap().block_on(async {
+            let mut connection = SqliteConnection::connect("sqlite::memory:").await.unwrap();
+            query.fetch_one(&mut connection).await.unwrap()
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            cases: 100,
+            rng_seed: RngSeed::Fixed(1),
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn a_row_reads_back(
+            owner in 0..u128::MAX,
+            label in prop::option::of("\\PC{1,20}"),
+            (count, token) in (1_u32.., 1_i64..),
+            (now, age, left) in (0..1_i64 << 42, 0..1_i64 << 30, 1..1_i64 << 30),
+        ) {
+            let owner = OwnerId::from_u128(owner);
+            let numbers = [count.into(), token, now - age, now + left, now];
+            let rows = [row(&owner.to_string(), label.as_deref(), numbers)];
+            let asker = Arc::new(Asker::new(label.clone(), "h".to_owned(), count).unwrap());
+            let holder = Holder {
+                owner,
+                asker: asker.clone(),
+                token: FencingToken::new(token as u64).unwrap(),
+                holds: count,
+                held_for: millis(age),
+                remaining: millis(left - 1),
+                revocation: label.map(Arc::from),
+            };
+            let expected = LockInfo {
+                key: LockKey::new("k").unwrap(),
+                holder: Some(holder),
+                waiters: vec![Waiter { owner, asker, waiting_for: millis(age) }],
+            };
+            prop_assert_eq!(infos(&rows).map_err(|error| error.0), Ok(vec![expected]));
+        }
+
+        #[test]
+        fn a_row_with_any_values_is_read_or_rejected(
+            owner in "[0-9a-f]{32}|[0-9a-f\u{e9}+-]{0,33}",
+            label in prop::option::of(".{0,4}"),
+            numbers in prop::array::uniform5(prop_oneof![any::<i64>(), -1..9_i64, Just(i64::MIN)]),
+        ) {
+            let rows = [row(&owner, label.as_deref(), numbers)];
+            drop(busy(&rows[0], OwnerId::GROUP, ""));
+            prop_assert!(infos(&rows).is_err() || id(&owner).is_ok());
+        }
+    }
 }

@@ -97,7 +97,7 @@ impl Node {
 }
 
 /// The data of a claim's node, as JSON.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Data {
     /// The length of its lease in milliseconds.
     pub(crate) ttl: u64,
@@ -112,7 +112,7 @@ pub(crate) struct Data {
 }
 
 /// The data of a lock's node, as JSON; empty while one claim at a time has it.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Entries {
     /// The token of the grant that was entered again.
     pub(crate) token: i64,
@@ -132,6 +132,8 @@ pub(crate) fn to_bytes(value: &impl Serialize) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::{prelude::*, sample::Index, test_runner::RngSeed};
+
     use super::*;
 
     #[test]
@@ -161,6 +163,67 @@ mod tests {
             let path = node_path(&format!("{owner}-{hold}-"), mode);
             let node = Node::read(&format!("{path}0000000012")).unwrap();
             assert_eq!((node.mode, node.sequence), (mode, 12));
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(1),
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn a_path_leads_back_to_its_lock(name in "([%/.a\u{e9} ]|%2F|\\PC){1,12}") {
+            let key = LockKey::new(&name).unwrap();
+            prop_assert_eq!(lock_of(&lock_path("", &key)[1..]), Some(key));
+            // The name of a node that another program has created.
+            lock_of(&name);
+        }
+
+        #[test]
+        fn a_node_name_reads_back_and_a_damaged_one_does_not_panic(
+            (owner, hold, sequence) in any::<(u128, u128, i32)>(),
+            permits in any::<Option<(NonZeroU32, NonZeroU32)>>(),
+            cut in any::<Index>(),
+            junk in "[-_.+0-9a\u{e9}]{0,4}",
+        ) {
+            let (owner, hold) = (OwnerId::from_u128(owner), HoldId::from_u128(hold));
+            let mode = permits.map_or(Mode::Exclusive, |(count, limit)| Mode::shared(count, limit));
+            let path = node_path(&node_id("", owner, hold), mode);
+            let mut name = format!("{}{sequence:010}", &path[1..]);
+            let expected = Node { name: name.clone(), owner, hold, mode, sequence };
+            prop_assert_eq!(Node::read(&name), Some(expected));
+
+            let cut = cut.index(name.len());
+            Node::read(&name[..cut]);
+            name.replace_range(cut..=cut, &junk);
+            Node::read(&name);
+        }
+
+        #[test]
+        fn data_reads_back_and_damaged_data_does_not_panic(
+            (ttl, waited, token) in any::<(u64, Option<u64>, i64)>(),
+            (label, reason) in (prop::option::of("\\PC{1,20}"), prop::option::of("\\PC{1,20}")),
+            founder in any::<Option<u128>>(),
+            modes in prop::collection::btree_map("\\PC{1,9}", any::<(NonZeroU32, NonZeroU32)>(), 0..3),
+            cut in any::<Index>(),
+            junk in "[\",:0-9a\u{e9}{}\\[\\]-]{0,4}",
+        ) {
+            let asker = Arc::new(Asker::new(label, "host".to_owned(), 7).unwrap());
+            let data = Data { ttl, asker, revocation: reason.map(Arc::from), waited };
+            let nodes = modes.keys().cloned().collect();
+            let entries = Entries { token, nodes, founder: founder.map(OwnerId::from_u128), modes };
+            let stored = [to_bytes(&data), to_bytes(&entries)];
+            prop_assert_eq!(serde_json::from_slice::<Data>(&stored[0]).unwrap(), data);
+            prop_assert_eq!(serde_json::from_slice::<Entries>(&stored[1]).unwrap(), entries);
+
+            for mut bytes in stored {
+                let cut = cut.index(bytes.len());
+                bytes.splice(cut..=cut, junk.bytes());
+                drop(serde_json::from_slice::<Data>(&bytes));
+                drop(serde_json::from_slice::<Entries>(&bytes));
+            }
         }
     }
 }

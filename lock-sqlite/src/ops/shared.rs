@@ -66,7 +66,8 @@ fn read(row: &SqliteRow) -> Result<(LockState, OldRow), Foreign> {
         revocation: get(row, "revocation")?,
     };
     let last: i64 = get(row, "last_token")?;
-    let next_token = FencingToken::new((now * 1000).max(last + 1) as u64);
+    let next = last.checked_add(1).map(|next| next.max(now * 1000) as u64);
+    let next_token = next.and_then(FencingToken::new);
     let next_token = next_token.ok_or_else(|| Foreign(format!("the token {last}")))?;
     let group = match &old.owner {
         Some(owner) => Some(read_group(row, owner, &old.holds)?),
