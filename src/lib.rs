@@ -266,7 +266,7 @@ macro_rules! export_stores {
 }
 stores::with_stores!(export_stores);
 
-/// The examples of the README and of the book are tests.
+/// Runs the examples in the README and the manual as doctests.
 #[cfg(doctest)]
 mod pages {
     #[doc = include_str!("../README.md")]

@@ -31,8 +31,8 @@ pub struct Bench {
     outputs: Outputs,
     roster: Roster,
     versions: Vec<String>,
-    /// Deleted with it.
-    _folder: TempDir,
+    /// Deleted on drop.
+    _directory: TempDir,
 }
 
 /// Where the results go.
@@ -68,11 +68,12 @@ impl Bench {
         }
         let outputs = Outputs::of(args)?;
         let has_named_stores = !stores.is_empty();
-        let folder = tempfile::tempdir().map_err(|why| Error::failed("a folder", why))?;
+        let directory =
+            tempfile::tempdir().map_err(|error| Error::failed("a temporary directory", error))?;
         if !has_named_stores {
             stores.push((Kind::Memory, "memory:".to_owned()));
             if cfg!(feature = "sqlite") {
-                let path = folder.path().join("locks.db");
+                let path = directory.path().join("locks.db");
                 stores.push((Kind::Sqlite, format!("sqlite://{}", path.display())));
             }
             for url in private() {
@@ -86,7 +87,7 @@ impl Bench {
             outputs,
             roster,
             versions: vec![format!("distlock {}", env!("CARGO_PKG_VERSION"))],
-            _folder: folder,
+            _directory: directory,
         })
     }
 
@@ -100,7 +101,7 @@ impl Bench {
     ///
     /// # Errors
     ///
-    /// When a store cannot be reached, the bare store or distlock fails, or a file cannot be written. Failures
+    /// When a store cannot be reached, the baseline or distlock fails, or a file cannot be written. Failures
     /// of other libraries are in the report.
     pub fn run(self) -> Result<Outcome> {
         let report = runtime()?.block_on(self.measure())?;
@@ -150,7 +151,7 @@ impl Bench {
             store
                 .close()
                 .await
-                .map_err(|why| Error::failed(kind, why))?;
+                .map_err(|error| Error::failed(kind, error))?;
             let mut probe = Probe::open(&target).await?;
             report.versions.push(probe.version().await?);
             let contenders = (self.roster)(*kind);
@@ -216,7 +217,7 @@ impl Outputs {
             .flatten()
         {
             let opened = OpenOptions::new().append(true).create(true).open(path);
-            opened.map_err(|why| output(path, why))?;
+            opened.map_err(|error| output(path, error))?;
         }
         Ok(Self {
             json: args.json.clone(),
@@ -237,7 +238,7 @@ impl Outputs {
         ];
         for (path, of) in files {
             if let Some(path) = path {
-                std::fs::write(path, of(report)?).map_err(|why| output(path, why))?;
+                std::fs::write(path, of(report)?).map_err(|error| output(path, error))?;
                 is_written = true;
             }
         }
@@ -245,9 +246,9 @@ impl Outputs {
     }
 }
 
-fn output(path: &Path, why: std::io::Error) -> Error {
+fn output(path: &Path, error: std::io::Error) -> Error {
     Error::Output {
         path: path.display().to_string(),
-        why,
+        why: error,
     }
 }

@@ -9,7 +9,7 @@ pub(crate) fn now() -> u64 {
     nanoseconds(ClockId::Monotonic)
 }
 
-/// The processor time that this process has used.
+/// The CPU time that this process has used.
 pub(crate) fn cpu() -> Duration {
     Duration::from_nanos(nanoseconds(ClockId::ProcessCPUTime))
 }

@@ -1,4 +1,4 @@
-//! What is measured: the bare store, distlock, and other libraries.
+//! What is measured: the baseline, distlock, and other libraries.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, Result};
 
-/// A library, or the bare store, that provides locks.
+/// A library, or the baseline, that provides locks.
 #[async_trait]
 pub trait Contender: Send + Sync {
     /// A stable name for scripts: `distlock`, `floor`, or a library's own.
@@ -21,7 +21,7 @@ pub trait Contender: Send + Sync {
         None
     }
 
-    /// The commands that it sends to Redis, in lower case, without those inside its scripts.
+    /// The commands that it sends to Redis, in lowercase, without those inside its scripts.
     fn commands(&self) -> &'static [&'static str] {
         &[]
     }
@@ -44,7 +44,7 @@ pub trait Locks: Send + Sync {
         acquired.ok().transpose()
     }
 
-    /// Acquires the lock of `key` as an owner that may already hold it; `None` without re-entry.
+    /// Acquires the lock of `key` reentrantly; `None` without reentrancy.
     async fn enter(&self, _key: &str) -> Option<Result<Box<dyn Held>>> {
         None
     }
@@ -127,7 +127,7 @@ impl Kind {
         !matches!(self, Self::Memory | Self::Sqlite)
     }
 
-    /// Whether the benchmark has a baseline for it, the bare store.
+    /// Whether the benchmark has a baseline for it.
     pub(crate) fn has_baseline(self) -> bool {
         !matches!(self, Self::Redlock | Self::ZooKeeper | Self::Other)
     }
@@ -162,7 +162,7 @@ pub struct Target {
     pub url: String,
     /// The length of a lease; in whole seconds, since etcd has no others.
     pub ttl: Duration,
-    /// The beginning of all names in this run.
+    /// The prefix of all names in this run.
     pub prefix: String,
     /// How many locks and waiters there will be at once.
     pub size: usize,

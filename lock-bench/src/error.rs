@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, io};
 
-/// Why a benchmark did not start or not finish.
+/// The reason why a benchmark did not start or finish.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -26,17 +26,17 @@ pub enum Error {
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// Something that failed during the benchmark, with its error.
-    pub fn failed(what: impl Display, why: impl Display) -> Self {
-        Self::Failed(format!("{what}: {why}"))
+    /// Wraps the error of a component that failed during the benchmark.
+    pub fn failed(what: impl Display, error: impl Display) -> Self {
+        Self::Failed(format!("{what}: {error}"))
     }
 }
 
 impl From<distlock::Error> for Error {
-    fn from(why: distlock::Error) -> Self {
-        match why {
-            distlock::Error::InvalidConfig { .. } => Self::Usage(why.to_string()),
-            _ => Self::failed("distlock", why),
+    fn from(error: distlock::Error) -> Self {
+        match error {
+            distlock::Error::InvalidConfig { .. } => Self::Usage(error.to_string()),
+            _ => Self::failed("distlock", error),
         }
     }
 }

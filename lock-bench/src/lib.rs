@@ -1,15 +1,15 @@
-//! Measures the stores of distlock side by side, next to the bare store and to other libraries.
+//! Measures the stores of distlock side by side, next to a baseline (the bare store) and to other libraries.
 //!
 //! A [`Contender`] opens [`Locks`] on a [`Target`], and the scenarios measure what these locks cost. Each
 //! round measures every contender, so that a slow minute of the machine affects all of them. The result is a
-//! [`Report`]: records for scripts, and a page and tables for people.
+//! [`Report`]: records for scripts, and a page and tables for humans.
 //!
 //! Two programs use it: `distlock bench`, and the crate `peers`, which adds other libraries and
 //! starts private servers.
 //!
 //! | module | what it is |
 //! | --- | --- |
-//! | `contender`, `ours`, `floor` | what is measured: other libraries, distlock, the bare store |
+//! | `contender`, `ours`, `floor` | what is measured: other libraries, distlock, the baseline |
 //! | `probe` | asks a store for its version and the number of its requests |
 //! | `scenario` | what the benchmark does with the locks |
 //! | `awake` | keeps idle processors awake |

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::{Contender, Features, Held, Kind, Locks, Result, Target, floor};
 
-/// The bare store, and distlock on it.
+/// The baseline, and distlock on it.
 pub fn ours(kind: Kind) -> Vec<Box<dyn Contender>> {
     let mut all: Vec<Box<dyn Contender>> = Vec::new();
     all.extend(floor::of(kind));
@@ -28,7 +28,7 @@ impl Contender for Distlock {
         let Self(kind) = self;
         Features {
             expiry: "yes",
-            order: "first come, first served",
+            order: "FIFO",
             token: "yes",
             loss: "yes",
             renewal: "yes, in batches",
@@ -98,7 +98,7 @@ impl Locks for Open {
         let guard = lock.acquire().await;
         Some(match guard {
             Ok(guard) => Ok(Box::new(Guard(guard))),
-            Err(why) => Err(why.into()),
+            Err(error) => Err(error.into()),
         })
     }
 

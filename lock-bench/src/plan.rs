@@ -67,7 +67,7 @@ impl Scenario {
         }
     }
 
-    /// Whether it takes so little processor time that it can run on all stores at once.
+    /// Whether it takes so little CPU time that it can run on all stores at once.
     pub(crate) fn is_light(self) -> bool {
         matches!(
             self,
@@ -87,25 +87,25 @@ pub struct Plan {
     pub round: Duration,
     /// The numbers of tasks that each have their own key.
     pub tasks: Vec<usize>,
-    /// The numbers of tasks that compete for one key.
+    /// The numbers of tasks that contend for one key.
     pub waiters: Vec<usize>,
-    /// The number of tasks in four processes that compete for one key.
+    /// The number of tasks in four processes that contend for one key.
     pub in_processes: usize,
     /// How many holders are killed at once.
     pub deaths: usize,
-    /// The ttl of the holders that are killed.
+    /// The TTL of the holders that are killed.
     pub short: Duration,
     /// The number of idle locks, of idle waiters, and of idle clients.
     pub at_rest: usize,
-    /// Their ttl.
+    /// Their TTL.
     pub rest: Duration,
     /// How long they are measured: for a whole lease, since not every contender renews in each third of it.
     pub watch_rest: Duration,
     /// Growing numbers of held locks.
     pub growth: Vec<usize>,
-    /// The ttl of these locks, and of those that many clients hold.
+    /// The TTL of these locks, and of those that many clients hold.
     pub growing: Duration,
-    /// The rates of a rush, in arrivals a second.
+    /// The rates of a rush, in arrivals per second.
     pub arrivals: Vec<usize>,
     /// The timing of each of them.
     pub sale: Sale,
@@ -132,11 +132,11 @@ impl Sale {
 /// In place of a rate of arrivals: the sale without overload that a rush is compared with.
 pub(crate) const CALM: usize = 0;
 
-/// The ttl where no lease should end.
+/// The TTL where no lease should expire.
 pub(crate) const LONG: Duration = Duration::from_secs(30);
 
 impl Plan {
-    /// Everything; each figure is measured for so many seconds, over all rounds.
+    /// All scenarios; each figure is measured for `seconds`, summed over all rounds.
     pub fn full(seconds: u64) -> Self {
         let rounds = 5;
         Self {
@@ -162,7 +162,7 @@ impl Plan {
         }
     }
 
-    /// A little of everything, to see that it works; the figures mean nothing.
+    /// A smoke test of all scenarios; its figures are not meaningful.
     pub fn smoke() -> Self {
         Self {
             rounds: 1,

@@ -1,4 +1,4 @@
-//! Asks a store about itself, over a separate connection.
+//! Queries a store's version and statistics, over a separate connection.
 
 #[cfg(feature = "etcd")]
 mod etcd;
@@ -9,7 +9,7 @@ mod redis;
 
 use crate::{Kind, Result, Target};
 
-/// A connection for questions to the store.
+/// A connection for querying the store.
 pub(crate) enum Probe {
     /// The store has no server, or the benchmark has no client for it.
     None(Kind),
@@ -38,7 +38,7 @@ impl Probe {
         })
     }
 
-    /// The store's name and version, for people.
+    /// The store's name and version, for humans.
     pub(crate) async fn version(&mut self) -> Result<String> {
         match self {
             Self::None(kind) => Ok(match kind {
@@ -70,7 +70,7 @@ impl Probe {
     }
 
     /// Runs the maintenance that a store in production does every few minutes.
-    pub(crate) async fn tidy(&mut self) -> Result<()> {
+    pub(crate) async fn run_maintenance(&mut self) -> Result<()> {
         #[cfg(feature = "etcd")]
         if let Self::Etcd(probe) = self {
             probe.compact().await?;

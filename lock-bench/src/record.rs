@@ -10,33 +10,33 @@ use crate::{Kind, Scenario};
 pub enum Metric {
     /// From the request for a free lock to the end of its release, in µs.
     PairLatency,
-    /// Acquisitions and releases in a second, of all tasks together.
+    /// Acquisitions and releases per second, of all tasks together.
     PairsPerSecond,
-    /// From the request to enter again to the end of that hold, in µs.
+    /// From a reentrant acquire to the end of its release, in µs.
     ReentryLatency,
     /// From just before a release to the grant to another task, in µs.
     HandoverLatency,
-    /// How often in a second the lock gets another holder.
+    /// How often per second the lock gets another holder.
     HandoversPerSecond,
-    /// How often in a second it is granted, also to the same task again.
+    /// How often per second it is granted, also to the same task again.
     TurnsPerSecond,
     /// Requests that the store answered for each change of the holder.
     RequestsPerHandover,
     /// From the death of a holder to the next grant, in ms.
     DeathToGrant,
-    /// Requests that the store answered in a second.
+    /// Requests that the store answered per second.
     RequestsPerSecond,
     /// Connections of the client.
     Connections,
-    /// Processor time of the client in a second, in ms.
+    /// CPU time of the client per second, in ms.
     ClientCpu,
     /// Additional memory of the client for the locks, in KiB.
     ClientMemory,
-    /// Processor time of the client for each lock and third of its lease, in µs.
+    /// CPU time of the client for each lock and third of its lease, in µs.
     CpuPerRenewal,
     /// Memory of the client for each lock, in bytes.
     MemoryPerLock,
-    /// Buyers who got the lock and did their work, in a second.
+    /// Buyers who got the lock and did their work, per second.
     SalesPerSecond,
     /// The longest time from the arrival of a buyer to a grant or a refusal, in ms.
     LongestWait,
@@ -88,16 +88,16 @@ impl Metric {
     }
 }
 
-/// A figure of one contender, and how it compares with the bare store.
+/// A figure of one contender, and how it compares with the baseline.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Record {
     /// The store.
     pub store: Kind,
-    /// `distlock`, `floor` for the bare store, or the name of another library.
+    /// `distlock`, `floor` for the baseline, or the name of another library.
     pub contender: String,
     /// The scenario.
     pub scenario: Scenario,
-    /// The number of tasks, waiters or held locks, depending on the scenario. In a rush, the arrivals a second,
+    /// The number of tasks, waiters or held locks, depending on the scenario. In a rush, the arrivals per second,
     /// or 0 for the calm sale.
     pub tasks: usize,
     /// What the figure measures.
@@ -110,7 +110,7 @@ pub struct Record {
     pub p99: Option<f64>,
     /// The number of rounds.
     pub rounds: usize,
-    /// The median divided by the floor's, if that exists and is not zero.
+    /// The median divided by the baseline's, if that exists and is not zero.
     pub ratio: Option<f64>,
     /// The median of the ratios to distlock in the same round. It is more exact than the ratio of the medians,
     /// since the machine's speed changes between rounds.
@@ -121,7 +121,7 @@ pub struct Record {
     pub high: f64,
 }
 
-/// Sets the ratio of each record to the floor's.
+/// Sets the ratio of each record to the baseline's.
 pub(crate) fn compare(records: &mut [Record]) {
     let floors: Vec<Record> = records
         .iter()
@@ -141,7 +141,7 @@ pub(crate) fn compare(records: &mut [Record]) {
     }
 }
 
-/// The name of the bare store.
+/// The name of the baseline.
 pub(crate) const FLOOR: &str = "floor";
 
 #[cfg(test)]

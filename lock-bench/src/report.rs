@@ -1,4 +1,4 @@
-//! The report for people and scripts.
+//! The report for humans and scripts.
 
 mod html;
 mod plot;
@@ -70,7 +70,7 @@ pub struct Gap {
     pub scenario: Scenario,
     /// The number of tasks.
     pub tasks: usize,
-    /// Why it is missing.
+    /// The reason.
     pub why: String,
 }
 
@@ -82,7 +82,7 @@ impl Report {
     /// When a figure cannot be written as JSON.
     pub fn json(&self) -> Result<String> {
         let json = serde_json::to_string_pretty(&self.records);
-        json.map_err(|why| Error::failed("the records", why))
+        json.map_err(|error| Error::failed("the records", error))
     }
 
     /// A page without scripts and other files.

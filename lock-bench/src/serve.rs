@@ -1,4 +1,4 @@
-//! The worker process. Jobs and answers are lines of JSON on its pipes.
+//! The worker process. Jobs and replies are lines of JSON on its pipes.
 
 use std::io::{BufRead, Write};
 
@@ -10,20 +10,20 @@ use crate::{
     worker::Job,
 };
 
-/// Runs a worker until its stdin ends. Returns its exit code.
+/// Runs a worker until its stdin is closed. Returns its exit code.
 pub fn serve(roster: Roster) -> i32 {
     let runtime = match runtime() {
         Ok(runtime) => runtime,
-        Err(why) => {
-            eprintln!("{why}");
+        Err(error) => {
+            eprintln!("{error}");
             return 1;
         }
     };
     match runtime.block_on(work(roster)) {
         Ok(()) => 0,
-        Err(why) => {
+        Err(error) => {
             // It fails if the other process is gone.
-            let _ = answer(&Err::<(), _>(why.to_string()));
+            let _ = answer(&Err::<(), _>(error.to_string()));
             1
         }
     }
@@ -35,7 +35,7 @@ pub(crate) fn runtime() -> Result<tokio::runtime::Runtime> {
         .worker_threads(2)
         .enable_all()
         .build()
-        .map_err(|why| Error::failed("the runtime", why))
+        .map_err(|error| Error::failed("the runtime", error))
 }
 
 async fn work(roster: Roster) -> Result<()> {
@@ -84,16 +84,16 @@ async fn next<T: DeserializeOwned + Send + 'static>() -> Result<Option<T>> {
         let mut line = String::new();
         std::io::stdin().lock().read_line(&mut line).map(|_| line)
     });
-    let line = line.await.map_err(|why| Error::failed("stdin", why))?;
-    let line = line.map_err(|why| Error::failed("stdin", why))?;
+    let line = line.await.map_err(|error| Error::failed("stdin", error))?;
+    let line = line.map_err(|error| Error::failed("stdin", error))?;
     if line.is_empty() {
         return Ok(None);
     }
-    let job = serde_json::from_str(&line).map_err(|why| Error::failed("a job", why))?;
+    let job = serde_json::from_str(&line).map_err(|error| Error::failed("a job", error))?;
     Ok(Some(job))
 }
 
 fn answer<T: Serialize>(answer: &Result<T, String>) -> Result<()> {
     let line = serde_json::json!(answer).to_string();
-    writeln!(std::io::stdout(), "{line}").map_err(|why| Error::failed("stdout", why))
+    writeln!(std::io::stdout(), "{line}").map_err(|error| Error::failed("stdout", error))
 }

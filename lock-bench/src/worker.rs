@@ -16,21 +16,21 @@ pub const WORKER: &str = "__bench_worker";
 /// A job for a worker.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Job {
-    /// Compete for a key; the answer is a list of turns.
+    /// Contend for a key; the reply is a list of turns.
     Contend {
         key: String,
         tasks: usize,
         time: Duration,
     },
-    /// Hold a key until the worker is killed; it answers as soon as it has the lock.
+    /// Hold a key until the worker is killed; it replies as soon as it has the lock.
     Hold { key: String },
-    /// Keep idle locks; it answers when all are held, and again with what they cost.
+    /// Keep idle locks; it replies when all are held, and again with what they cost.
     Rest { size: Size, time: Duration },
-    /// Run a flash sale with `rate` arrivals a second; the answer is its figures.
+    /// Run a flash sale with `rate` arrivals per second; the reply is its figures.
     Rush { rate: usize, sale: Sale },
 }
 
-/// The number of idle clients, and of the locks and waiters that they share out among them.
+/// The number of idle clients, and of the locks and waiters that are divided among them.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Size {
     pub(crate) clients: usize,
@@ -47,7 +47,7 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) async fn start(contender: &str, target: &Target) -> Result<Self> {
-        let failed = |why| Error::failed("a worker", why);
+        let failed = |error| Error::failed("a worker", error);
         let program = std::env::current_exe().map_err(failed)?;
         let mut child = Command::new(program)
             .arg(WORKER)
@@ -75,10 +75,10 @@ impl Worker {
 
     pub(crate) async fn answer<T: DeserializeOwned>(&mut self) -> Result<T> {
         let line = self.stdout.next_line().await;
-        let line = line.map_err(|why| Error::failed("a worker", why))?;
+        let line = line.map_err(|error| Error::failed("a worker", error))?;
         let line = line.ok_or_else(|| Error::failed("a worker", "it ended too early"))?;
         let answer: Result<T, String> =
-            serde_json::from_str(&line).map_err(|why| Error::failed("its answer", why))?;
+            serde_json::from_str(&line).map_err(|error| Error::failed("its answer", error))?;
         answer.map_err(Error::Failed)
     }
 
@@ -86,7 +86,7 @@ impl Worker {
         let _ = self.child.kill().await;
     }
 
-    /// Lets it close its connections and end.
+    /// Lets it close its connections and exit.
     pub(crate) async fn end(self) {
         let Self {
             mut child, stdin, ..
@@ -98,6 +98,6 @@ impl Worker {
     async fn send(&mut self, what: &impl Serialize) -> Result<()> {
         let line = format!("{}\n", serde_json::json!(what));
         let sent = self.stdin.write_all(line.as_bytes()).await;
-        sent.map_err(|why| Error::failed("a worker", why))
+        sent.map_err(|error| Error::failed("a worker", error))
     }
 }

@@ -123,7 +123,7 @@ impl EtcdLockBuilder {
     /// let store = lock_etcd::EtcdLock::builder("etcd://one,two,three")?
     ///     .credentials(|| async {
     ///         let password = password().await;
-    ///         let password = password.map_err(|why| StoreError::transient(why.to_string()))?;
+    ///         let password = password.map_err(|error| StoreError::transient(error.to_string()))?;
     ///         Ok(("app".to_owned(), password))
     ///     })
     ///     .connect()
@@ -250,9 +250,12 @@ mod tests {
             "hunter2",
             "hunter2://h",
         ] {
-            let why = EtcdLockBuilder::from_url(url).unwrap_err();
-            assert!(matches!(why, Error::InvalidConfig { .. }), "{why}");
-            assert!(!format!("{why} {why:?}").contains("hunter2"), "{why:?}");
+            let error = EtcdLockBuilder::from_url(url).unwrap_err();
+            assert!(matches!(error, Error::InvalidConfig { .. }), "{error}");
+            assert!(
+                !format!("{error} {error:?}").contains("hunter2"),
+                "{error:?}"
+            );
         }
     }
 

@@ -1,4 +1,4 @@
-//! The keys of a lock and their values. docs/storage.md describes them for readers outside.
+//! The keys of a lock and their values. docs/storage.md describes them for external readers.
 
 use std::{
     collections::BTreeMap,
@@ -26,14 +26,14 @@ pub(crate) struct Names {
     prefix: String,
 }
 
-/// How a claim is found: at the server by the beginning of its lock's keys, and here by its id.
+/// Locates a lock request: on the server by its lock's key prefix, and in this process by its ID.
 #[derive(Clone, Debug)]
 pub(crate) struct Name {
     lock: String,
     pub(crate) id: Id,
 }
 
-/// Identifies a claim in this process.
+/// Identifies a lock request in this process.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Id {
     pub(crate) lock: LockKey,
@@ -42,12 +42,12 @@ pub(crate) struct Id {
 }
 
 impl Name {
-    /// `PREFIX:NAME/`, the beginning of all keys of the lock.
+    /// `PREFIX:NAME/`, the prefix of all keys of the lock.
     pub(crate) fn lock(&self) -> &str {
         &self.lock
     }
 
-    /// `PREFIX:NAME/LEASE`, the key that a claim puts with this lease.
+    /// `PREFIX:NAME/LEASE`, the key that a lock request puts with this lease.
     pub(crate) fn key(&self, lease: i64) -> String {
         format!("{}{lease:016x}", self.lock)
     }
@@ -71,12 +71,12 @@ impl Names {
         }
     }
 
-    /// The beginning of all keys of a lock.
+    /// The prefix of all keys of a lock.
     pub(crate) fn lock(&self, key: &LockKey) -> String {
         self.limit(key) + "/"
     }
 
-    /// The beginning of the keys of all locks whose names start with `start`.
+    /// The prefix of the keys of all locks whose names start with `start`.
     pub(crate) fn locks(&self, start: &str) -> String {
         let start = start.replace('%', "%25").replace('/', "%2F");
         format!("{}{start}", self.prefix)
@@ -119,7 +119,7 @@ pub(crate) struct Value {
     pub(crate) owner: OwnerId,
     /// The holds of the owner under this key.
     pub(crate) holds: Vec<HoldId>,
-    /// When the claim was made, in milliseconds since 1970 by the clock of its process.
+    /// When the lock was requested, in milliseconds since 1970 by the clock of its process.
     pub(crate) since: u64,
     #[serde(flatten)]
     pub(crate) asker: Arc<Asker>,
@@ -183,9 +183,9 @@ pub(crate) struct Entry {
     pub(crate) lease: i64,
     pub(crate) created: i64,
     pub(crate) modified: i64,
-    /// The revision of the lock when this claim, which wants to share it, was last refused.
+    /// The revision of the lock when this shared lock request was last refused.
     pub(crate) refused: i64,
-    /// Whether its owner held the lock by other keys too when this one entered.
+    /// Whether its owner held the lock by other keys too when this one was granted.
     pub(crate) has_siblings: bool,
     /// How many keys the lock had once this one was created: by the server's count for a key that this process has
     /// put, and by the events for a key that a watch has reported.
@@ -207,7 +207,7 @@ impl Entry {
         }
     }
 
-    /// Whether this key contains the hold of a claim.
+    /// Whether this key contains the hold of a lock request.
     pub(crate) fn has(&self, claim: &Claim) -> bool {
         self.is_of(claim) && self.value.holds.contains(&claim.hold)
     }

@@ -1,4 +1,4 @@
-//! The options of a store.
+//! The builder of a store.
 
 use std::{fmt, time::Duration};
 

@@ -69,7 +69,7 @@ fn group(row: &PgRow, owner: OwnerId) -> Result<Group, sqlx::Error> {
 }
 
 fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, sqlx::Error> {
-    serde_json::from_str(text).map_err(|why| foreign_value(format!("a group: {why}")))
+    serde_json::from_str(text).map_err(|error| foreign_value(format!("a group: {error}")))
 }
 
 fn moment(micros: i64) -> Moment {
@@ -86,13 +86,13 @@ pub(crate) struct Write {
     pub(crate) was: Version,
     /// `None` for a free lock.
     pub(crate) group: Option<Group>,
-    /// The claims that leave the queue.
+    /// The lock requests that leave the queue.
     pub(crate) entered: Vec<HoldId>,
     /// The waiters to notify.
     pub(crate) notified: Vec<HoldId>,
 }
 
-/// Reads the answer: the result, and the waiters of this process that may enter.
+/// Parses the reply: the result, and the waiters of this process that can now acquire.
 pub(crate) fn written(row: &PgRow) -> Result<(Written, Vec<HoldId>), sqlx::Error> {
     let written = match row.try_get::<&str, _>("answer")? {
         "done" => Written::Done,
@@ -174,7 +174,7 @@ pub(crate) fn asker(
     let pid = pid.and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0);
     match Asker::new(label, host.unwrap_or_default(), pid) {
         Ok(asker) => Ok(Arc::new(asker)),
-        Err(why) => Err(foreign_value(format!("an asker: {why}"))),
+        Err(error) => Err(foreign_value(format!("an asker: {error}"))),
     }
 }
 

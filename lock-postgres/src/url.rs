@@ -1,4 +1,4 @@
-//! Reads URLs with several hosts, as libpq has them; sqlx reads each host.
+//! Parses libpq's URLs with several hosts, and passes each host to sqlx.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(crate) struct Target {
 pub(crate) struct Hosts {
     /// The options for each of them; at least one.
     pub(crate) each: Vec<PgConnectOptions>,
-    /// The time limit for connecting to one of them.
+    /// The timeout for connecting to one of them.
     pub(crate) connect_timeout: Option<Duration>,
     /// Whether a primary that is set to read-only is skipped, as with libpq's `read-write`.
     pub(crate) read_write: bool,
@@ -65,7 +65,7 @@ fn is_known(parameter: &str) -> bool {
     KNOWN.contains(&parameter) || LISTS.contains(&parameter) || parameter.starts_with("options[")
 }
 
-/// Reads a URL: `postgres://h1:p1,h2:p2/DATABASE` or `postgres:///DATABASE?host=h1,h2&port=p1,p2`.
+/// Parses a URL: `postgres://h1:p1,h2:p2/DATABASE` or `postgres:///DATABASE?host=h1,h2&port=p1,p2`.
 ///
 /// It may contain a password, so no error repeats it. Unknown parameters are removed, since sqlx would log
 /// their values.
@@ -188,9 +188,9 @@ fn with_ca(options: PgConnectOptions, ca: Option<&str>) -> PgConnectOptions {
     }
 }
 
-fn invalid(why: &str) -> Error {
+fn invalid(error: &str) -> Error {
     Error::InvalidConfig {
-        what: format!("the URL cannot be used: {why}"),
+        what: format!("the URL cannot be used: {error}"),
     }
 }
 
@@ -208,7 +208,7 @@ mod tests {
 
     fn hosts(url: &str) -> Vec<(String, u16)> {
         let hosts = parse(url)
-            .unwrap_or_else(|why| panic!("{url}: {why}"))
+            .unwrap_or_else(|error| panic!("{url}: {error}"))
             .hosts;
         let place =
             |options: &PgConnectOptions| (options.get_host().to_owned(), options.get_port());
@@ -291,7 +291,7 @@ mod tests {
         let url = "postgres://a,b/d?target_session_attrs=read-write&connect_timeout=2";
         assert_eq!(seconds(url), Some(Duration::from_secs(2)));
         assert_eq!(seconds("postgres://a,b/d?connect_timeout=0"), None);
-        // Version 0.1 has ignored both.
+        // Version 0.1 ignored both.
         for parameter in ["target_session_attrs=any", "connect_timeout=soon", "a=b"] {
             let ignored = parse(&format!("postgres://h/d?{parameter}"))
                 .unwrap()
@@ -324,9 +324,9 @@ mod tests {
             ("postgres://u:hunter2@h:x/d", "HOST:PORT"),
             ("mysql://u:hunter2@h/d", "postgres://"),
         ] {
-            let why = parse(url).map(drop).unwrap_err().to_string();
-            assert!(why.contains(expected), "{url}: {why}");
-            assert!(!why.contains("hunter2"), "{why}");
+            let error = parse(url).map(drop).unwrap_err().to_string();
+            assert!(error.contains(expected), "{url}: {error}");
+            assert!(!error.contains("hunter2"), "{error}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The URL and the options of a store.
+//! The builder of a store.
 
 use std::{
     fmt,
@@ -55,7 +55,7 @@ pub struct RedisLockBuilder {
     pub(crate) options: Options,
 }
 
-// Only the function for the credentials keeps this from being automatic. It is called, but never changed.
+// Not automatic only because of the credentials callback, which is called but never changed.
 impl UnwindSafe for RedisLockBuilder {}
 impl RefUnwindSafe for RedisLockBuilder {}
 
@@ -102,12 +102,12 @@ impl RedisLockBuilder {
             acks,
             max_ttl,
             ignored,
-        } = url::parse(url).map_err(|why| Error::InvalidConfig {
+        } = url::parse(url).map_err(|error| Error::InvalidConfig {
             // Not the URL: it may contain a password.
-            what: format!("the Redis URL cannot be used: {why}"),
+            what: format!("the Redis URL cannot be used: {error}"),
         })?;
         let tcp = TcpSettings::default().set_nodelay(true);
-        let client = Client::open(info.set_tcp_settings(tcp)).map_err(|why| unusable(&why))?;
+        let client = Client::open(info.set_tcp_settings(tcp)).map_err(|error| unusable(&error))?;
         let mut builder = Self::with_client(client);
         builder.sentinel = sentinel;
         builder.nodes = nodes;
@@ -208,7 +208,7 @@ impl RedisLockBuilder {
     /// let store = lock_redis::RedisLock::builder("redis://127.0.0.1/")?
     ///     .credentials(|| async {
     ///         let token = new_token().await;
-    ///         let token = token.map_err(|why| StoreError::transient(why.to_string()))?;
+    ///         let token = token.map_err(|error| StoreError::transient(error.to_string()))?;
     ///         Ok(("app".to_owned(), token))
     ///     })
     ///     .connect()
@@ -234,8 +234,8 @@ impl RedisLockBuilder {
     pub fn tls(mut self, certificates: redis::TlsCertificates) -> Result<Self> {
         let info = self.client.get_connection_info().clone();
         self.client =
-            Client::build_with_tls(info, certificates).map_err(|why| Error::InvalidConfig {
-                what: format!("the certificates cannot be used: {}", reason(&why)),
+            Client::build_with_tls(info, certificates).map_err(|error| Error::InvalidConfig {
+                what: format!("the certificates cannot be used: {}", reason(&error)),
             })?;
         Ok(self)
     }
@@ -326,7 +326,7 @@ impl RedisLockBuilder {
             Some(sentinel) => {
                 let master = self.client.get_connection_info();
                 let sentinels = Sentinels::new(sentinel, master, limit);
-                Some(sentinels.map_err(|why| unusable(&why))?)
+                Some(sentinels.map_err(|error| unusable(&error))?)
             }
             None => None,
         };
@@ -351,9 +351,9 @@ impl RedisLockBuilder {
     }
 }
 
-fn unusable(why: &redis::RedisError) -> Error {
+fn unusable(error: &redis::RedisError) -> Error {
     Error::InvalidConfig {
-        what: format!("the Redis server cannot be used: {}", reason(why)),
+        what: format!("the Redis server cannot be used: {}", reason(error)),
     }
 }
 
@@ -365,8 +365,8 @@ fn not_connected(source: StoreError) -> Error {
     }
 }
 
-fn reason(why: &redis::RedisError) -> String {
-    store_error(why).to_string()
+fn reason(error: &redis::RedisError) -> String {
+    store_error(error).to_string()
 }
 
 impl Options {
@@ -393,9 +393,12 @@ mod tests {
             "redis://:hunter2@h/x",
             "hunter2",
         ] {
-            let why = RedisLockBuilder::from_url(url).unwrap_err();
-            assert!(matches!(why, Error::InvalidConfig { .. }), "{why}");
-            assert!(!format!("{why} {why:?}").contains("hunter2"), "{why:?}");
+            let error = RedisLockBuilder::from_url(url).unwrap_err();
+            assert!(matches!(error, Error::InvalidConfig { .. }), "{error}");
+            assert!(
+                !format!("{error} {error:?}").contains("hunter2"),
+                "{error:?}"
+            );
         }
     }
 

@@ -1,4 +1,4 @@
-//! The keys of a lock and their values. docs/storage.md describes them for readers outside.
+//! The keys of a lock and their values. docs/storage.md describes them for external readers.
 
 use std::{fmt::Write as _, io::Write as _, sync::Arc, time::Duration};
 
@@ -157,7 +157,7 @@ pub(crate) fn read_asker(text: &str) -> Option<Arc<Asker>> {
 /// The value of the claim key.
 #[derive(Debug)]
 enum Claimed {
-    Nobody,
+    Free,
     Held {
         owner: OwnerId,
         holds: u32,
@@ -202,7 +202,7 @@ impl Waiting {
 impl Claimed {
     fn read(text: &str) -> Option<Self> {
         if text.is_empty() {
-            return Some(Self::Nobody);
+            return Some(Self::Free);
         }
         // An additional line is the reason of a release request.
         let (text, revocation) = match text.match_indices('\n').nth(6) {
@@ -246,7 +246,7 @@ impl Claimed {
 
 /// Reads `[claim, ms left, position, queued, now, notified]`, the busy reply of acquire/fast.lua.
 pub(crate) fn busy(parts: &[Value]) -> Option<Busy> {
-    let [claim, left, position, queued, now, _told] = parts else {
+    let [claim, left, position, queued, now, _notified] = parts else {
         return None;
     };
     Some(Busy {

@@ -1,4 +1,4 @@
-//! Reads URLs: of a server, of Sentinels, of a cluster, and of independent servers.
+//! Parses the URLs of a single server, Sentinel, Cluster and Redlock.
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
@@ -21,7 +21,7 @@ pub(crate) struct Target {
     pub(crate) is_redlock: bool,
     /// How many replicas must acknowledge a lock.
     pub(crate) acks: u32,
-    /// The longest lease on independent servers.
+    /// The maximum TTL on independent servers.
     pub(crate) max_ttl: Option<Duration>,
     /// Parameters that have no effect.
     pub(crate) ignored: Vec<String>,
@@ -45,7 +45,7 @@ impl Target {
 /// A master with Sentinels.
 #[derive(Clone, Default)]
 pub(crate) struct SentinelConfig {
-    /// The name that the Sentinels have for it.
+    /// Its name in the Sentinels' configuration.
     pub(crate) name: String,
     pub(crate) sentinels: Vec<ConnectionAddr>,
     /// User and password for the Sentinels; the master has its own.
@@ -65,7 +65,7 @@ impl fmt::Debug for SentinelConfig {
 
 const SENTINEL_PORT: u16 = 26379;
 
-/// Reads a URL.
+/// Parses a URL.
 ///
 /// Two forms are in use: `redis-sentinel://[user:password@]h1:p1,h2:p2/DATABASE?sentinelMasterId=NAME`
 /// is that of Lettuce, `redis+sentinel://[user:password@]h1:p1,h2:p2/NAME/DATABASE` that of clients in
@@ -75,7 +75,7 @@ const SENTINEL_PORT: u16 = 26379;
 ///
 /// # Errors
 ///
-/// What is wrong, without the URL: it may contain a password.
+/// Describes the mistake without repeating the URL, which may contain a password.
 pub(crate) fn parse(url: &str) -> Result<Target, String> {
     let Some(parts) = Parts::split(url) else {
         return single(url, false);
@@ -262,7 +262,7 @@ fn seconds(max_ttl: &str) -> Result<Duration, String> {
 
 fn info(url: &str) -> Result<ConnectionInfo, String> {
     url.into_connection_info()
-        .map_err(|why| store_error(&why).to_string())
+        .map_err(|error| store_error(&error).to_string())
 }
 
 #[cfg(test)]
@@ -396,9 +396,9 @@ mod tests {
             ("redlock://:hunter2@a,b", "at least 3"),
             ("redlock://:hunter2@a,b,a:6379", "each of them once"),
         ] {
-            let why = parse(url).map(drop).unwrap_err();
-            assert!(why.contains(expected), "{url}: {why}");
-            assert!(!why.contains("hunter2"), "{why}");
+            let error = parse(url).map(drop).unwrap_err();
+            assert!(error.contains(expected), "{url}: {error}");
+            assert!(!error.contains("hunter2"), "{error}");
         }
     }
 }

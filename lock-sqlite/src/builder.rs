@@ -27,7 +27,7 @@ use crate::{SqliteLock, handle, settings};
 pub struct SqliteLockBuilder {
     pub(crate) path: PathBuf,
     pub(crate) settings: Settings,
-    create_folder: bool,
+    create_directory: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +56,7 @@ impl SqliteLockBuilder {
         Self {
             path: path.into(),
             settings: Settings::default(),
-            create_folder: false,
+            create_directory: false,
         }
     }
 
@@ -69,12 +69,14 @@ impl SqliteLockBuilder {
     ///
     /// Returns a permanent [`StoreError`] if the user has no home directory.
     pub fn in_state_folder() -> Result<Self, StoreError> {
-        let folders = etcetera::choose_base_strategy().map_err(|why| {
-            StoreError::permanent("there is no home directory to keep locks in").with_source(why)
+        let directories = etcetera::choose_base_strategy().map_err(|error| {
+            StoreError::permanent("there is no home directory to keep locks in").with_source(error)
         })?;
-        let state = folders.state_dir().unwrap_or_else(|| folders.data_dir());
+        let state = directories
+            .state_dir()
+            .unwrap_or_else(|| directories.data_dir());
         Ok(Self {
-            create_folder: true,
+            create_directory: true,
             ..Self::new(state.join("distlock").join("locks.db"))
         })
     }
@@ -93,7 +95,7 @@ impl SqliteLockBuilder {
         let shown = url.split(['?', '#']).next().filter(|_| !url.contains('@'));
         let shown = shown.unwrap_or("sqlite:…");
         let wrong = |what: String| StoreError::permanent(format!("store URL {shown:?}: {what}"));
-        let parsed = Url::parse(url).map_err(|why| wrong(why.to_string()))?;
+        let parsed = Url::parse(url).map_err(|error| wrong(error.to_string()))?;
         if parsed.scheme() != "sqlite" {
             return Err(wrong("it must begin with `sqlite:`".into()));
         }
@@ -187,15 +189,15 @@ impl SqliteLockBuilder {
 
     async fn open_here(self) -> Result<SqliteLock, StoreError> {
         self.check()?;
-        let path = std::path::absolute(&self.path).map_err(|why| {
+        let path = std::path::absolute(&self.path).map_err(|error| {
             let path = self.path.display();
             StoreError::permanent(format!("lock file {path}: the path cannot be used"))
-                .with_source(why)
+                .with_source(error)
         })?;
-        if self.create_folder
-            && let Some(folder) = path.parent()
+        if self.create_directory
+            && let Some(directory) = path.parent()
         {
-            create_private(folder)?;
+            create_private(directory)?;
         }
         handle::open(path, self.settings).await
     }
@@ -216,13 +218,16 @@ impl SqliteLockBuilder {
     }
 }
 
-fn create_private(folder: &Path) -> Result<(), StoreError> {
+fn create_private(directory: &Path) -> Result<(), StoreError> {
     let mut builder = std::fs::DirBuilder::new();
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.recursive(true).create(folder).map_err(|why| {
-        StoreError::permanent(format!("cannot create the directory {}", folder.display()))
-            .with_source(why)
+    builder.recursive(true).create(directory).map_err(|error| {
+        StoreError::permanent(format!(
+            "cannot create the directory {}",
+            directory.display()
+        ))
+        .with_source(error)
     })
 }
 
@@ -231,7 +236,7 @@ mod tests {
     use super::*;
 
     fn path(url: &str) -> Result<PathBuf, String> {
-        let builder = SqliteLockBuilder::from_url(url).map_err(|why| why.to_string())?;
+        let builder = SqliteLockBuilder::from_url(url).map_err(|error| error.to_string())?;
         Ok(builder.path)
     }
 

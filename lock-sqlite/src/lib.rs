@@ -14,8 +14,8 @@
 //! use lock_sqlite::SqliteLock;
 //!
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-//! # let folder = tempfile::tempdir()?;
-//! # let path = folder.path().join("locks.db");
+//! # let directory = tempfile::tempdir()?;
+//! # let path = directory.path().join("locks.db");
 //! let store = SqliteLock::open(&path).await?;
 //! let claim = Claim {
 //!     key: "orders/42".parse()?,

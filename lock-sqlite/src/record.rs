@@ -1,4 +1,4 @@
-//! Reads the rows of an answer.
+//! Parses result rows.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,12 +8,16 @@ use sqlx::{Decode, Row as _, Sqlite, Type, sqlite::SqliteRow};
 /// A column whose value this crate did not write.
 pub(crate) struct Foreign(pub(crate) String);
 
-/// Why a claim has to wait; `None` if it need not.
-pub(crate) fn busy(row: &SqliteRow, asks: OwnerId, hold: &str) -> Result<Option<Busy>, Foreign> {
+/// Reads the reason for a refusal; `None` if the lock request need not wait.
+pub(crate) fn busy(
+    row: &SqliteRow,
+    requester: OwnerId,
+    hold: &str,
+) -> Result<Option<Busy>, Foreign> {
     let holder = holder(row)?;
     let first: Option<String> = get(row, "first_hold")?;
     let held_or_reserved = match &holder {
-        Some(holder) => holder.owner != asks,
+        Some(holder) => holder.owner != requester,
         None => first.as_deref().is_some_and(|first| first != hold),
     };
     if !held_or_reserved {
@@ -65,7 +69,7 @@ where
     T: Decode<'r, Sqlite> + Type<Sqlite>,
 {
     row.try_get(column)
-        .map_err(|why| Foreign(format!("column {column} ({why})")))
+        .map_err(|error| Foreign(format!("column {column} ({error})")))
 }
 
 fn holder(row: &SqliteRow) -> Result<Option<Holder>, Foreign> {
@@ -121,7 +125,9 @@ pub(crate) fn asker(
     pid: &str,
 ) -> Result<Arc<Asker>, Foreign> {
     let asker = Asker::new(get(row, label)?, get(row, host)?, get(row, pid)?);
-    asker.map(Arc::new).map_err(|why| Foreign(why.to_string()))
+    asker
+        .map(Arc::new)
+        .map_err(|error| Foreign(error.to_string()))
 }
 
 fn until(row: &SqliteRow, column: &str) -> Result<Duration, Foreign> {

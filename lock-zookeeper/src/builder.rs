@@ -151,7 +151,7 @@ impl ZooKeeperLockBuilder {
     /// validates the certificates before it sends anything.
     #[cfg(feature = "tls")]
     pub fn ca_certificate(mut self, pem: impl Into<String>) -> Result<Self> {
-        self.secure()?.authorities = Some(pem.into());
+        self.secure()?.ca = Some(pem.into());
         Ok(self)
     }
 
@@ -205,8 +205,8 @@ impl ZooKeeperLockBuilder {
         self.check()?;
         #[cfg(feature = "tls")]
         if let Some(certificates) = &self.certificates {
-            let read = certificates.read().map_err(|why| Error::InvalidConfig {
-                what: format!("the certificates cannot be used: {why}"),
+            let read = certificates.read().map_err(|error| Error::InvalidConfig {
+                what: format!("the certificates cannot be used: {error}"),
             });
             self.tls = Some(read?);
         }
@@ -270,18 +270,21 @@ mod tests {
     #[tokio::test]
     async fn certificates_are_read_before_anything_is_sent() {
         let builder = |url| ZooKeeperLockBuilder::from_url(url).unwrap();
-        let why = builder("zk://a").ca_certificate("x").unwrap_err();
-        assert!(why.to_string().contains("zks://"), "{why}");
-        let why = ZooKeeperLockBuilder::from_url("zks://a..b").unwrap_err();
-        assert!(why.to_string().contains("certificate"), "{why}");
+        let error = builder("zk://a").ca_certificate("x").unwrap_err();
+        assert!(error.to_string().contains("zks://"), "{error}");
+        let error = ZooKeeperLockBuilder::from_url("zks://a..b").unwrap_err();
+        assert!(error.to_string().contains("certificate"), "{error}");
         // No process listens there.
         let secure = builder("zks://127.0.0.1:1");
         let with_key = secure.clone().identity("hunter2", "hunter2").unwrap();
         assert!(!format!("{with_key:?}").contains("hunter2"));
         for wrong in [with_key, secure.ca_certificate("hunter2").unwrap()] {
-            let why = wrong.connect().await.unwrap_err();
-            assert!(matches!(why, Error::InvalidConfig { .. }), "{why}");
-            assert!(!format!("{why} {why:?}").contains("hunter2"), "{why:?}");
+            let error = wrong.connect().await.unwrap_err();
+            assert!(matches!(error, Error::InvalidConfig { .. }), "{error}");
+            assert!(
+                !format!("{error} {error:?}").contains("hunter2"),
+                "{error:?}"
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The names and the data of nodes, as docs/storage.md describes them.
 //!
-//! A lock is the container node `ROOT/NAME`. Each claim on it is an ephemeral sequential node below,
+//! A lock is the container node `ROOT/NAME`. Each lock request is an ephemeral sequential node below,
 //! `OWNER-HOLD-SEQUENCE`, or `OWNER-HOLD-PERMITS.LIMIT_SEQUENCE` if it shares the lock, so that the names alone
 //! tell the order.
 
@@ -29,7 +29,7 @@ pub(crate) fn lock_of(name: &str) -> Option<LockKey> {
     LockKey::new(name).ok()
 }
 
-/// The path of a claim's node, without its mode and its number.
+/// The path of a lock request's node, without its mode and its number.
 pub(crate) fn claim_path(lock: &str, claim: &Claim) -> String {
     node_id(lock, claim.owner, claim.hold)
 }
@@ -39,7 +39,7 @@ pub(crate) fn node_id(lock: &str, owner: OwnerId, hold: HoldId) -> String {
     format!("{lock}/{owner}-{hold}-")
 }
 
-/// The path of the node that a claim creates, without its number.
+/// The path of the node that a lock request creates, without its number.
 pub(crate) fn node_path(claim_path: &str, mode: Mode) -> String {
     match permits(mode) {
         Some((permits, limit)) => format!("{claim_path}{permits}.{limit}_"),
@@ -50,7 +50,7 @@ pub(crate) fn node_path(claim_path: &str, mode: Mode) -> String {
 /// The name of the node with a lock's limit, without the limit.
 pub(crate) const LIMIT: &str = "limit-";
 
-/// The node of a claim, by its name.
+/// The node of a lock request, by its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Node {
     pub(crate) name: String,
@@ -96,7 +96,7 @@ impl Node {
     }
 }
 
-/// The data of a claim's node, as JSON.
+/// The data of a lock request's node, as JSON.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Data {
     /// The length of its lease in milliseconds.
@@ -111,12 +111,12 @@ pub(crate) struct Data {
     pub(crate) waited: Option<u64>,
 }
 
-/// The data of a lock's node, as JSON; empty while one claim at a time has it.
+/// The data of a lock's node, as JSON; empty while it has a single hold.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Entries {
-    /// The token of the grant that was entered again.
+    /// The token of the grant that has several holds.
     pub(crate) token: i64,
-    /// The names of the nodes that have entered with it. The lock is theirs while one of them is there.
+    /// The names of the nodes that share that grant. It lasts while one of them exists.
     pub(crate) nodes: Vec<String>,
     /// The owner that was granted the token.
     #[serde(default)]

@@ -1,4 +1,4 @@
-//! Reading a file of settings.
+//! Reads a settings file.
 
 use std::{
     collections::HashMap,
@@ -38,11 +38,11 @@ pub(super) fn read(path: &Path, required: bool) -> Result<Option<Map<String, Val
             )));
         }
     };
-    let unreadable = |why: &str| invalid(format!("{} cannot be read: {why}", path.display()));
+    let unreadable = |error: &str| invalid(format!("{} cannot be read: {error}", path.display()));
     let bytes = match read_limited(path) {
         Ok(bytes) => bytes,
-        Err(why) if why.kind() == ErrorKind::NotFound && !required => return Ok(None),
-        Err(why) => return Err(unreadable(&why.to_string())),
+        Err(error) if error.kind() == ErrorKind::NotFound && !required => return Ok(None),
+        Err(error) => return Err(unreadable(&error.to_string())),
     };
     let text = decode(&bytes).map_err(unreadable)?;
     if format == FileFormat::Yaml {
@@ -52,17 +52,17 @@ pub(super) fn read(path: &Path, required: bool) -> Result<Option<Map<String, Val
         .add_source(File::from_str(text, format))
         .build()
         .and_then(|config| config.cache.into_table())
-        .map_err(|why| unreadable(&without_excerpt(&why.to_string())))?;
-    let twice = match format {
+        .map_err(|error| unreadable(&without_excerpt(&error.to_string())))?;
+    let duplicate = match format {
         FileFormat::Json => Names::of(text).repeated(),
         // The parsers of the other formats check this.
         _ => None,
     };
-    match twice {
+    match duplicate {
         Some(name) => Err(InvalidSetting::new(&name, "it is set twice")),
-        None => check_texts(&values, text),
+        None => check_strings(&values, text),
     }
-    .map_err(|why| invalid(format!("{why} (in {})", path.display())))?;
+    .map_err(|error| invalid(format!("{error} (in {})", path.display())))?;
     Ok(Some(values))
 }
 
@@ -76,7 +76,7 @@ fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Refuses YAML that would exhaust the stack or memory: the loader recurses, and copies what an alias names.
+/// Rejects YAML that would exhaust the stack or memory: the loader recurses, and copies what an alias names.
 /// Syntax errors are left to it.
 fn check_yaml(text: &str) -> Result<(), &'static str> {
     let mut parser = Parser::new_from_str(text);
@@ -138,8 +138,8 @@ impl Names {
 
     fn repeated(mut self) -> Option<String> {
         self.0.sort();
-        let twice = self.0.windows(2).find(|pair| pair[0] == pair[1])?;
-        Some(twice[0].clone())
+        let duplicate = self.0.windows(2).find(|pair| pair[0] == pair[1])?;
+        Some(duplicate[0].clone())
     }
 }
 
@@ -168,11 +168,11 @@ impl<'de> Visitor<'de> for Names {
     }
 }
 
-/// Refuses texts that the parser has read as a number or a flag, and so changed: `007` is 7. With such a prefix,
+/// Rejects strings that the parser has changed by reading them as a number or a boolean: `007` is 7. With such a prefix,
 /// a program would use other locks than with another format.
-fn check_texts(values: &Map<String, Value>, file: &str) -> Result<(), InvalidSetting> {
-    let texts = KEYS.iter().filter(|key| key.range.is_string());
-    for key in texts {
+fn check_strings(values: &Map<String, Value>, file: &str) -> Result<(), InvalidSetting> {
+    let strings = KEYS.iter().filter(|key| key.range.is_string());
+    for key in strings {
         let (value, name) = match key.name.split_once('.') {
             Some((section, name)) => match values.get(section).map(|section| &section.kind) {
                 Some(ValueKind::Table(section)) => (section.get(name), name),
@@ -217,7 +217,7 @@ fn is_written(file: &str, name: &str, value: &str) -> bool {
     })
 }
 
-/// Removes the wrong line from a parser's message, since it may contain a password.
+/// Removes the quoted line from a parser's message, since it may contain a password.
 fn without_excerpt(message: &str) -> String {
     let lines = message.lines();
     let plain = lines.filter(|line| !line.contains('|') && !line.trim().is_empty());

@@ -1,4 +1,4 @@
-//! Reads settings from files and variables. Errors name the source of a wrong one.
+//! Reads settings from files and variables. Errors name the source of an invalid one.
 
 use std::{
     collections::BTreeMap,
@@ -78,8 +78,8 @@ impl LockConfigLoader {
         self
     }
 
-    /// The variables that begin with `prefix` and an underscore. Then comes the key in capitals, with two
-    /// underscores for its dot. Empty variables do not count.
+    /// The variables that begin with `prefix` and an underscore. Then comes the key in uppercase, with two
+    /// underscores for its dot. Empty variables are ignored.
     pub fn environment(self, prefix: impl Into<String>) -> Self {
         self.variables(prefix, env::vars_os())
     }
@@ -146,8 +146,8 @@ pub(super) fn merge(
 ) -> Result<(LockConfig, Origins, Map<String, Value>)> {
     let mut merged = Config::builder();
     let mut origins = BTreeMap::new();
-    let places = sources.iter().map(|(source, _)| source.origin("url"));
-    let places = places.collect::<Vec<_>>().join(" or ");
+    let url_origins = sources.iter().map(|(source, _)| source.origin("url"));
+    let url_origins = url_origins.collect::<Vec<_>>().join(" or ");
     for (source, values) in sources {
         for key in source.keys(&values)? {
             let origin = source.origin(&key);
@@ -155,15 +155,18 @@ pub(super) fn merge(
         }
         merged = merged.add_source(Tree(values));
     }
-    let merged = merged.build().map_err(|why| refused(&why, &origins))?;
+    let merged = merged
+        .build()
+        .map_err(|error| convert_error(&error, &origins))?;
     let values = merged.cache.clone().into_table().unwrap_or_default();
     let settings: LockConfig = merged
         .try_deserialize()
-        .map_err(|why| refused(&why, &origins))?;
-    if settings.url.expose().is_empty() && !places.is_empty() {
-        origins.entry("url".to_owned()).or_insert(places);
+        .map_err(|error| convert_error(&error, &origins))?;
+    if settings.url.expose().is_empty() && !url_origins.is_empty() {
+        origins.entry("url".to_owned()).or_insert(url_origins);
     }
-    check::check(&settings).map_err(|why| with_origin(&why.key, &why.to_string(), &origins))?;
+    check::check(&settings)
+        .map_err(|error| with_origin(&error.key, &error.to_string(), &origins))?;
     Ok((settings, origins, values))
 }
 
@@ -179,7 +182,7 @@ impl fmt::Debug for LockConfigLoader {
     }
 }
 
-/// Removes white space around numbers, flags, durations and words, which variables often have. In other texts
+/// Removes whitespace around numbers, flags, durations and words, which variables often have. In other texts
 /// it may be intended.
 fn trim(values: &mut Map<String, Value>, section: &str) {
     for (name, value) in values {
@@ -206,7 +209,7 @@ impl Source {
                 let values = set.and_then(|set| set.build()?.cache.into_table());
                 values
                     .map(Some)
-                    .map_err(|why| invalid(format!("`{key}`: {why}")))
+                    .map_err(|error| invalid(format!("`{key}`: {error}")))
             }
             Self::File { path, required } => file::read(path, *required),
             Self::Variables { prefix, variables } => read_variables(prefix, variables).map(Some),
@@ -236,7 +239,7 @@ impl Source {
             let what = if store.is_some_and(|store| store.defaults().is_none()) {
                 format!("the store is not compiled in; enable the feature `{section}`")
             } else if !is_section && keys::find(name).is_none() {
-                format!("there is no such setting{}", similar(name))
+                format!("there is no such setting{}", suggestion(name))
             } else {
                 continue;
             };
@@ -285,10 +288,10 @@ fn read_variables(prefix: &str, all: &[(OsString, OsString)]) -> Result<Map<Stri
         .add_source(source)
         .build()
         .and_then(|config| config.cache.into_table())
-        .map_err(|why| invalid(format!("the variables {prefix}_… cannot be used: {why}")))
+        .map_err(|error| invalid(format!("the variables {prefix}_… cannot be used: {error}")))
 }
 
-/// Whether Kubernetes has set a variable. It does so in each container for every Service, and the Service may
+/// Whether Kubernetes has set a variable. It does so in each container forevery Service, and the Service may
 /// have the same name as our prefix: `NAME_SERVICE_HOST`, `NAME_PORT=tcp://…`, `NAME_PORT_7070_TCP_ADDR` and
 /// others (kubernetes.io, "Accessing the Service").
 fn is_from_kubernetes(key: &str, value: &OsStr) -> bool {
@@ -327,7 +330,7 @@ impl config::Source for Tree {
 }
 
 /// Suggests a similar key.
-fn similar(name: &str) -> String {
+fn suggestion(name: &str) -> String {
     let name = name.to_lowercase().replace('-', "_");
     let last_of = |name: &'_ str| name.rsplit('.').next().unwrap_or_default().to_owned();
     let last = last_of(&name);
@@ -345,8 +348,8 @@ fn similar(name: &str) -> String {
 }
 
 /// Converts an error of the library, such as one about a value of the wrong type.
-fn refused(why: &ConfigError, origins: &Origins) -> Error {
-    let (key, what) = match why {
+fn convert_error(error: &ConfigError, origins: &Origins) -> Error {
+    let (key, what) = match error {
         ConfigError::At { error, key, .. } => (key.clone(), error.to_string()),
         ConfigError::Type {
             unexpected,
@@ -354,12 +357,12 @@ fn refused(why: &ConfigError, origins: &Origins) -> Error {
             key,
             ..
         } => {
-            let wanted = key.as_deref().and_then(keys::find).map(keys::expected);
-            let (is, wanted) = (
-                in_short(&unexpected.to_string()),
-                wanted.unwrap_or_else(|| (*expected).to_owned()),
+            let description = key.as_deref().and_then(keys::find).map(keys::expected);
+            let (is, description) = (
+                without_type_name(&unexpected.to_string()),
+                description.unwrap_or_else(|| (*expected).to_owned()),
             );
-            (key.clone(), format!("it is {is}; it must be {wanted}"))
+            (key.clone(), format!("it is {is}; it must be {description}"))
         }
         other => (None, other.to_string()),
     };
@@ -370,7 +373,7 @@ fn refused(why: &ConfigError, origins: &Origins) -> Error {
 }
 
 /// Removes the parser's name for the type of a value: "64-bit integer `7`" becomes `7`.
-fn in_short(value: &str) -> String {
+fn without_type_name(value: &str) -> String {
     match value {
         "unit value" => "null".to_owned(),
         "sequence" => "a list".to_owned(),

@@ -115,27 +115,27 @@ fn the_defaults_are_the_defaults() {
     }
 }
 
-/// A value out of its range is refused, with the range in the error; the ends of the range are valid.
+/// A value out of its range is rejected, with the range in the error; the limits of the range are valid.
 #[test]
 fn every_range_is_checked() {
     for key in KEYS.iter() {
-        let (good, bad): (Vec<Value>, Vec<Value>) = match key.range {
+        let (valid, invalid): (Vec<Value>, Vec<Value>) = match key.range {
             Range::Time(min, max, words) => {
                 let text = |time| json!(format_limit(time));
-                let mut bad = vec![json!("soon"), text(max * 2)];
+                let mut invalid = vec![json!("soon"), text(max * 2)];
                 if let Some(half) = Some(min / 2).filter(|_| !min.is_zero()) {
-                    bad.push(text(half));
+                    invalid.push(text(half));
                 }
                 let words = words.iter().map(|word| json!(word));
                 (
                     [text(min), text(max)].into_iter().chain(words).collect(),
-                    bad,
+                    invalid,
                 )
             }
             Range::Count(min, max) => {
-                let mut bad = vec![json!(max + 1), json!("many")];
-                bad.extend(min.checked_sub(1).map(|less| json!(less)));
-                (vec![json!(min), json!(max)], bad)
+                let mut invalid = vec![json!(max + 1), json!("many")];
+                invalid.extend(min.checked_sub(1).map(|less| json!(less)));
+                (vec![json!(min), json!(max)], invalid)
             }
             Range::Words(words) => (
                 words.iter().map(|word| parsed(word)).collect(),
@@ -143,7 +143,7 @@ fn every_range_is_checked() {
             ),
             Range::Name(_) | Range::Text(_) | Range::Url => continue,
         };
-        for value in good {
+        for value in valid {
             let config = with(key, value.clone()).unwrap();
             let checked = super::check::check(&with_long_ttl(config, key));
             assert!(
@@ -153,12 +153,12 @@ fn every_range_is_checked() {
                 checked.unwrap_err()
             );
         }
-        for value in bad {
-            let refused = match with(key, value.clone()) {
+        for value in invalid {
+            let checked = match with(key, value.clone()) {
                 Err(_) => continue, // by its type; the loader's test checks that error
                 Ok(config) => super::check::check(&with_long_ttl(config, key)),
             };
-            let error = refused.expect_err(&format!("{} {value}", key.name));
+            let error = checked.expect_err(&format!("{} {value}", key.name));
             assert_eq!(error.key, key.name, "{error}");
             assert!(error.to_string().contains("between"), "{error}");
         }
@@ -186,7 +186,7 @@ fn url_for(key: &Key) -> String {
         .unwrap()
 }
 
-/// Text as one would write it in JSON.
+/// Converts a value to its JSON type.
 fn parsed(text: &str) -> Value {
     match text {
         "true" | "false" => json!(text == "true"),

@@ -1,4 +1,4 @@
-//! The settings that decide which locks are used, for tools next to an application.
+//! The settings that select the locks, for tools next to an application.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{Result, store_of, stores::Store};
 
-/// The settings that decide which locks are used; from [`LockConfigLoader::load_store`].
+/// The settings that select the locks; from [`LockConfigLoader::load_store`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct StoreSettings {
@@ -50,7 +50,7 @@ impl LockConfigLoader {
     ///
     /// # Errors
     ///
-    /// Those of [`load`](Self::load), for these settings.
+    /// Same as [`load`](Self::load), for these settings.
     pub fn load_store(self) -> Result<StoreSettings> {
         let mut sources = self.read()?;
         let url = sources
@@ -64,7 +64,7 @@ impl LockConfigLoader {
         }
         let (config, origins, values) = merge(sources)?;
         passed_over.extend(ambiguous_prefix(&config));
-        let values = flat(&values);
+        let values = flatten(&values);
         let used = KEYS
             .iter()
             .filter(|key| use_of(&key.name, &url) == Use::Yes);
@@ -108,10 +108,10 @@ fn keys_in_url(config: &LockConfig) -> Vec<Key> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Use {
     Yes,
-    /// It concerns holding and waiting.
+    /// It affects only holding and waiting.
     No,
     /// It is for another store.
-    Unfit,
+    OtherStore,
 }
 
 /// How a tool uses a key or a section.
@@ -130,7 +130,7 @@ fn use_of(name: &str, url: &StoreUrl) -> Use {
         }
         _ => return Use::No,
     };
-    if fits { Use::Yes } else { Use::Unfit }
+    if fits { Use::Yes } else { Use::OtherStore }
 }
 
 /// Removes settings that are not used. An unknown key in a file stays, and is an error.
@@ -141,22 +141,22 @@ fn retain(
     passed_over: &mut Vec<String>,
 ) {
     let is_known = |name: &str| keys::find(name).is_some();
-    let mut pass = |name: &str, why: &str| {
+    let mut warn = |name: &str, reason: &str| {
         passed_over.push(format!(
-            "`{name}` has no effect: {why} ({})",
+            "`{name}` has no effect: {reason} ({})",
             source.origin(name)
         ));
     };
-    let (unfit, unknown) = ("it does not fit the store", "there is no such setting");
+    let (other_store, unknown) = ("it does not fit the store", "there is no such setting");
     values.retain(|name, value| match (&mut value.kind, use_of(name, url)) {
-        (ValueKind::Table(section), Use::Unfit) => {
+        (ValueKind::Table(section), Use::OtherStore) => {
             for key in section.keys() {
-                pass(&format!("{name}.{key}"), unfit);
+                warn(&format!("{name}.{key}"), other_store);
             }
             false
         }
-        (_, Use::Unfit) => {
-            pass(name, unfit);
+        (_, Use::OtherStore) => {
+            warn(name, other_store);
             false
         }
         (ValueKind::Table(section), Use::Yes) if source.is_variables() => {
@@ -164,24 +164,24 @@ fn retain(
                 let name = format!("{name}.{key}");
                 let is_known = is_known(&name);
                 if !is_known {
-                    pass(&name, unknown);
+                    warn(&name, unknown);
                 }
                 is_known
             });
             !section.is_empty()
         }
-        // Other programs may ignore this variable, so a wrong value is no error here.
+        // Other programs may ignore this variable, so a wrong value is not an error here.
         (_, Use::Yes) if name == "ttl" && source.is_variables() => {
             let is_valid = is_valid_duration(name, &value.to_string());
             if !is_valid {
-                pass(name, "it is not a duration such as 30s, or out of range");
+                warn(name, "it is not a duration such as 30s, or out of range");
             }
             is_valid
         }
         (_, Use::Yes) => true,
         (_, Use::No) if is_known(name) => false,
         (_, Use::No) if source.is_variables() => {
-            pass(name, unknown);
+            warn(name, unknown);
             false
         }
         (_, Use::No) => true,
@@ -189,21 +189,21 @@ fn retain(
 }
 
 /// The values by their full keys.
-fn flat(values: &Map<String, Value>) -> BTreeMap<String, String> {
-    let mut flat = BTreeMap::new();
+fn flatten(values: &Map<String, Value>) -> BTreeMap<String, String> {
+    let mut flatten = BTreeMap::new();
     for (name, value) in values {
         match &value.kind {
             ValueKind::Table(section) => {
                 let section = section
                     .iter()
                     .filter(|(_, value)| value.kind != ValueKind::Nil);
-                flat.extend(
+                flatten.extend(
                     section.map(|(key, value)| (format!("{name}.{key}"), value.to_string())),
                 );
             }
             ValueKind::Nil => {}
-            _ => drop(flat.insert(name.clone(), value.to_string())),
+            _ => drop(flatten.insert(name.clone(), value.to_string())),
         }
     }
-    flat
+    flatten
 }

@@ -72,8 +72,8 @@ pub(crate) fn read(url: &str) -> Result<(Option<User>, Vec<String>)> {
     Ok((user, addresses.collect()))
 }
 
-fn failed(why: etcd_client::Error) -> Error {
-    Error::failed("etcd", why)
+fn failed(error: etcd_client::Error) -> Error {
+    Error::failed("etcd", error)
 }
 
 struct Open {
@@ -94,7 +94,7 @@ impl Locks for Open {
         let put = TxnOp::put(key.as_str(), "x".repeat(150), Some(on_lease));
         let txn = Txn::new().when([absent]).and_then([put]);
         if !client.txn(txn).await.map_err(failed)?.succeeded() {
-            return Err(Error::failed("the floor", "its key is taken"));
+            return Err(Error::failed("the baseline", "its key is taken"));
         }
         Ok(Box::new(Guard { client, key }))
     }
@@ -103,8 +103,8 @@ impl Locks for Open {
     async fn renew(&self, _: &str) -> Option<Result<()>> {
         let mut keeping = self.keeping.lock().await;
         let (keeper, stream) = &mut *keeping;
-        if let Err(why) = keeper.keep_alive().await {
-            return Some(Err(failed(why)));
+        if let Err(error) = keeper.keep_alive().await {
+            return Some(Err(failed(error)));
         }
         Some(stream.message().await.map(drop).map_err(failed))
     }
@@ -139,7 +139,7 @@ mod tests {
         let (user, hosts) = read("etcd://me:secret@one:1,two/?x=1").expect("a URL");
         assert_eq!(user, Some(("me".to_owned(), "secret".to_owned())));
         assert_eq!(hosts, ["one:1", "two:2379"]);
-        let why = read("etcds://me:secret@one").expect_err("TLS");
-        assert!(!why.to_string().contains("secret"), "{why}");
+        let error = read("etcds://me:secret@one").expect_err("TLS");
+        assert!(!error.to_string().contains("secret"), "{error}");
     }
 }

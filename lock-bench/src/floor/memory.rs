@@ -19,7 +19,7 @@ impl Contender for Floor {
 
     fn features(&self) -> Features {
         Features {
-            order: "first come, first served",
+            order: "FIFO",
             connections: "none",
             waiting: "notified",
             ..NOTHING

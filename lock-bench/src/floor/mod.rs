@@ -1,4 +1,4 @@
-//! The bare store: only the requests that a lock needs, with the same client library.
+//! The baseline, named `floor` in the records: only the requests that a lock needs, with the same client library.
 
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
@@ -12,7 +12,7 @@ mod sqlite;
 
 use crate::{Contender, Features, Kind};
 
-/// The floor for a kind of store, if its client is compiled in.
+/// The baseline for a kind of store, if its client is compiled in.
 pub(crate) fn of(kind: Kind) -> Option<Box<dyn Contender>> {
     match kind {
         Kind::Memory => Some(Box::new(memory::Floor)),

@@ -62,8 +62,8 @@ impl Contender for Floor {
     }
 }
 
-fn failed(why: sqlx::Error) -> Error {
-    Error::failed("postgres", why)
+fn failed(error: sqlx::Error) -> Error {
+    Error::failed("postgres", error)
 }
 
 struct Open(Arc<Shared>);
@@ -89,7 +89,7 @@ impl Locks for Open {
             .await
             .map_err(failed)?;
         if inserted.rows_affected() != 1 {
-            return Err(Error::failed("the floor", "its key is taken"));
+            return Err(Error::failed("the baseline", "its key is taken"));
         }
         Ok(Box::new(Guard {
             shared: self.0.clone(),

@@ -51,8 +51,8 @@ pub(crate) async fn connect(url: &str) -> Result<MultiplexedConnection> {
         .map_err(failed)
 }
 
-fn failed(why: redis::RedisError) -> Error {
-    Error::failed("redis", why)
+fn failed(error: redis::RedisError) -> Error {
+    Error::failed("redis", error)
 }
 
 struct Open {
@@ -70,7 +70,7 @@ impl Locks for Open {
         let mut set = redis::cmd("SET");
         set.arg(&key).arg(&owner).arg("NX").arg("PX").arg(self.ttl);
         let taken: Option<String> = set.query_async(&mut connection).await.map_err(failed)?;
-        taken.ok_or_else(|| Error::failed("the floor", "its key is taken"))?;
+        taken.ok_or_else(|| Error::failed("the baseline", "its key is taken"))?;
         Ok(Box::new(Guard {
             connection,
             delete: self.delete.clone(),

@@ -33,12 +33,12 @@ impl Contender for Floor {
 
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
         // Another file on the same disk.
-        let folder = tempfile::Builder::new()
+        let directory = tempfile::Builder::new()
             .prefix(".distlock-floor-")
-            .tempdir_in(folder(&target.url)?)
-            .map_err(|why| Error::failed("the floor's folder", why))?;
+            .tempdir_in(directory(&target.url)?)
+            .map_err(|error| Error::failed("the baseline's directory", error))?;
         let options = SqliteConnectOptions::new()
-            .filename(folder.path().join("floor.db"))
+            .filename(directory.path().join("floor.db"))
             .create_if_missing(true)
             .journal_mode(SqliteJournalMode::Wal)
             .synchronous(SqliteSynchronous::Normal)
@@ -63,31 +63,31 @@ impl Contender for Floor {
                 "INSERT INTO locks (key, owner, expires) VALUES (?1, ?2, {NOW} + ?3) ON CONFLICT DO NOTHING"
             ),
             renew: format!("UPDATE locks SET expires = {NOW} + ?2 WHERE key = ?1"),
-            _folder: folder,
+            _directory: directory,
         }))
     }
 }
 
-fn folder(url: &str) -> Result<PathBuf> {
+fn directory(url: &str) -> Result<PathBuf> {
     let url =
         Url::parse(url).map_err(|_| Error::Usage("the SQLite URL cannot be read".to_owned()))?;
     let path = url.to_file_path().ok().or_else(|| {
         let path = url.path().to_owned();
         (!path.is_empty()).then(|| PathBuf::from(path))
     });
-    let folder = path.as_deref().and_then(|path| path.parent());
-    let folder = folder.ok_or_else(|| {
+    let directory = path.as_deref().and_then(|path| path.parent());
+    let directory = directory.ok_or_else(|| {
         Error::Usage("name a file for the benchmark, such as `sqlite:///tmp/bench.db`".to_owned())
     })?;
-    Ok(if folder.as_os_str().is_empty() {
+    Ok(if directory.as_os_str().is_empty() {
         PathBuf::from(".")
     } else {
-        folder.to_owned()
+        directory.to_owned()
     })
 }
 
-fn failed(why: sqlx::Error) -> Error {
-    Error::failed("sqlite", why)
+fn failed(error: sqlx::Error) -> Error {
+    Error::failed("sqlite", error)
 }
 
 struct Open {
@@ -95,8 +95,8 @@ struct Open {
     ttl: i64,
     insert: String,
     renew: String,
-    /// Deleted with it.
-    _folder: TempDir,
+    /// Deleted on drop.
+    _directory: TempDir,
 }
 
 #[async_trait]
@@ -111,7 +111,7 @@ impl Locks for Open {
             .await
             .map_err(failed)?;
         if inserted.rows_affected() != 1 {
-            return Err(Error::failed("the floor", "its key is taken"));
+            return Err(Error::failed("the baseline", "its key is taken"));
         }
         Ok(Box::new(Guard {
             pool: self.pool.clone(),

@@ -74,6 +74,6 @@ async fn metrics(address: &str) -> std::io::Result<String> {
     Ok(answer)
 }
 
-fn failed(why: etcd_client::Error) -> Error {
-    Error::failed("etcd", why)
+fn failed(error: etcd_client::Error) -> Error {
+    Error::failed("etcd", error)
 }

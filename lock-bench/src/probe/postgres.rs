@@ -44,6 +44,6 @@ impl Postgres {
     }
 }
 
-fn failed(why: sqlx::Error) -> Error {
-    Error::failed("postgres", why)
+fn failed(error: sqlx::Error) -> Error {
+    Error::failed("postgres", error)
 }

@@ -34,6 +34,6 @@ impl Redis {
     async fn info(&mut self, section: &str) -> Result<String> {
         let mut info = redis::cmd("INFO");
         let answer = info.arg(section).query_async(&mut self.0).await;
-        answer.map_err(|why| Error::failed("redis", why))
+        answer.map_err(|error| Error::failed("redis", error))
     }
 }

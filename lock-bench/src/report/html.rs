@@ -3,7 +3,7 @@
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::{
-    plot::{self, Colours, Dot, Dots, Line, Lines},
+    plot::{self, Colors, Dot, Dots, Line, Lines},
     rush,
     table::{self, Table},
 };
@@ -264,7 +264,7 @@ impl Section {
     }
 }
 
-/// Percentiles, at the places of "one in so many".
+/// Percentiles, at the positions of "one in N".
 const PERCENTILES: &[(f64, &str)] = &[
     (2.0, "50 %"),
     (10.0, "90 %"),
@@ -280,10 +280,10 @@ impl Drawn {
             Self::Rush => vec![html! { figure.row { (rush::inline(report)) } }],
             Self::OverTasks(scenario, metric, across, up) => stores
                 .filter_map(|store| {
-                    let colours = Colours::of(report, store);
-                    let lines = colours.names().map(|name| Line {
+                    let colors = Colors::of(report, store);
+                    let lines = colors.names().map(|name| Line {
                         name: name.to_owned(),
-                        colour: colours.colour(name),
+                        color: colors.color(name),
                         points: over_tasks(report, store, name, *scenario, *metric),
                     });
                     lines_plot(table::store(store), (across, &[]), up, lines.collect())
@@ -292,7 +292,7 @@ impl Drawn {
             Self::Stores(scenario, metric, across, up) => {
                 let lines = stores.map(|store| Line {
                     name: table::store(store).to_owned(),
-                    colour: plot::of_store(store),
+                    color: plot::of_store(store),
                     points: over_tasks(report, store, "distlock", *scenario, *metric),
                 });
                 let plot = lines_plot("distlock", (across, &[]), up, lines.collect());
@@ -300,14 +300,14 @@ impl Drawn {
             }
             Self::Times(scenario, tasks, metric, up) => stores
                 .filter_map(|store| {
-                    let colours = Colours::of(report, store);
+                    let colors = Colors::of(report, store);
                     let of = report.distributions.iter().filter(|one| {
                         (one.store, one.scenario, one.tasks, one.metric)
                             == (store, *scenario, *tasks, *metric)
                     });
                     let lines = of.map(|one| Line {
                         name: one.contender.clone(),
-                        colour: colours.colour(&one.contender),
+                        color: colors.color(&one.contender),
                         points: one
                             .points
                             .iter()
@@ -323,23 +323,23 @@ impl Drawn {
             Self::All(scenario, metric, title, unit) => {
                 let of = |one: &&Record| (one.scenario, one.metric) == (*scenario, *metric);
                 let records: Vec<_> = report.records.iter().filter(of).collect();
-                let Some(most) = records.iter().map(|one| one.tasks).max() else {
+                let Some(max) = records.iter().map(|one| one.tasks).max() else {
                     return Vec::new();
                 };
-                let largest = || records.iter().copied().filter(|one| one.tasks == most);
+                let largest = || records.iter().copied().filter(|one| one.tasks == max);
                 let dots = table::contenders(largest())
                     .into_iter()
                     .flat_map(|(store, name)| {
-                        let colour = Colours::of(report, store).colour(name);
+                        let color = Colors::of(report, store).color(name);
                         let of = move |one: &&Record| (one.store, &*one.contender) == (store, name);
                         largest().filter(of).map(move |one| Dot {
                             name: format!("{}: {name}", table::store(store)),
-                            colour,
+                            color,
                             value: one.median,
                         })
                     });
                 let plot = Dots {
-                    title: format!("{title}, {}", table::size(*scenario, most)),
+                    title: format!("{title}, {}", table::size(*scenario, max)),
                     unit,
                     dots: dots.collect(),
                 };

@@ -1,4 +1,4 @@
-//! Plots, mostly with logarithmic axes: lines as SVG, and rows of dots as HTML. Their colours suit a light and a
+//! Plots, mostly with logarithmic axes: lines as SVG, and rows of dots as HTML. Their colors suit a light and a
 //! dark page, and a legend is outside the plot.
 
 use maud::{Markup, html};
@@ -11,7 +11,7 @@ pub(super) struct Lines {
     pub(super) title: String,
     pub(super) across: &'static str,
     pub(super) up: &'static str,
-    /// Labels of the axis across. Without any, each value has one.
+    /// Labels of the x axis. Without any, each value has one.
     pub(super) marks: &'static [(f64, &'static str)],
     pub(super) lines: Vec<Line>,
 }
@@ -19,7 +19,7 @@ pub(super) struct Lines {
 /// A line of a [`Lines`] plot.
 pub(super) struct Line {
     pub(super) name: String,
-    pub(super) colour: &'static str,
+    pub(super) color: &'static str,
     pub(super) points: Vec<(f64, f64)>,
 }
 
@@ -33,14 +33,14 @@ pub(super) struct Dots {
 /// A row of a [`Dots`] plot.
 pub(super) struct Dot {
     pub(super) name: String,
-    pub(super) colour: &'static str,
+    pub(super) color: &'static str,
     pub(super) value: f64,
 }
 
-/// The colours of a store's contenders, the same in every plot.
-pub(super) struct Colours<'a>(Vec<&'a str>);
+/// The colors of a store's contenders, the same in every plot.
+pub(super) struct Colors<'a>(Vec<&'a str>);
 
-impl<'a> Colours<'a> {
+impl<'a> Colors<'a> {
     pub(super) fn of(report: &'a Report, store: Kind) -> Self {
         let of = report.records.iter().filter(|one| one.store == store);
         let contenders = table::contenders(of).into_iter();
@@ -51,7 +51,7 @@ impl<'a> Colours<'a> {
         self.0.iter().copied()
     }
 
-    pub(super) fn colour(&self, name: &str) -> &'static str {
+    pub(super) fn color(&self, name: &str) -> &'static str {
         let others = self.0.iter().filter(|one| !OURS.contains(one));
         let index = others.take_while(|one| **one != name).count();
         of_contender(name, index)
@@ -60,7 +60,7 @@ impl<'a> Colours<'a> {
 
 const OURS: [&str; 2] = ["distlock", FLOOR];
 
-/// The colour of a contender: fixed for `distlock` and the floor, and by index for the others of a store.
+/// The color of a contender: fixed for `distlock` and the baseline, and by index for the others of a store.
 fn of_contender(name: &str, index: usize) -> &'static str {
     const OTHERS: [&str; 4] = ["#d95f02", "#7f78c8", "#dd3f82", "#ad8024"];
     match name {
@@ -70,7 +70,7 @@ fn of_contender(name: &str, index: usize) -> &'static str {
     }
 }
 
-/// The colour of a store in plots that show only distlock.
+/// The color of a store in plots that show only distlock.
 pub(super) fn of_store(kind: Kind) -> &'static str {
     match kind {
         Kind::Memory => "#8c8c8c",
@@ -84,7 +84,7 @@ pub(super) fn of_store(kind: Kind) -> &'static str {
     }
 }
 
-/// Maps values to places on an axis.
+/// Maps values to positions on an axis.
 pub(super) trait Scale {
     /// The values with a label.
     fn labels(&self) -> Vec<f64>;
@@ -194,12 +194,12 @@ const TOP: f64 = 10.0;
 const BOTTOM: f64 = 46.0;
 
 impl Frame {
-    /// The x coordinate of a place from 0 to 1.
+    /// The x coordinate of a position from 0 to 1.
     pub(super) fn x(self, place: f64) -> f64 {
         self.left + place * (self.width - self.left - RIGHT)
     }
 
-    /// The y coordinate of a place from 0 to 1.
+    /// The y coordinate of a position from 0 to 1.
     pub(super) fn y(self, place: f64) -> f64 {
         self.height - BOTTOM - place * (self.height - TOP - BOTTOM)
     }
@@ -222,7 +222,7 @@ impl Lines {
                 }
                 ul.legend {
                     @for line in &self.lines {
-                        li { i style={ "background:" (line.colour) } {} (line.name) }
+                        li { i style={ "background:" (line.color) } {} (line.name) }
                     }
                 }
             }
@@ -266,10 +266,10 @@ impl Lines {
             }
             text x=(frame.x(0.5)) y=(frame.height - 8.0) text-anchor="middle" { (self.across) }
             @for line in &self.lines {
-                polyline points=(path(line)) fill="none" stroke=(line.colour)
+                polyline points=(path(line)) fill="none" stroke=(line.color)
                     stroke-width=(if line.name == "distlock" { 3 } else { 2 }) {}
                 @for (across, up) in &line.points {
-                    circle cx=(x(*across)) cy=(y(*up)) r="3.5" fill=(line.colour) {}
+                    circle cx=(x(*across)) cy=(y(*up)) r="3.5" fill=(line.color) {}
                 }
             }
         }
@@ -288,7 +288,7 @@ impl Dots {
                         span { (dot.name) }
                         span.track {
                             @for value in axis.labels() { i.grid style=(left(value)) {} }
-                            i.dot style={ (left(dot.value)) ";background:" (dot.colour) } {}
+                            i.dot style={ (left(dot.value)) ";background:" (dot.color) } {}
                         }
                         span.number { (number(dot.value)) }
                     }

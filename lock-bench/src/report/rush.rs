@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 
 use super::{
-    plot::{Colours, Frame, Line, Linear, Lines, Scale},
+    plot::{Colors, Frame, Line, Linear, Lines, Scale},
     table,
 };
 use crate::{Kind, Metric, Record, Report, plan::CALM};
@@ -24,7 +24,7 @@ const TITLE: &str = "Sales a second: one lock, 5 ms of work, buyers wait up to 1
 const IMAGE_STYLE: &str = "text { font-family: sans-serif; font-size: 13px; fill: #7a7a7a } \
     .grid { stroke: #7a7a7a; stroke-opacity: 0.3 }";
 
-/// The plot as a file of its own.
+/// The plot as a standalone file.
 pub(super) fn image(report: &Report) -> String {
     let (panels, width, height) = panels(report);
     let image = html! {
@@ -89,12 +89,12 @@ struct Panel {
 
 impl Panel {
     fn of(report: &Report, store: Kind) -> Option<Self> {
-        let colours = Colours::of(report, store);
+        let colors = Colors::of(report, store);
         let of =
             |name| sales(report).filter(move |one| one.store == store && one.contender == name);
-        let lines = colours.names().map(|name| Line {
+        let lines = colors.names().map(|name| Line {
             name: name.to_owned(),
-            colour: colours.colour(name),
+            color: colors.color(name),
             points: of(name)
                 .filter(|one| one.tasks != CALM)
                 .map(|one| (one.tasks as f64, one.median))
@@ -108,7 +108,7 @@ impl Panel {
             lines: lines.filter(|line| !line.points.is_empty()).collect(),
         };
         let calm = of("distlock").find(|one| one.tasks == CALM);
-        let calm = calm.map(|one| (one.median, colours.colour("distlock")));
+        let calm = calm.map(|one| (one.median, colors.color("distlock")));
         (!plot.lines.is_empty()).then_some(Self { plot, calm })
     }
 
@@ -117,9 +117,9 @@ impl Panel {
         let lines = self.plot.lines.iter();
         let calm = self
             .calm
-            .map(|(_, colour)| ("distlock, calm (8 buyers)", colour, Some(DASHES)));
+            .map(|(_, color)| ("distlock, calm (8 buyers)", color, Some(DASHES)));
         lines
-            .map(|line| (line.name.as_str(), line.colour, None))
+            .map(|line| (line.name.as_str(), line.color, None))
             .chain(calm)
     }
 
@@ -133,13 +133,13 @@ impl Panel {
             text x=(left) y=(LINE - 4.0) font-weight="bold" { (self.plot.title) }
             g transform={ "translate(0 " (LINE) ")" } {
                 (self.plot.chart(FRAME, up))
-                @if let Some((calm, colour)) = self.calm {
+                @if let Some((calm, color)) = self.calm {
                     @let y = FRAME.y(up.place(calm));
-                    line x1=(left) x2=(FRAME.x(1.0)) y1=(y) y2=(y) stroke=(colour) stroke-dasharray=(DASHES) {}
+                    line x1=(left) x2=(FRAME.x(1.0)) y1=(y) y2=(y) stroke=(color) stroke-dasharray=(DASHES) {}
                 }
-                @for (row, (name, colour, dashes)) in self.legend().enumerate() {
+                @for (row, (name, color, dashes)) in self.legend().enumerate() {
                     @let y = FRAME.height + (row as f64 + 0.5) * LINE;
-                    line x1=(left) x2=(left + 23.0) y1=(y) y2=(y) stroke=(colour)
+                    line x1=(left) x2=(left + 23.0) y1=(y) y2=(y) stroke=(color)
                         stroke-width=(if dashes.is_some() { 1 } else { 3 }) stroke-dasharray=[dashes] {}
                     text x=(left + 30.0) y=(y + 4.0) { (name) }
                 }

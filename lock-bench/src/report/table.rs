@@ -109,7 +109,7 @@ fn figures(report: &Report, scenario: Scenario, metric: Metric) -> Table {
 /// In place of a figure that was not measured.
 const NONE: &str = "–";
 
-/// The contenders of each store: distlock, then the floor, then the others by name.
+/// The contenders of each store: distlock, then the baseline, then the others by name.
 pub(super) fn contenders<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<(Kind, &'a str)> {
     let mut contenders: Vec<_> = records
         .map(|record| (record.store, record.contender.as_str()))
@@ -119,7 +119,7 @@ pub(super) fn contenders<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<(
     contenders
 }
 
-/// `median / 99th percentile (times the floor)`.
+/// `median / 99th percentile (times the baseline)`.
 fn cell(record: &Record) -> String {
     let mut text = number(record.median);
     if let Some(p99) = record.p99 {
@@ -219,7 +219,7 @@ pub(super) fn number(value: f64) -> String {
     }
 }
 
-/// A number of tasks, or of what else the scenario has many.
+/// Formats the size of a scenario, such as its number of tasks.
 pub(super) fn size(scenario: Scenario, tasks: usize) -> String {
     let what = match scenario {
         Scenario::Pairs | Scenario::Reentry | Scenario::Handover | Scenario::HandoverProcesses => {

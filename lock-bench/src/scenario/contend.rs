@@ -1,4 +1,4 @@
-//! Tasks compete for one key.
+//! Tasks contend for one key.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,7 +23,7 @@ pub(super) async fn in_one_process(participants: &mut Participants<'_>) -> Resul
     for tasks in participants.plan.waiters.clone() {
         let entries = participants.open(SCENARIO, tasks + 1, LONG).await?;
         for round in 0..participants.plan.rounds {
-            participants.probe.tidy().await?;
+            participants.probe.run_maintenance().await?;
             for entry in &entries {
                 let name = participants.name(entry.index);
                 if participants.results.has_gap(name, SCENARIO, tasks) {
@@ -43,7 +43,7 @@ pub(super) async fn in_one_process(participants: &mut Participants<'_>) -> Resul
                         let requests = before.zip(after).map(|(before, after)| after - before);
                         note(participants, name, SCENARIO, tasks, &holds, requests);
                     }
-                    Err(why) => participants.results.fail(name, SCENARIO, tasks, why)?,
+                    Err(error) => participants.results.fail(name, SCENARIO, tasks, error)?,
                 }
             }
         }
@@ -66,14 +66,14 @@ pub(super) async fn in_processes(participants: &mut Participants<'_>) -> Result<
         for _ in 0..processes {
             match Worker::start(name, &target).await {
                 Ok(worker) => workers.push(worker),
-                Err(why) => participants.results.fail(name, SCENARIO, tasks, why)?,
+                Err(error) => participants.results.fail(name, SCENARIO, tasks, error)?,
             }
         }
         for round in 0..participants.plan.rounds {
             if participants.results.has_gap(name, SCENARIO, tasks) {
                 break;
             }
-            participants.probe.tidy().await?;
+            participants.probe.run_maintenance().await?;
             let job = Job::Contend {
                 key: format!("processes/{round}"),
                 tasks: tasks_of(name, tasks / PROCESSES),
@@ -86,7 +86,7 @@ pub(super) async fn in_processes(participants: &mut Participants<'_>) -> Result<
                     let requests = before.zip(after).map(|(before, after)| after - before);
                     note(participants, name, SCENARIO, tasks, &holds, requests);
                 }
-                Err(why) => participants.results.fail(name, SCENARIO, tasks, why)?,
+                Err(error) => participants.results.fail(name, SCENARIO, tasks, error)?,
             }
         }
         for worker in workers {
@@ -96,7 +96,7 @@ pub(super) async fn in_processes(participants: &mut Participants<'_>) -> Result<
     Ok(())
 }
 
-/// The bare store has no waiters, so a single task shows the best that is possible.
+/// The baseline has no waiters, so a single task shows the best that is possible.
 fn tasks_of(name: &str, tasks: usize) -> usize {
     if name == FLOOR { 1 } else { tasks }
 }
@@ -134,14 +134,14 @@ pub(crate) async fn contend(
     time: Duration,
 ) -> Result<Vec<Hold>> {
     let end = now() + time.as_nanos() as u64;
-    // So that there is a hand-over even with a slow store.
-    let least = if tasks == 1 { 2 } else { 1 };
+    // So that there is a handover even with a slow store.
+    let min_holds = if tasks == 1 { 2 } else { 1 };
     let mut running = JoinSet::new();
     for task in 0..tasks {
         let (locks, key) = (locks.clone(), key.to_owned());
         running.spawn(async move {
             let mut holds = Vec::new();
-            while holds.len() < least || now() < end {
+            while holds.len() < min_holds || now() < end {
                 let held = locks.acquire(&key).await?;
                 let granted = now();
                 let released = now();
@@ -157,7 +157,7 @@ pub(crate) async fn contend(
     }
     let mut all = Vec::new();
     while let Some(holds) = running.join_next().await {
-        all.extend(holds.map_err(|why| Error::failed("a task", why))??);
+        all.extend(holds.map_err(|error| Error::failed("a task", error))??);
     }
     Ok(all)
 }
@@ -202,15 +202,15 @@ fn note(
         .times(name, scenario, tasks, metric, &handovers.times);
 }
 
-/// The hand-overs of a round.
+/// The handovers of a round.
 struct Handovers {
     count: usize,
     seconds: f64,
     times: Histogram<u64>,
 }
 
-/// Counts the hand-overs: grants after another task had the lock, or with `alone` after any task.
-fn count_handovers(holds: &[Hold], alone: bool) -> Option<Handovers> {
+/// Counts the handovers: grants after another task had the lock, or with `single_task` after any task.
+fn count_handovers(holds: &[Hold], single_task: bool) -> Option<Handovers> {
     let mut holds = holds.to_vec();
     holds.sort_by_key(|hold| hold.granted);
     let (first, last) = (holds.first()?, holds.last()?);
@@ -218,7 +218,7 @@ fn count_handovers(holds: &[Hold], alone: bool) -> Option<Handovers> {
     let mut times = histogram();
     let mut count = 0;
     for two in holds.windows(2) {
-        if alone || two[0].task != two[1].task {
+        if single_task || two[0].task != two[1].task {
             count += 1;
             times.saturating_record(two[1].granted.saturating_sub(two[0].released).max(1));
         }

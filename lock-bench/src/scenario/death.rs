@@ -23,7 +23,7 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
     let mut running = JoinSet::new();
     for entry in &entries {
         let name = participants.name(entry.index);
-        // The bare store has no waiters.
+        // The baseline has no waiters.
         if name == FLOOR {
             continue;
         }
@@ -47,7 +47,7 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
                     holder.kill().await;
                     let granted = waiting
                         .await
-                        .map_err(|why| Error::failed("a task", why))??;
+                        .map_err(|error| Error::failed("a task", error))??;
                     Ok::<_, Error>(granted.saturating_sub(killed))
                 };
                 (name, in_time(ttl, died).await)
@@ -55,7 +55,7 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
         }
     }
     while let Some(died) = running.join_next().await {
-        match died.map_err(|why| Error::failed("a task", why))? {
+        match died.map_err(|error| Error::failed("a task", error))? {
             (name, Ok(time)) => {
                 let mut times = histogram();
                 times.saturating_record(time.max(1));
@@ -64,7 +64,7 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
                     .results
                     .times(name, SCENARIO, 1, metric, &times);
             }
-            (name, Err(why)) => participants.results.fail(name, SCENARIO, 1, why)?,
+            (name, Err(error)) => participants.results.fail(name, SCENARIO, 1, error)?,
         }
     }
     close(entries).await;

@@ -58,7 +58,7 @@ impl Participants<'_> {
             let contender = &self.contenders[index];
             match in_time(Duration::ZERO, contender.open(&target)).await {
                 Ok(locks) => entries.push(Entry { index, locks }),
-                Err(why) => self.results.fail(contender.name(), scenario, size, why)?,
+                Err(error) => self.results.fail(contender.name(), scenario, size, error)?,
             }
         }
         Ok(entries)
@@ -78,9 +78,9 @@ impl Participants<'_> {
         let mut able = Vec::new();
         for (index, contender) in self.contenders.iter().enumerate() {
             match contender.most() {
-                Some(most) if most < size => {
-                    let why = format!("a connection each, so at most {most}");
-                    self.results.gap(contender.name(), scenario, size, &why);
+                Some(max) if max < size => {
+                    let reason = format!("a connection each, so at most {max}");
+                    self.results.gap(contender.name(), scenario, size, &reason);
                 }
                 _ => able.push(index),
             }
@@ -104,7 +104,7 @@ struct Entry {
     locks: Arc<dyn Locks>,
 }
 
-/// Runs work that should take `time`, with a limit: some contenders may wait for ever.
+/// Runs work that should take `time`, with a limit: some contenders may wait forever.
 async fn in_time<T>(time: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
     const MARGIN: Duration = Duration::from_secs(15);
     let late = |_| Err(Error::failed("timed out", "it did not finish"));
@@ -188,13 +188,13 @@ impl Results {
     }
 
     /// Records a missing figure.
-    fn gap(&mut self, name: &str, scenario: Scenario, tasks: usize, why: &str) {
+    fn gap(&mut self, name: &str, scenario: Scenario, tasks: usize, reason: &str) {
         let gap = Gap {
             store: self.store,
             contender: name.to_owned(),
             scenario,
             tasks,
-            why: why.to_owned(),
+            why: reason.to_owned(),
         };
         if !self.gaps.contains(&gap) {
             self.gaps.push(gap);
@@ -207,13 +207,13 @@ impl Results {
         gaps.any(|gap| (gap.contender.as_str(), gap.scenario, gap.tasks) == (name, scenario, tasks))
     }
 
-    /// Records the failure of a contender. The run goes on, unless that is distlock or the floor.
-    fn fail(&mut self, name: &str, scenario: Scenario, tasks: usize, why: Error) -> Result<()> {
+    /// Records the failure of a contender. The run goes on, unless that is distlock or the baseline.
+    fn fail(&mut self, name: &str, scenario: Scenario, tasks: usize, error: Error) -> Result<()> {
         if name == FLOOR || name == "distlock" {
             let what = format!("{name} on {}, {} of {tasks}", self.store, scenario.name());
-            return Err(Error::failed(what, why));
+            return Err(Error::failed(what, error));
         }
-        self.gap(name, scenario, tasks, &why.to_string());
+        self.gap(name, scenario, tasks, &error.to_string());
         Ok(())
     }
 

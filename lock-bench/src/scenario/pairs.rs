@@ -19,7 +19,7 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
         let mut entries = participants.open(Scenario::Pairs, tasks, LONG).await?;
         let time = participants.plan.round / PARTS as u32;
         for round in 0..=participants.plan.rounds * PARTS {
-            participants.probe.tidy().await?;
+            participants.probe.run_maintenance().await?;
             // Alternates the order, since each contender is affected by what the previous one left behind.
             entries.reverse();
             for entry in &entries {
@@ -36,9 +36,9 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
                         results.times(name, scenario, tasks, Metric::PairLatency, &times);
                         results.number(name, scenario, tasks, Metric::PairsPerSecond, rate);
                     }
-                    Err(why) => participants
+                    Err(error) => participants
                         .results
-                        .fail(name, Scenario::Pairs, tasks, why)?,
+                        .fail(name, Scenario::Pairs, tasks, error)?,
                 }
             }
         }
@@ -47,7 +47,7 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the time of each pair, and the number of pairs in a second.
+/// Returns the time of each acquire/release cycle, and the number of cycles per second.
 async fn pairs(
     locks: &Arc<dyn Locks>,
     tasks: usize,
@@ -75,7 +75,7 @@ async fn pairs(
     }
     let mut all = histogram();
     while let Some(times) = running.join_next().await {
-        let times = times.map_err(|why| Error::failed("a task", why))??;
+        let times = times.map_err(|error| Error::failed("a task", error))??;
         let _ = all.add(times);
     }
     let rate = all.len() as f64 / ((now() - begin) as f64 / 1e9);

@@ -1,4 +1,4 @@
-//! A holder enters its lock again.
+//! A holder reacquires its lock.
 
 use hdrhistogram::Histogram;
 
@@ -14,7 +14,7 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
             let name = participants.name(entry.index);
             let end = now() + participants.plan.round.as_nanos() as u64 / 4;
             match reentry(&*entry.locks, end).await {
-                // It has no re-entry.
+                // It has no reentrancy.
                 None => {}
                 Some(Ok(times)) => {
                     let metric = Metric::ReentryLatency;
@@ -22,7 +22,7 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
                         .results
                         .times(name, SCENARIO, 1, metric, &times);
                 }
-                Some(Err(why)) => participants.results.fail(name, SCENARIO, 1, why)?,
+                Some(Err(error)) => participants.results.fail(name, SCENARIO, 1, error)?,
             }
         }
     }
@@ -34,17 +34,17 @@ async fn reentry(locks: &dyn Locks, end: u64) -> Option<Result<Histogram<u64>>> 
     let key = "reentry";
     let outer = match locks.enter(key).await? {
         Ok(outer) => outer,
-        Err(why) => return Some(Err(why)),
+        Err(error) => return Some(Err(error)),
     };
     let mut times = histogram();
     let mut before = now();
     while times.is_empty() || before < end {
         let inner = match locks.enter(key).await? {
             Ok(inner) => inner,
-            Err(why) => return Some(Err(why)),
+            Err(error) => return Some(Err(error)),
         };
-        if let Err(why) = inner.release().await {
-            return Some(Err(why));
+        if let Err(error) = inner.release().await {
+            return Some(Err(error));
         }
         let after = now();
         times.saturating_record(after - before);

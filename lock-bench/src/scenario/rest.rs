@@ -45,7 +45,7 @@ pub(super) async fn waiting(participants: &mut Participants<'_>) -> Result<()> {
         waiters,
     };
     for index in participants.able(Scenario::Waiting, waiters) {
-        // The bare store has no waiters.
+        // The baseline has no waiters.
         if participants.name(index) != FLOOR {
             rest(participants, Scenario::Waiting, index, size).await?;
         }
@@ -81,8 +81,8 @@ pub(super) async fn growth(participants: &mut Participants<'_>) -> Result<()> {
             locks,
             waiters: 0,
         };
-        let _alone = if locks > LIGHT {
-            Some(ALONE.lock().await)
+        let _exclusive = if locks > LIGHT {
+            Some(EXCLUSIVE.lock().await)
         } else {
             None
         };
@@ -93,7 +93,7 @@ pub(super) async fn growth(participants: &mut Participants<'_>) -> Result<()> {
 
 /// More locks keep a processor busy, so they are held in one store after the other.
 const LIGHT: usize = 10_000;
-static ALONE: Mutex<()> = Mutex::const_new(());
+static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
 
 /// Measures only distlock.
 async fn ours(participants: &mut Participants<'_>, scenario: Scenario, size: Size) -> Result<()> {
@@ -105,7 +105,7 @@ async fn ours(participants: &mut Participants<'_>, scenario: Scenario, size: Siz
     Ok(())
 }
 
-/// Measures in a separate process, whose memory and processor time are only for the locks.
+/// Measures in a separate process, whose memory and CPU time are only for the locks.
 async fn rest(
     participants: &mut Participants<'_>,
     scenario: Scenario,
@@ -152,7 +152,7 @@ async fn rest(
             }
             Ok(())
         }
-        Err(why) => participants.results.fail(name, scenario, tasks, why),
+        Err(error) => participants.results.fail(name, scenario, tasks, error),
     }
 }
 
@@ -223,9 +223,9 @@ impl AtRest {
             Ok::<_, Error>((open, held))
         });
         let others: Vec<_> = others.buffer_unordered(CONNECTING).try_collect().await?;
-        for (open, its) in others {
+        for (open, locks) in others {
             clients.push(open);
-            held.extend(its);
+            held.extend(locks);
         }
         let pause = target.ttl / 3;
         let renewing = tokio::spawn(renew_all(clients[0].clone(), keys.clone(), pause));
@@ -276,12 +276,12 @@ impl AtRest {
             return Err(Error::failed("a holder", format!("it lost {lost} locks")));
         }
         if let Some(ended) = self.waiting.try_join_next() {
-            let why = match ended {
+            let error = match ended {
                 Ok(Ok(())) => "it was granted a lock that is held".to_owned(),
-                Ok(Err(why)) => why.to_string(),
-                Err(why) => why.to_string(),
+                Ok(Err(error)) => error.to_string(),
+                Err(error) => error.to_string(),
             };
-            return Err(Error::failed("a waiter", why));
+            return Err(Error::failed("a waiter", error));
         }
         Ok(rest)
     }
@@ -292,7 +292,7 @@ impl AtRest {
         self.waiting.shutdown().await;
         let released = stream::iter(self.held).map(|held| held.release());
         let released = released.buffer_unordered(AT_ONCE);
-        // With very many locks, some leases end before it is their turn.
+        // With very many locks, some leases expire before they are released.
         released.collect::<Vec<Result<()>>>().await;
         let closed = stream::iter(&self.clients).map(|client| client.close());
         closed.buffer_unordered(AT_ONCE).collect::<()>().await;

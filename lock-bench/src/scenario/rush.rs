@@ -41,7 +41,7 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
         if name == FLOOR {
             continue;
         }
-        participants.probe.tidy().await?;
+        participants.probe.run_maintenance().await?;
         for &rate in [CALM].iter().chain(&plan.arrivals) {
             let sale = plan.sale;
             let measured = async {
@@ -69,7 +69,7 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
 
 type Figures = Vec<(Metric, f64)>;
 
-/// Runs one sale in this process, with `rate` arrivals a second, or the calm one.
+/// Runs one sale in this process, with `rate` arrivals per second, or the calm one.
 pub(crate) async fn sell(
     contender: &dyn Contender,
     target: &Target,
@@ -87,7 +87,7 @@ pub(crate) async fn sell(
     Ok(vec![(Metric::SalesPerSecond, sales)])
 }
 
-/// Sales a second when a few buyers buy again and again, and wait as long as necessary.
+/// Sales per second when a few buyers buy again and again, and wait as long as necessary.
 async fn calm(clients: &[Arc<dyn Locks>], key: &str, window: Duration) -> Result<f64> {
     let start = Instant::now();
     let mut buyers = JoinSet::new();
@@ -239,7 +239,7 @@ mod tests {
         }
     }
 
-    /// Sales a second, the longest wait in ms, and failed buyers in percent.
+    /// Sales per second, the longest wait in ms, and failed buyers in percent.
     async fn figures(clients: &[Arc<dyn Locks>], rate: usize) -> [f64; 3] {
         rush(clients, "k", rate, SALE)
             .await

@@ -25,8 +25,8 @@ use zookeeper_client::{Client, Connector, Error, SaslOptions};
 
 use crate::{builder::ZooKeeperLockBuilder, error::connect_error, url::Auth};
 
-/// The lengths that are requested to learn the shortest and the longest possible session. A shorter one would end
-/// whenever a busy machine stands still for a moment.
+/// The lengths that are requested to learn the shortest and the longest possible session. A shorter one would expire
+/// whenever a busy machine stalls briefly.
 const SHORT: Duration = Duration::from_secs(4);
 const LONG: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -137,7 +137,7 @@ impl Ensemble {
             let resumed = self.try_connect(connector, self.options.address(member));
             match timeout(self.hedge_delay(), resumed).await {
                 Ok(Ok(_)) => seen = begin,
-                // Unless this machine stood still for so long that it has ended.
+                // Unless this machine stalled for so long that the session has expired.
                 Ok(Err(Error::SessionExpired)) if seen.elapsed() < SHORT / 2 => {
                     return Err(StoreError::permanent(format!(
                         "{first} and {member} belong to different ensembles of ZooKeeper, so each would grant the \
@@ -152,7 +152,7 @@ impl Ensemble {
 
     /// Opens a session of at least this length that moves between all members.
     ///
-    /// The client picks a member at random, which may hang. So further tries start while earlier ones are pending.
+    /// The client picks a member at random, which may hang. So further attempts start while earlier ones are pending.
     pub(crate) async fn connect(&self, length: Duration) -> Result<Client, StoreError> {
         let connector = self
             .connector()
@@ -160,22 +160,23 @@ impl Ensemble {
             .with_session_timeout(length)
             // Leaves time to repeat a request on a new connection.
             .with_connection_timeout(self.options.operation_timeout / 2)
-            // When this process ends, its locks stay held until their leases end.
+            // When this process exits, its locks stay held until their leases expire.
             .with_detached();
         let addresses = self.repeated_addresses(length);
         let is_hedged = self.options.members.len() > 1;
         let mut error = self.no_answer(&self.options.members.join(","));
         let connecting = async {
-            let mut tries = FuturesUnordered::new();
+            let mut attempts = FuturesUnordered::new();
             loop {
-                if is_hedged || tries.is_empty() {
-                    tries.push(self.try_connect(connector.clone(), addresses.clone()));
+                if is_hedged || attempts.is_empty() {
+                    attempts.push(self.try_connect(connector.clone(), addresses.clone()));
                 }
                 let mut pause = pin!(sleep(self.hedge_delay()));
-                let Either::Left((Some(tried), _)) = select(tries.next(), &mut pause).await else {
+                let Either::Left((Some(attempt), _)) = select(attempts.next(), &mut pause).await
+                else {
                     continue;
                 };
-                match tried {
+                match attempt {
                     Ok(session) if session.session_timeout() >= length => return Ok(session),
                     Ok(session) => {
                         error = StoreError::transient(format!(
@@ -213,7 +214,7 @@ impl Ensemble {
 
     /// Opens a session that stays on one member.
     ///
-    /// A member that accepts connections gets further tries. It closes them during an election, and sometimes during a
+    /// A member that accepts connections gets further attempts. It closes them during an election, and sometimes during a
     /// SASL login: the client sends its first SASL request without waiting for the session (`start_once` in its
     /// source), and a server with Netty may answer that one first.
     async fn connect_to(&self, member: &str, connector: Connector) -> Result<Client, StoreError> {
@@ -278,8 +279,8 @@ impl Ensemble {
         })
     }
 
-    /// Why a member has not granted a session, which zookeeper-client only logs: `Ok` if another try may succeed
-    /// soon, and `Err` if not.
+    /// Finds out why a member has not granted a session, which zookeeper-client only logs: `Ok` if another
+    /// attempt may succeed soon, and `Err` if not.
     async fn diagnose(&self, member: &str) -> Result<StoreError, StoreError> {
         if let Err(error) = TcpStream::connect(member).await {
             let message = format!("ZooKeeper cannot be reached at {member}");
@@ -329,7 +330,7 @@ fn combine(mut errors: Vec<StoreError>) -> StoreError {
     StoreError::transient(messages.join("; "))
 }
 
-/// A thread with a runtime of its own. It ends when this is dropped.
+/// A thread with a dedicated runtime. It stops when this is dropped.
 #[derive(Debug)]
 struct Thread {
     runtime: Handle,
@@ -338,7 +339,7 @@ struct Thread {
 
 impl Thread {
     fn start() -> Result<Self, StoreError> {
-        let failed = |why| StoreError::transient("no thread for the sessions").with_source(why);
+        let failed = |error| StoreError::transient("no thread for the sessions").with_source(error);
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(failed)?;
         let handle = runtime.handle().clone();

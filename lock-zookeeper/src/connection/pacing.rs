@@ -1,6 +1,6 @@
 //! Bounds the work that canceled calls leave in a session.
 //!
-//! A request cannot be withdrawn, and a session executes its requests in order. Callers that give up faster than the
+//! A request cannot be canceled, and a session executes its requests in order. Callers that give up faster than the
 //! server answers would otherwise build a backlog in which every later request times out, including renewals.
 
 use std::sync::Arc;

@@ -106,7 +106,7 @@ impl Sessions {
         self.ensemble.options.operation_timeout
     }
 
-    /// The permissions on new nodes: for the user, or for everybody if there is no login.
+    /// The ACL of new nodes: for the user, or foreverybody if there is no login.
     pub(crate) fn acls(&self) -> Acls<'static> {
         if self.has_user() {
             Acls::creator_all()
@@ -128,7 +128,7 @@ impl Sessions {
     ///
     /// # Errors
     ///
-    /// When no member can be reached.
+    /// Fails if no member is reachable.
     pub(crate) async fn reserve(
         self: &Arc<Self>,
         lease: Duration,

@@ -1,4 +1,4 @@
-//! Certificates, and why a connection by TLS fails.
+//! Certificates, and why a TLS connection fails.
 
 use std::sync::Arc;
 
@@ -17,11 +17,11 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use zookeeper_client::TlsOptions;
 
-/// The certificates for a `zks://` URL, in PEM form.
+/// The certificates for a `zks://` URL, in PEM format.
 #[derive(Clone, Default)]
 pub(crate) struct Certificates {
-    /// The authorities to trust; `None` for those of the system.
-    pub(crate) authorities: Option<String>,
+    /// The CA certificates to trust; `None` for those of the system.
+    pub(crate) ca: Option<String>,
     /// A certificate and its key.
     pub(crate) identity: Option<(String, String)>,
 }
@@ -40,28 +40,28 @@ impl Certificates {
             // zookeeper-client uses the provider of the process, and panics if there is none.
             let _ = ring::default_provider().install_default();
         }
-        let of_system;
-        let authorities = match &self.authorities {
+        let system;
+        let ca = match &self.ca {
             Some(pem) => pem,
             None => {
-                of_system = system_authorities()?;
-                &of_system
+                system = system_roots()?;
+                &system
             }
         };
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates(authorities)?);
+        roots.add_parsable_certificates(certificates(ca)?);
         let config = ClientConfig::builder().with_root_certificates(roots);
-        let options = TlsOptions::new().with_pem_ca(authorities);
-        let mut options = options.map_err(|why| format!("the CA certificates: {why}"))?;
+        let options = TlsOptions::new().with_pem_ca(ca);
+        let mut options = options.map_err(|error| format!("the CA certificates: {error}"))?;
         let config = match &self.identity {
             Some((certificate, key)) => {
-                let unusable = |why: String| format!("the key of the certificate: {why}");
+                let unusable = |error: String| format!("the key of the certificate: {error}");
                 let own = PrivateKeyDer::from_pem_slice(key.as_bytes());
-                let own = own.map_err(|why| unusable(why.to_string()))?;
+                let own = own.map_err(|error| unusable(error.to_string()))?;
                 let config = config.with_client_auth_cert(certificates(certificate)?, own);
                 let with_identity = options.with_pem_identity(certificate, key);
-                options = with_identity.map_err(|why| unusable(why.to_string()))?;
-                config.map_err(|why| unusable(why.to_string()))?
+                options = with_identity.map_err(|error| unusable(error.to_string()))?;
+                config.map_err(|error| unusable(error.to_string()))?
             }
             None => config.with_no_client_auth(),
         };
@@ -77,12 +77,12 @@ fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     match all {
         Ok(all) if !all.is_empty() => Ok(all),
         Ok(_) => Err("there is no certificate in PEM form".to_owned()),
-        Err(why) => Err(format!("a certificate cannot be read: {why}")),
+        Err(error) => Err(format!("a certificate cannot be read: {error}")),
     }
 }
 
-/// The authorities that this machine trusts, in PEM form, which zookeeper-client needs.
-fn system_authorities() -> Result<String, String> {
+/// The CA certificates that this machine trusts, in PEM format, which zookeeper-client needs.
+fn system_roots() -> Result<String, String> {
     let found = rustls_native_certs::load_native_certs();
     if found.certs.is_empty() {
         return Err("the system has no trusted CA certificates; specify one".to_owned());
@@ -95,30 +95,33 @@ fn system_authorities() -> Result<String, String> {
 }
 
 impl Tls {
-    /// Why a member cannot be reached by TLS, which zookeeper-client only logs. `None` when TLS is not the reason.
+    /// Finds out why a member cannot be reached over TLS, which zookeeper-client only logs.
+    /// Returns `None` if TLS is not the reason.
     pub(crate) async fn refusal(&self, member: &str) -> Option<StoreError> {
         let (host, _) = member.rsplit_once(':')?;
         let name = server_name(host)?;
         let stream = TcpStream::connect(member).await.ok()?;
-        let asked = async {
+        let probe = async {
             let mut stream = self.connector.connect(name, stream).await?;
             // A server may check the client's certificate after the handshake. It answers every command of four
             // letters, even one that is not allowed.
             stream.write_all(b"ruok").await?;
             stream.read_u8().await
         };
-        let why = asked.await.err()?;
-        let refused = why.get_ref().and_then(|why| why.downcast_ref());
+        let error = probe.await.err()?;
+        let refused = error.get_ref().and_then(|error| error.downcast_ref());
         Some(match refused {
             Some(rustls::Error::AlertReceived(
                 alert @ (BadCertificate | CertificateRequired | CertificateUnknown | UnknownCA),
             )) => StoreError::permanent(format!(
                 "{member} wants a client certificate that it trusts ({alert:?})"
             )),
-            Some(why) => StoreError::permanent(format!("{member} cannot be reached by TLS: {why}")),
+            Some(error) => {
+                StoreError::permanent(format!("{member} cannot be reached by TLS: {error}"))
+            }
             // It may just be starting.
             None => StoreError::transient(format!(
-                "{member} ended a connection by TLS; is this its port for TLS? ({why})"
+                "{member} ended a connection by TLS; is this its port for TLS? ({error})"
             )),
         })
     }

@@ -24,7 +24,7 @@ impl Contender for Advisory {
     fn features(&self) -> Features {
         Features {
             expiry: "when its connection breaks",
-            order: "first come, first served",
+            order: "FIFO",
             token: "no",
             loss: "no",
             renewal: "none needed; not behind a pooler",

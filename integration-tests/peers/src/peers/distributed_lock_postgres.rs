@@ -28,7 +28,7 @@ impl Contender for DistributedLockPostgres {
     fn features(&self) -> Features {
         Features {
             expiry: "when its connection breaks",
-            order: "first come, first served",
+            order: "FIFO",
             token: "no",
             loss: "no: its signal never fires",
             renewal: "none needed; not behind a pooler",

@@ -21,7 +21,7 @@ impl Contender for EtcdRpc {
     fn features(&self) -> Features {
         Features {
             expiry: "yes",
-            order: "first come, first served",
+            order: "FIFO",
             token: "the revision of its key",
             loss: "no",
             renewal: "by hand; here by a stream for each",
