@@ -190,7 +190,7 @@ pub(crate) fn foreign_value(what: String) -> sqlx::Error {
 
 #[cfg(test)]
 mod tests {
-    use lock_core::{Asker, backend::Queued};
+    use lock_core::backend::Queued;
     use proptest::{prelude::*, sample::Index, test_runner::RngSeed};
 
     use super::*;

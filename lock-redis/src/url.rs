@@ -77,7 +77,7 @@ const SENTINEL_PORT: u16 = 26379;
 ///
 /// Describes the mistake without repeating the URL, which may contain a password.
 pub(crate) fn parse(url: &str) -> Result<Target, String> {
-    let Some(parts) = Parts::split(url) else {
+    let Some(parts) = Parts::split_with_host_fragments(url) else {
         return single(url, false);
     };
     let with_scheme = |scheme| Parts { scheme, ..parts };

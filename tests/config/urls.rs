@@ -68,7 +68,8 @@ fn load_url(url: &str) -> Result<LockConfig, Error> {
         .load()
 }
 
-/// Released versions accept these, so they must stay valid.
+/// Earlier versions accept these, so they must stay valid.
+#[cfg(feature = "full")]
 #[test]
 fn unusual_urls_stay_valid() {
     for url in [
@@ -84,6 +85,7 @@ fn unusual_urls_stay_valid() {
         "redis+sentinel://me:p@w,d@[::1],b:1//main//2/?acks=1#comment",
         "redis-sentinel://h?sentinelMasterId=main&sentinel_password=a@b",
         "redlock://:p@w,d@a,b,c/1",
+        "redlock://a#1,b#2,c#3",
         "redlock://:one@a,u:t@wo@b,:three@c?max_ttl=9",
     ] {
         load_url(url).expect(url);

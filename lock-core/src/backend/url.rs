@@ -32,6 +32,14 @@ impl<'a> Parts<'a> {
         Some(Self::split_after(scheme, rest, login_end))
     }
 
+    /// Like [`split`](Self::split), but each host may have its own fragment, as in
+    /// `h1#insecure,h2#insecure/path`.
+    pub fn split_with_host_fragments(url: &'a str) -> Option<Self> {
+        let (scheme, rest) = url.split_once("://")?;
+        let hosts_end = rest.find(['/', '?']).unwrap_or(rest.len());
+        Some(Self::split_after(scheme, rest, hosts_end))
+    }
+
     /// Splits `rest`, ignoring delimiters in its first `skip` bytes.
     fn split_after(scheme: &'a str, rest: &'a str, skip: usize) -> Self {
         let end = rest[skip..].find(['/', '?', '#']);
