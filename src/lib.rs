@@ -218,8 +218,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! For leader election, call [`run`](Acquire::run) in a loop with [`Wait::Forever`]. The holder
-//! leads until its closure returns or the lock is lost.
+//! [`lead`](Acquire::lead) runs a closure whenever this instance is the leader, and campaigns again
+//! after every loss. [`observe`](LockClient::observe) reports each change of leader.
 //!
 //! # Cancellation and shutdown
 //!
@@ -277,6 +277,8 @@ mod pages {
     struct Concepts;
     #[doc = include_str!("../docs/recipes.md")]
     struct Recipes;
+    #[doc = include_str!("../docs/leader-election.md")]
+    struct LeaderElection;
     #[doc = include_str!("../docs/integration.md")]
     struct Integration;
     #[doc = include_str!("../docs/testing.md")]

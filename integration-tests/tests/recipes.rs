@@ -1,91 +1,29 @@
-//! The leader of docs/recipes.md where leading ends at once, and where the store refuses for a while. The
-//! function stands here as it stands there.
+//! Applications on real servers: a candidate whose permissions are withdrawn, and paused time.
 
 #![allow(clippy::unwrap_used)]
 
-use std::{
-    sync::atomic::{AtomicU32, Ordering::SeqCst},
-    time::{Duration, Instant},
+use distlock::{Error, StoreErrorKind};
+use integration_tests::{
+    claims::queued,
+    servers::{etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer},
 };
 
-use distlock::{Error, LockClient, Wait};
-use integration_tests::servers::{etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer};
-
-async fn lead_whenever_possible(locks: &LockClient) {
-    while !locks.is_draining() {
-        // `lead` is canceled if the lock is lost; this instance then rejoins the queue.
-        let term = locks.lock("leader").wait(Wait::Forever).run(async |guard| {
-            tokio::select! {
-                () = lead() => {}
-                () = guard.draining() => {}
-            }
-        });
-        if let Err(error) = term.await {
-            eprintln!("not the leader: {error}");
-        }
-        // Avoid spinning if `lead` returns immediately or the store rejects requests.
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-}
-
-#[test]
-fn the_page_has_this_function() {
-    let function = |text: &str| {
-        let begin = "\nasync fn lead_whenever_possible(";
-        let (_, rest) = text.split_once(begin).unwrap();
-        rest.split_once("\n}\n").unwrap().0.to_owned()
-    };
-    let page = include_str!("../../docs/recipes.md");
-    assert_eq!(function(page), function(include_str!("recipes.rs")));
-}
-
-static TERMS: AtomicU32 = AtomicU32::new(0);
-
-/// It ends at once.
-async fn lead() {
-    TERMS.fetch_add(1, SeqCst);
-}
-
 #[tokio::test]
-async fn a_leader_goes_on_when_the_store_has_refused() {
+async fn a_candidate_whose_permissions_are_withdrawn_returns_the_error() {
     let server = RedisServer::start();
     let locks = distlock::connect(&server.url()).await.unwrap();
-    let until_it_leads = async || {
-        let (begin, before) = (Instant::now(), TERMS.load(SeqCst));
-        while TERMS.load(SeqCst) == before {
-            assert!(begin.elapsed() < Duration::from_secs(60), "nobody leads");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+    let _leader = locks.acquire("leader").await.unwrap();
+    let withdraw = async {
+        queued(&**locks.store(), "leader", 1).await;
+        let mut admin = redis::Client::open(server.url()).unwrap();
+        let rule = ["SETUSER", "default", "-@scripting"];
+        redis::cmd("ACL").arg(&rule).exec(&mut admin).unwrap();
     };
-    let begin = Instant::now();
-    let change = async {
-        until_it_leads().await;
-        let mut admin = redis::Client::open(server.url())
-            .unwrap()
-            .get_connection()
-            .unwrap();
-        let mut send = |command: &str| {
-            let mut parts = command.split(' ');
-            let mut request = redis::cmd(parts.next().unwrap());
-            for part in parts {
-                request.arg(part);
-            }
-            request.exec(&mut admin).unwrap();
-        };
-        send("CONFIG SET requirepass new");
-        send("CLIENT KILL TYPE normal");
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        send("CONFIG SET requirepass ");
-        until_it_leads().await;
-    };
-    tokio::select! {
-        () = lead_whenever_possible(&locks) => {}
-        () = change => {}
-    }
-    let most = begin.elapsed().as_secs() + 1;
-    assert!(
-        u64::from(TERMS.load(SeqCst)) <= most,
-        "it is busy with nothing"
+    let (led, ()) = tokio::join!(locks.lock("leader").lead(async |_| ()), withdraw);
+    let error = led.unwrap_err();
+    assert_eq!(
+        error.store_error().unwrap().kind(),
+        StoreErrorKind::Permanent
     );
 }
 

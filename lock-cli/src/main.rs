@@ -68,7 +68,10 @@ fn dispatch(args: Args) -> Result<i32, Failure> {
         Command::Try(claim) => on_store(&global, async |store| {
             commands::locks::try_once(claim, store).await
         }),
-        Command::Inspect { key } => on_store(&global, async |store| {
+        Command::Inspect { key, follow: true } => on_store(&global, async |store| {
+            commands::follow::follow(key, store).await
+        }),
+        Command::Inspect { key, .. } => on_store(&global, async |store| {
             commands::locks::inspect(key, store).await
         }),
         Command::List { prefix } => on_store(&global, async |store| {

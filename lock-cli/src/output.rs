@@ -234,7 +234,8 @@ pub(crate) fn hand_out(text: &str) -> Result<(), Failure> {
     write(text).map_err(not_written)
 }
 
-fn write(text: &str) -> io::Result<()> {
+/// Writes a line to stdout.
+pub(crate) fn write(text: &str) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
     writeln!(stdout, "{text}")?;
     stdout.flush()

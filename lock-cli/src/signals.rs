@@ -1,6 +1,10 @@
 //! Signals to this process, as a stream.
 
-use std::{future::poll_fn, io, task::Poll};
+use std::{
+    future::poll_fn,
+    io,
+    task::{Context, Poll, Waker},
+};
 
 use tokio::signal::unix::{self, SignalKind, signal};
 
@@ -54,19 +58,35 @@ impl Signals {
 
     /// Returns the next signal that asks this process to end.
     pub(crate) async fn next_to_end(&mut self) -> i32 {
-        const ASK_TO_END: [SignalKind; 4] = [
-            SignalKind::hangup(),
-            SignalKind::interrupt(),
-            SignalKind::quit(),
-            SignalKind::terminate(),
-        ];
         loop {
             let number = self.next().await;
-            if ASK_TO_END.iter().any(|kind| kind.as_raw_value() == number) {
+            if asks_to_end(number) {
                 return number;
             }
         }
     }
+
+    /// Consumes the signals that have arrived, and returns one that asks this process to end.
+    pub(crate) fn take_pending_to_end(&mut self) -> Option<i32> {
+        let mut context = Context::from_waker(Waker::noop());
+        let mut found = None;
+        for (number, signal) in &mut self.0 {
+            if signal.poll_recv(&mut context).is_ready() && asks_to_end(*number) {
+                found = Some(*number);
+            }
+        }
+        found
+    }
+}
+
+fn asks_to_end(signal: i32) -> bool {
+    const ASK_TO_END: [SignalKind; 4] = [
+        SignalKind::hangup(),
+        SignalKind::interrupt(),
+        SignalKind::quit(),
+        SignalKind::terminate(),
+    ];
+    ASK_TO_END.iter().any(|kind| kind.as_raw_value() == signal)
 }
 
 /// Whether this process ignores a signal.

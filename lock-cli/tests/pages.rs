@@ -33,6 +33,7 @@ fn commands_have_the_options_that_are_shown() {
     let pages = [
         include_str!("../../README.md"),
         include_str!("../../docs/cli.md"),
+        include_str!("../../docs/leader-election.md"),
         include_str!("../../docs/operating.md"),
     ];
     let lines = pages.iter().flat_map(|page| page.lines());

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "run/restart.rs"]
+mod restart;
 mod support;
 
 use std::{

@@ -20,6 +20,7 @@ mod client;
 mod clock;
 #[cfg(feature = "conformance")]
 pub mod conformance;
+mod election;
 mod error;
 mod guard;
 mod majority;
@@ -43,6 +44,9 @@ pub use client::builder::LockClientBuilder;
 pub use client::owner::Owner;
 pub use client::shutdown::ShutdownReport;
 pub use clock::{Clock, ManualClock, Moment, SystemClock};
+#[doc(hidden)]
+pub use election::backoff::TermBackoff;
+pub use election::observer::Observer;
 pub use error::{Error, RunError, StoreError, StoreErrorKind};
 pub use guard::LockGuard;
 pub use guard::fence::{FenceGate, Passage};

@@ -248,3 +248,22 @@ async fn keys_are_labels_only_if_set() {
         assert!(labels("store") && labels("client"));
     }
 }
+
+#[test]
+fn a_term_is_counted_and_leading_ends_with_it() {
+    let recorder = DebuggingRecorder::new();
+    let snapshotter = recorder.snapshotter();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let (runtime, client) = (
+        runtime.unwrap(),
+        LockClient::new(Arc::new(MemoryLock::new())),
+    );
+    let led = client.lock("k").lead(async |_| seen(&snapshotter));
+    let during = metrics::with_local_recorder(&recorder, || runtime.block_on(led));
+    let counts = [("leading{key=k}", 1.0), ("terms_total{key=k}", 1.0)];
+    assert_eq!(during.unwrap(), expected(&counts));
+    // A snapshot resets the values, so this is the change.
+    assert_eq!(seen(&snapshotter), expected(&[("leading{key=k}", -1.0)]));
+}

@@ -39,6 +39,9 @@ pub(crate) enum Command {
         /// The lock key
         #[arg(value_parser = key)]
         key: LockKey,
+        /// Keep running, and print a line whenever the holder changes
+        #[arg(short, long)]
+        follow: bool,
     },
     /// List locks that have a holder or waiters
     List {
@@ -200,6 +203,13 @@ pub(crate) struct Run {
     /// Fail immediately if the lock is busy
     #[arg(short, long, aliases = ["nonblock", "nonblocking", "nb"], conflicts_with = "wait")]
     pub(crate) no_wait: bool,
+
+    /// Rejoin the queue whenever the command exits or the lock is lost (leader election)
+    ///
+    /// Waits indefinitely, also for an unreachable store. Stops on SIGTERM, SIGINT or SIGQUIT, on a permanent
+    /// store error, and if the command cannot be executed (exit code 126 or 127).
+    #[arg(long, conflicts_with_all = ["wait", "no_wait", "owner"])]
+    pub(crate) restart: bool,
 
     /// Terminate the command after this time
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]

@@ -3,6 +3,7 @@
 #[cfg(feature = "bench")]
 pub(crate) mod bench;
 pub(crate) mod doctor;
+pub(crate) mod follow;
 pub(crate) mod locks;
 #[cfg(feature = "serve")]
 pub(crate) mod serve;

@@ -6,6 +6,7 @@ pub(crate) mod keyboard;
 pub(crate) mod nested;
 pub(crate) mod process_group;
 pub(crate) mod progress;
+mod restart;
 pub(crate) mod spawn;
 pub(crate) mod systemd;
 pub(crate) mod terminal;
@@ -15,11 +16,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use distlock::{Error, LockClient, LockGuard, Wait};
+use distlock::{Acquire, Error, LockClient, LockGuard, OwnerId, Wait};
 use tokio::time::sleep;
 
 use crate::{
-    args::Run,
+    args::{OnLost, Run},
     failure::{Failure, Kind, not_executed, warn, with_causes},
     output,
     run::{
@@ -27,6 +28,7 @@ use crate::{
         keyboard::Keyboard,
         nested::OuterLocks,
         process_group::Group,
+        restart::Candidate,
         spawn::Start,
     },
     signals::Signals,
@@ -59,6 +61,22 @@ async fn acquire_and_run(
         let message = format!("--min-hold is {min}; it must be at most --max-hold, which is {max}");
         return Err(Failure::new(Kind::Usage, message));
     }
+    if args.restart {
+        if args.on_lost == OnLost::Warn {
+            let message =
+                "--restart cannot be used with --on-lost warn: two commands could run at once";
+            return Err(Failure::new(Kind::Usage, message));
+        }
+        let candidate = Candidate {
+            args: &args,
+            ttl,
+            policy,
+            outer_locks,
+            forwarded: signals,
+            keyboard,
+        };
+        return candidate.run(store).await;
+    }
     let wait = match args.wait {
         Some(wait) => wait,
         None if args.no_wait => Wait::No,
@@ -79,13 +97,7 @@ async fn acquire_and_run(
             signal = signals.next_to_end() => return Ok(128 + signal),
         },
     };
-    let mut acquire = args.claim.acquire(&client, owner).ttl(ttl).wait(wait);
-    if let Some(limit) = policy.longest_hold() {
-        acquire = acquire.max_hold(limit);
-    }
-    if let Some(time) = args.min_hold {
-        acquire = acquire.min_hold(time);
-    }
+    let acquire = request(&args, &client, owner, ttl, policy).wait(wait);
     let guard = tokio::select! {
         guard = acquire.acquire() => guard.map(Ok),
         signal = signals.next_to_end() => Ok(Err(signal)),
@@ -93,16 +105,13 @@ async fn acquire_and_run(
     };
     let code = match guard {
         Ok(Ok(guard)) => {
-            run_under(
-                guard,
-                group,
-                outer_locks,
-                policy,
-                &args,
-                &mut signals,
-                keyboard,
-            )
-            .await
+            match run_under(&guard, group, outer_locks, policy, &args, &mut signals).await {
+                Ok(ended) => {
+                    keyboard.command_interrupted = ended.was_interrupted;
+                    release(guard, ended, policy).await
+                }
+                Err(failure) => Err(failure),
+            }
         }
         Ok(Err(signal)) => Ok(128 + signal),
         Err(why) => Err(why.into()),
@@ -110,6 +119,23 @@ async fn acquire_and_run(
     // Withdraws an unfinished attempt before this process ends.
     client.shutdown().await;
     code
+}
+
+fn request(
+    args: &Run,
+    client: &LockClient,
+    owner: OwnerId,
+    ttl: Duration,
+    policy: Policy,
+) -> Acquire {
+    let mut acquire = args.claim.acquire(client, owner).ttl(ttl);
+    if let Some(limit) = policy.longest_hold() {
+        acquire = acquire.max_hold(limit);
+    }
+    if let Some(time) = args.min_hold {
+        acquire = acquire.min_hold(time);
+    }
+    acquire
 }
 
 /// How long a run without `--wait` waits for its store: long enough for a server that starts at the same
@@ -154,14 +180,13 @@ async fn connect(store: &Store, wait: Wait) -> Result<(LockClient, Wait), Failur
 }
 
 async fn run_under(
-    guard: LockGuard,
+    guard: &LockGuard,
     mut group: Group,
     outer_locks: OuterLocks,
     policy: Policy,
     args: &Run,
     signals: &mut Signals,
-    keyboard: &mut Keyboard,
-) -> Result<i32, Failure> {
+) -> Result<Ended, Failure> {
     group.ready().map_err(cannot_start)?;
     let mut environment = outer_locks.environment(guard.key(), guard.token(), guard.owner());
     environment.extend(store::absolute_url_variable());
@@ -171,8 +196,8 @@ async fn run_under(
         takes_terminal: terminal::is_to_be_given(),
         json: policy.json,
     };
-    let job = Job::start(&guard, group, start, policy);
-    let ended = match job {
+    let job = Job::start(guard, group, start, policy);
+    Ok(match job {
         Ok(job) => job.run(signals).await,
         Err(why) => Ended {
             code: not_executed(&args.command[0], &why, policy.json),
@@ -181,9 +206,7 @@ async fn run_under(
             is_over: true,
             was_interrupted: false,
         },
-    };
-    keyboard.command_interrupted = ended.was_interrupted;
-    release(guard, ended, policy).await
+    })
 }
 
 /// Releases the lock, unless processes of the command may still run.

@@ -13,7 +13,7 @@ const OWNER: &str = "DISTLOCK_OWNER";
 const OUTER: &str = "DISTLOCK_OUTER";
 
 /// The outer locks, from the environment.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct OuterLocks {
     key: Option<String>,
     token: Option<FencingToken>,

@@ -30,6 +30,7 @@ use crate::{
 /// * [`with`](Self::with) and [`with_spawned`](Self::with_spawned) do the same, and fail with a
 ///   plain [`Error`].
 /// * [`run_once`](Self::run_once) skips the work if the lock is busy.
+/// * [`lead`](Self::lead) runs the work again whenever this process is elected leader.
 ///
 /// # Examples
 ///
@@ -216,6 +217,12 @@ impl Acquire {
         let mode = self.mode()?;
         let acquisition = self.options.start(&self.client.inner, self.key?, mode)?;
         acquisition.acquire(None).await
+    }
+
+    /// Validates the key and the mode, for a caller that acquires the lock repeatedly.
+    pub(crate) fn into_parts(self) -> Result<(LockClient, LockKey, Mode, AcquireOptions)> {
+        let mode = self.mode()?;
+        Ok((self.client, self.key?, mode, self.options))
     }
 
     fn mode(&self) -> Result<Mode> {

@@ -49,6 +49,7 @@
 //! | 12 | drop anything, any time | [`cancel`], [`guard`] |
 //! | 13 | errors keep their kinds | [`errors`] |
 //! | 1, 12 | several locks at once | [`several`] |
+//! | 1, 4 | leader election | [`election`] |
 //! | 1, 3, 6 | features in combination | [`matrix`], [`lifecycle`] |
 //! |  | what an operator sees and does | [`operator`], [`revocation`] |
 //! |  | shared locks, in stores that have them | [`sharing`], [`upgrade`], [`limits`] |
@@ -267,6 +268,9 @@ macro_rules! __with_behaviours {
             lifecycle::an_upgrade_dropped_at_any_step_leaves_a_reader,
             lifecycle::a_handoff_keeps_what_its_owner_shares,
             lifecycle::min_hold_is_not_the_ttl,
+
+            election::a_standby_succeeds_the_leader_and_is_observed,
+            election::a_deposed_leader_campaigns_again,
 
             several::several_locks_are_held_together,
             several::a_set_that_is_refused_leaves_nothing,

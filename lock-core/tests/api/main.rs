@@ -5,6 +5,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod decorator;
+mod election;
 mod testing;
 mod texts;
 mod types;

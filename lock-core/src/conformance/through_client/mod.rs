@@ -2,6 +2,7 @@
 
 pub mod cancel;
 pub mod client;
+pub mod election;
 pub mod guard;
 pub mod lifecycle;
 pub mod matrix;

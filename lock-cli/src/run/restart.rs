@@ -1,0 +1,108 @@
+//! `distlock run --restart`: runs the command whenever this process holds the lock.
+
+use std::time::{Duration, Instant};
+
+use distlock::{LockClient, OwnerId, TermBackoff, Wait};
+use tokio::{signal::unix::SignalKind, time::sleep};
+
+use super::{
+    cannot_start, connect, job::Policy, keyboard::Keyboard, nested::OuterLocks,
+    process_group::Group, progress, release, request, run_under,
+};
+use crate::{
+    args::Run,
+    failure::{Failure, Kind, warn},
+    output::rounded,
+    signals::Signals,
+    store::Store,
+};
+
+/// A process that campaigns for the lock.
+pub(super) struct Candidate<'a> {
+    pub(super) args: &'a Run,
+    pub(super) ttl: Duration,
+    pub(super) policy: Policy,
+    pub(super) outer_locks: OuterLocks,
+    /// The signals for the command.
+    pub(super) forwarded: Signals,
+    pub(super) keyboard: &'a mut Keyboard,
+}
+
+/// What follows a term.
+enum Next {
+    Exit(i32),
+    Restart { reason: String, term: Duration },
+}
+
+impl Candidate<'_> {
+    /// Returns the exit code.
+    pub(super) async fn run(mut self, store: &Store) -> Result<i32, Failure> {
+        // A second listener, because the job consumes the signals that it forwards.
+        let mut stop = Signals::not_ignored([
+            SignalKind::interrupt(),
+            SignalKind::quit(),
+            SignalKind::terminate(),
+        ])
+        .map_err(cannot_start)?;
+        let (client, _) = tokio::select! {
+            connected = connect(store, Wait::AtMost(Duration::MAX)) => connected?,
+            signal = stop.next() => return Ok(128 + signal),
+        };
+        let code = self.campaign(&client, &mut stop).await;
+        client.shutdown().await;
+        code
+    }
+
+    async fn campaign(&mut self, client: &LockClient, stop: &mut Signals) -> Result<i32, Failure> {
+        let mut backoff = TermBackoff::new(self.ttl);
+        loop {
+            let (reason, pause) = match self.term(client, stop).await? {
+                Next::Exit(code) => return Ok(code),
+                Next::Restart { reason, term } => (reason, backoff.after(term)),
+            };
+            let message = format!("{reason}; rejoining the queue in {}", rounded(pause));
+            warn(self.policy.json, message);
+            tokio::select! {
+                () = sleep(pause) => {}
+                signal = stop.next() => return Ok(128 + signal),
+            }
+        }
+    }
+
+    /// Waits for the lock, runs the command and releases the lock.
+    async fn term(&mut self, client: &LockClient, stop: &mut Signals) -> Result<Next, Failure> {
+        let (args, policy) = (self.args, self.policy);
+        let group = Group::start().map_err(cannot_start)?;
+        let owner = OwnerId::random();
+        let acquire = request(args, client, owner, self.ttl, policy).wait(Wait::Forever);
+        let progress = progress::show(client, &args.claim.key, owner, policy.json);
+        let guard = tokio::select! {
+            biased;
+            signal = stop.next() => return Ok(Next::Exit(128 + signal)),
+            guard = acquire.acquire() => guard?,
+            never = progress => match never {},
+        };
+        // Signals to the standby, such as a SIGHUP to reload, are not meant for the new command.
+        self.forwarded.take_pending_to_end();
+
+        let elected = Instant::now();
+        let outer_locks = self.outer_locks.clone();
+        let signals = &mut self.forwarded;
+        let ended = run_under(&guard, group, outer_locks, policy, args, signals).await?;
+        let term = elected.elapsed();
+        self.keyboard.command_interrupted = ended.was_interrupted;
+        let cannot_start = [Kind::NotExecutable, Kind::NotFound].map(|kind| kind.exit_code(0));
+        let is_final =
+            !ended.is_over || ended.was_interrupted || cannot_start.contains(&ended.code);
+        let outcome = release(guard, ended, policy).await;
+        if is_final || stop.take_pending_to_end().is_some() {
+            return outcome.map(Next::Exit);
+        }
+        let reason = match outcome {
+            Ok(code) => format!("the command exited with {code}"),
+            Err(failure) if failure.kind() == Kind::Lost => failure.message().to_owned(),
+            Err(failure) => return Err(failure),
+        };
+        Ok(Next::Restart { reason, term })
+    }
+}

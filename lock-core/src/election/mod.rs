@@ -1,0 +1,7 @@
+//! Leader election: the holder of a lock leads, its fencing token is the term, and its label is the
+//! value that it publishes.
+
+pub(crate) mod backoff;
+mod lead;
+mod metrics;
+pub(crate) mod observer;
