@@ -261,6 +261,7 @@ pub struct StoreError {
     kind: StoreErrorKind,
     message: String,
     source: Option<Arc<dyn StdError + Send + Sync>>,
+    requires_new_hold: bool,
 }
 
 /// The category of a [`StoreError`], which determines whether to retry.
@@ -286,6 +287,7 @@ impl StoreError {
             kind,
             message: message.into(),
             source: None,
+            requires_new_hold: false,
         }
     }
 
@@ -309,6 +311,16 @@ impl StoreError {
     pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         self.source = Some(Arc::from(source.into()));
         self
+    }
+
+    /// Tells the client to cancel the lock request, and to retry with a new hold.
+    pub(crate) fn requiring_new_hold(mut self) -> Self {
+        self.requires_new_hold = true;
+        self
+    }
+
+    pub(crate) fn requires_new_hold(&self) -> bool {
+        self.requires_new_hold
     }
 
     /// Returns the category of this error.

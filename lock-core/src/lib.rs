@@ -26,6 +26,7 @@ mod guard;
 mod majority;
 mod memory;
 mod metrics;
+mod migration;
 pub mod store;
 pub mod testing;
 mod types;
@@ -53,6 +54,7 @@ pub use guard::fence::{FenceGate, Passage};
 pub use guard::handoff::Handoff;
 pub use majority::Majority;
 pub use memory::MemoryLock;
+pub use migration::{Both, offset::TokenOffset, switch::SwitchError};
 #[doc(inline)]
 pub use store::DistributedLock;
 pub use store::answer::{Busy, Holder};

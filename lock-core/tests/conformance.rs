@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 use async_trait::async_trait;
 use common::{Fault, Faulty, MS};
 use lock_core::{
-    DistributedLock, Majority, MemoryLock,
+    Both, DistributedLock, Majority, MemoryLock, TokenOffset,
     conformance::{BEHAVIOURS, Subject, cancel::drop_acquires, run},
 };
 
@@ -38,6 +38,26 @@ mod majority {
     use super::{MemoryLock, Three};
 
     lock_core::conformance_tests!(Three([(); 3].map(|()| MemoryLock::new())));
+}
+
+/// A new and an old store during a move. The old one's tokens, which the grants have, are far ahead.
+struct Two([MemoryLock; 2]);
+
+#[async_trait]
+impl Subject for Two {
+    async fn open(&self) -> Arc<dyn DistributedLock> {
+        let [new, old] = self.0.each_ref().map(|store| Arc::new(store.handle()));
+        let offset = TokenOffset::new(TokenOffset::MAX).expect("it is allowed");
+        let both = Both::open(new, offset.apply(old)).await;
+        let both = both.and_then(|both| both.with_move("test"));
+        Arc::new(both.expect("they are different stores"))
+    }
+}
+
+mod both {
+    use super::{MemoryLock, Two};
+
+    lock_core::conformance_tests!(Two([(); 2].map(|()| MemoryLock::new())));
 }
 
 /// The memory store behind a slow network: an attempt can be dropped at more than one point.

@@ -269,6 +269,10 @@ impl<'a> Acquisition<'a> {
                     Ok(guard.ok_or_else(|| Err(late())))
                 }
                 Ok(SharedAttempt::Busy(busy)) => Ok(Err(Ok(busy))),
+                Err(why) if why.requires_new_hold() => {
+                    pending.start_over();
+                    Ok(Err(Err(why)))
+                }
                 Err(why) if why.is_transient() => Ok(Err(Err(why))),
                 Err(why) => Err(self.failed(why)),
             };

@@ -12,6 +12,9 @@ use crate::{Finding, Mode, Severity, Ttl};
 pub struct Capabilities {
     /// The store's name, such as `redis`.
     pub store: &'static str,
+    /// The old store's name, if every lock is [also held there](crate::Both).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub also: Option<&'static str>,
     /// The order in which waiters are served.
     pub fairness: Fairness,
     /// The minimum TTL. A shorter one is rounded up.
@@ -49,6 +52,7 @@ impl Capabilities {
     pub fn new(store: &'static str, tokens: TokenSource, durability: Durability) -> Self {
         Self {
             store,
+            also: None,
             fairness: Fairness::Fifo,
             min_ttl: MIN_TTL,
             max_ttl: Ttl::MAX,
@@ -146,6 +150,9 @@ pub enum TokenSource {
     ServerClock,
     /// A revision of a replicated log.
     Revision,
+    /// None: tokens identify grants but do not increase. Such a store can only be the old one in
+    /// [`Both`](crate::Both).
+    None,
 }
 
 /// The failures that a granted lock survives.

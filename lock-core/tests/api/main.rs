@@ -6,6 +6,7 @@
 mod common;
 mod decorator;
 mod election;
+mod migration;
 mod testing;
 mod texts;
 mod types;

@@ -1,0 +1,281 @@
+//! Switching stores without two holders.
+
+mod acquire;
+mod admin;
+mod health;
+mod mark;
+mod metrics;
+pub(crate) mod offset;
+mod probe;
+mod release;
+mod renew;
+mod requests;
+mod side;
+pub(crate) mod switch;
+mod view;
+
+use std::{num::NonZeroU32, slice, sync::Arc};
+
+use async_trait::async_trait;
+use futures_util::future::{join, try_join};
+
+use self::{admin::Change, mark::Mark, metrics::Metrics, requests::Requests, side::Side};
+use crate::{
+    Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, GroupInfo,
+    LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
+    SharedRenewal, Sharing, StoreError, TokenSource,
+};
+
+/// A store that holds every lock in a new and an old store, for moving from one to the other.
+///
+/// A client of `Both` excludes clients of either store, so a fleet can move in two rolling
+/// deployments: from the old store to `Both`, and from `Both` to the new store. **Finish the first
+/// deployment before you start the second:** clients of the old store alone do not exclude clients of
+/// the new store alone.
+///
+/// A lock is granted when both stores have granted it, and lost when either has lost it. The pair
+/// supports the modes that both stores support.
+///
+/// # Fencing tokens
+///
+/// The tokens of different stores are not comparable. If you use them, name the move with
+/// [`with_move`](Self::with_move), and call [`switch_tokens`](Self::switch_tokens) between the two
+/// deployments. Otherwise, grants have the new store's tokens from the start.
+///
+/// # Examples
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// # let (new, old) = (Arc::new(MemoryLock::new()), Arc::new(MemoryLock::new()));
+/// let both = Both::open(new.clone(), old.clone()).await?.with_move("to-postgres")?;
+/// let locks = LockClient::new(Arc::new(both.clone()));
+///
+/// let before = locks.acquire("stock").await?;
+/// assert!(LockClient::new(old).try_acquire("stock").await.is_err());
+/// let token = before.token();
+/// before.release().await?;
+///
+/// // Once every process uses `Both`:
+/// both.switch_tokens().await?;
+/// assert!(LockClient::new(new).acquire("stock").await?.token() > token);
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct Both {
+    new: Side,
+    old: Side,
+    /// The mark that switches the tokens, if the move has a name.
+    mark: Option<Arc<Mark>>,
+    requests: Arc<Requests>,
+    metrics: Metrics,
+}
+
+impl Both {
+    /// Combines two stores, after checking that they are not the same one.
+    ///
+    /// The check briefly acquires a random key in the new store. It is skipped if the client may not
+    /// do that. See [`Both`] for an example.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::InvalidConfig`] if both handles lead to the same locks, or `new` has no fencing
+    ///   tokens.
+    /// * [`Error::Store`] if a store is unreachable.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. The random key may stay locked for 10 s.
+    pub async fn open(
+        new: Arc<dyn DistributedLock>,
+        old: Arc<dyn DistributedLock>,
+    ) -> Result<Self> {
+        if new.capabilities().tokens == TokenSource::None {
+            return Err(invalid(
+                "a store without fencing tokens can only be the old store",
+            ));
+        }
+        let (new, old) = (Side::new("new", new), Side::new("old", old));
+        let is_same = probe::is_same_store(&new, &old).await;
+        let is_same = is_same.map_err(|source| Error::Store {
+            operation: "compare the two stores",
+            key: None,
+            source,
+        })?;
+        if is_same {
+            return Err(invalid(
+                "the new and the old store are the same: a lock in one appears in the other",
+            ));
+        }
+        Ok(Self {
+            metrics: Metrics::new(&new, &old),
+            new,
+            old,
+            mark: None,
+            requests: Arc::default(),
+        })
+    }
+
+    /// Names the move, so that grants have the old store's tokens until
+    /// [`switch_tokens`](Self::switch_tokens).
+    ///
+    /// Every process must use the same name, and every move needs a new one. See [`Both`] for an
+    /// example.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the name is not 1 to 64 ASCII letters, digits, `.`, `_` or
+    /// `-`, if the old store has no tokens, or if the new store does not support limit overrides, in
+    /// which the switch is recorded.
+    pub fn with_move(mut self, name: &str) -> Result<Self> {
+        let mark = Mark::new(name)?;
+        if self.old.store.capabilities().tokens == TokenSource::None {
+            return Err(invalid(
+                "`move` is set, but the old store has no fencing tokens to continue",
+            ));
+        }
+        if self.new.store.capabilities().sharing != Sharing::Full {
+            return Err(invalid(
+                "`move` is set, but the new store cannot record the switch: it has no limit overrides",
+            ));
+        }
+        self.mark = Some(Arc::new(mark));
+        Ok(self)
+    }
+
+    /// Validates the name of a move, as [`with_move`](Self::with_move) does.
+    #[doc(hidden)]
+    pub fn check_move_name(name: &str) -> Result<()> {
+        Mark::new(name).map(drop)
+    }
+}
+
+fn invalid(what: &str) -> Error {
+    Error::InvalidConfig { what: what.into() }
+}
+
+#[async_trait]
+impl DistributedLock for Both {
+    fn capabilities(&self) -> Capabilities {
+        self.weaker_capabilities()
+    }
+
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        Ok(self.attempt(claim, Mode::Exclusive).await?.into())
+    }
+
+    async fn try_acquire_shared(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedAttempt, StoreError> {
+        self.attempt(claim, mode).await
+    }
+
+    async fn wait(&self, claim: &Claim, busy: &Busy) {
+        self.wait_for_turn(claim, busy).await;
+    }
+
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        let renewal = self.renew_all(slice::from_ref(claim)).await.pop();
+        renewal.unwrap_or_else(|| Err(renew::no_result()))
+    }
+
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        self.renew_exclusive(claims).await
+    }
+
+    async fn renew_shared(
+        &self,
+        claims: &[(Claim, Mode)],
+    ) -> Vec<Result<SharedRenewal, StoreError>> {
+        self.renew_members(claims).await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.release_both(claim, Mode::Exclusive).await
+    }
+
+    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.release_both(claim, Mode::READ).await
+    }
+
+    async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
+        let (new, old) = self.inspect_both(key).await?;
+        Ok(view::merge(new, old, self.tokens().await?))
+    }
+
+    async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
+        let new = self.new.named(self.new.store.inspect_group(key));
+        let old = self.old.named(self.old.store.inspect_group(key));
+        let (new, old) = try_join(new, old).await?;
+        Ok(view::merge_groups(new, old))
+    }
+
+    async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
+        self.list_both(prefix, page).await
+    }
+
+    async fn force_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+    ) -> Result<bool, StoreError> {
+        self.change_grant(key, token, Change::ForceRelease).await
+    }
+
+    async fn request_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+        reason: &str,
+    ) -> Result<bool, StoreError> {
+        self.change_grant(key, token, Change::RequestRelease(reason))
+            .await
+    }
+
+    async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
+        let old = self
+            .old
+            .named(self.old.store.remove_member(key, owner))
+            .await?;
+        let new = self
+            .new
+            .named(self.new.store.remove_member(key, owner))
+            .await?;
+        Ok(old || new)
+    }
+
+    async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
+        self.old.named(self.old.store.set_limit(key, limit)).await?;
+        self.new.named(self.new.store.set_limit(key, limit)).await
+    }
+
+    async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
+        self.findings().await
+    }
+
+    async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
+        let (new, old) = try_join(self.new.dedicated(), self.old.dedicated()).await?;
+        Ok(Arc::new(Self {
+            new,
+            old,
+            ..self.clone()
+        }))
+    }
+
+    async fn server_changed(&self) {
+        tokio::select! {
+            () = self.new.store.server_changed() => {}
+            () = self.old.store.server_changed() => {}
+        }
+    }
+
+    async fn close(&self) -> Result<(), StoreError> {
+        let new = self.new.named(self.new.store.close());
+        let (new, old) = join(new, self.old.named(self.old.store.close())).await;
+        new.and(old)
+    }
+}

@@ -1,0 +1,216 @@
+//! Adding a constant to a store's fencing tokens.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+
+use crate::{
+    Attempt, Busy, Claim, DistributedLock, Error, FencingToken, Finding, Holder, LockInfo, LockKey,
+    LockPage, Mode, Page, Result, SharedAttempt, SharedRenewal, StoreError,
+    store::{Decorated, Decorator},
+};
+
+/// A constant that is added to every fencing token of a store.
+///
+/// It lets a store continue above the tokens of [another one](crate::Both), or above its own after a
+/// restore from a backup. Every client of the store must use the same offset from then on.
+///
+/// # Examples
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use lock_core::*;
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// let offset = 1_800_000_000_000_000;
+/// let locks = LockClient::new(TokenOffset::new(offset)?.apply(Arc::new(MemoryLock::new())));
+/// assert!(locks.acquire("stock").await?.token().as_u64() > offset);
+/// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TokenOffset(u64);
+
+impl TokenOffset {
+    /// The largest offset, 2<sup>52</sup>. It keeps tokens exact in JSON parsers that use doubles.
+    pub const MAX: u64 = 1 << 52;
+
+    /// Creates an offset.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if `offset` exceeds [`MAX`](Self::MAX).
+    pub fn new(offset: u64) -> Result<Self> {
+        if offset > Self::MAX {
+            let what = format!("token_offset is {offset}; it must be at most {}", Self::MAX);
+            return Err(Error::InvalidConfig { what });
+        }
+        Ok(Self(offset))
+    }
+
+    /// Returns the offset as a number.
+    pub fn get(self) -> u64 {
+        self.0
+    }
+
+    /// Returns `store` with this offset added to its tokens.
+    pub fn apply(self, store: Arc<dyn DistributedLock>) -> Arc<dyn DistributedLock> {
+        match self.0 {
+            0 => store,
+            offset => Arc::new(Decorated::new(store, Shift(offset))),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Shift(u64);
+
+impl Shift {
+    fn add(&self, token: &mut FencingToken) {
+        *token = FencingToken::new(token.as_u64().saturating_add(self.0)).unwrap_or(*token);
+    }
+
+    fn add_to_holder(&self, holder: &mut Option<Holder>) {
+        if let Some(holder) = holder {
+            self.add(&mut holder.token);
+        }
+    }
+
+    fn add_to_attempt(&self, mut attempt: SharedAttempt) -> SharedAttempt {
+        match &mut attempt {
+            SharedAttempt::Admitted(member) => self.add(&mut member.token),
+            SharedAttempt::Busy(busy) => self.add_to_holder(&mut busy.holder),
+        }
+        attempt
+    }
+
+    /// Returns the store's own token, or `None` if it cannot have issued this one.
+    fn subtract(&self, token: FencingToken) -> Option<FencingToken> {
+        FencingToken::new(token.as_u64().saturating_sub(self.0))
+    }
+
+    /// Translates the token that selects a grant; `None` if no grant can match.
+    fn selector(&self, token: Option<FencingToken>) -> Option<Option<FencingToken>> {
+        token.map_or(Some(None), |token| self.subtract(token).map(Some))
+    }
+}
+
+#[async_trait]
+impl Decorator for Shift {
+    async fn try_acquire(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Attempt, StoreError> {
+        let mut attempt = store.try_acquire(claim).await?;
+        match &mut attempt {
+            Attempt::Granted(grant) => self.add(&mut grant.token),
+            Attempt::Busy(busy) => self.add_to_holder(&mut busy.holder),
+        }
+        Ok(attempt)
+    }
+
+    async fn try_acquire_shared(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedAttempt, StoreError> {
+        Ok(self.add_to_attempt(store.try_acquire_shared(claim, mode).await?))
+    }
+
+    async fn try_acquire_above(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+        mode: Mode,
+        token: FencingToken,
+    ) -> Result<SharedAttempt, StoreError> {
+        let token = self
+            .subtract(token)
+            .or(FencingToken::new(1))
+            .unwrap_or(token);
+        Ok(self.add_to_attempt(store.try_acquire_above(claim, mode, token).await?))
+    }
+
+    async fn renew_shared(
+        &self,
+        store: &dyn DistributedLock,
+        claims: &[(Claim, Mode)],
+    ) -> Vec<Result<SharedRenewal, StoreError>> {
+        let mut renewals = store.renew_shared(claims).await;
+        for renewal in &mut renewals {
+            if let Ok(SharedRenewal::Renewed(member)) = renewal {
+                self.add(&mut member.token);
+            }
+        }
+        renewals
+    }
+
+    async fn wait(&self, store: &dyn DistributedLock, claim: &Claim, busy: &Busy) {
+        let mut busy = busy.clone();
+        if let Some(holder) = &mut busy.holder {
+            holder.token = self.subtract(holder.token).unwrap_or(holder.token);
+        }
+        store.wait(claim, &busy).await;
+    }
+
+    async fn inspect(
+        &self,
+        store: &dyn DistributedLock,
+        key: &LockKey,
+    ) -> Result<Option<LockInfo>, StoreError> {
+        let mut lock = store.inspect(key).await?;
+        if let Some(lock) = &mut lock {
+            self.add_to_holder(&mut lock.holder);
+        }
+        Ok(lock)
+    }
+
+    async fn list(
+        &self,
+        store: &dyn DistributedLock,
+        prefix: &str,
+        page: Page,
+    ) -> Result<LockPage, StoreError> {
+        let mut page = store.list(prefix, page).await?;
+        for lock in &mut page.locks {
+            self.add_to_holder(&mut lock.holder);
+        }
+        Ok(page)
+    }
+
+    async fn force_release(
+        &self,
+        store: &dyn DistributedLock,
+        key: &LockKey,
+        token: Option<FencingToken>,
+    ) -> Result<bool, StoreError> {
+        match self.selector(token) {
+            Some(token) => store.force_release(key, token).await,
+            None => Ok(false),
+        }
+    }
+
+    async fn request_release(
+        &self,
+        store: &dyn DistributedLock,
+        key: &LockKey,
+        token: Option<FencingToken>,
+        reason: &str,
+    ) -> Result<bool, StoreError> {
+        match self.selector(token) {
+            Some(token) => store.request_release(key, token, reason).await,
+            None => Ok(false),
+        }
+    }
+
+    async fn examine(&self, store: &dyn DistributedLock) -> Result<Vec<Finding>, StoreError> {
+        let mut findings = store.examine().await?;
+        findings.push(Finding::note(
+            "token offset",
+            format!("{} is added to every token", self.0),
+            "every client of this store must use the same offset",
+        ));
+        Ok(findings)
+    }
+}

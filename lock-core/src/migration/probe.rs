@@ -1,0 +1,63 @@
+//! Locks on random keys, which reveal a store's identity and its current token.
+
+use std::sync::Arc;
+
+use super::side::Side;
+use crate::{
+    Asker, Claim, FencingToken, HoldId, LockKey, Mode, OwnerId, SharedAttempt, StoreError,
+    StoreErrorKind, Ttl,
+};
+
+const TTL: Ttl = match Ttl::from_millis(10_000) {
+    Ok(ttl) => ttl,
+    Err(_) => unreachable!(),
+};
+
+/// Returns whether a lock in `new` appears in `old`.
+pub(super) async fn is_same_store(new: &Side, old: &Side) -> Result<bool, StoreError> {
+    let compared = async {
+        let (claim, _) = acquire_random(new).await?;
+        let seen = old.inspect(&claim.key).await;
+        new.release(&claim, Mode::Exclusive).await?;
+        Ok::<_, StoreError>(seen?.is_some())
+    };
+    match compared.await {
+        // A read-only client can still inspect locks.
+        Err(error) if error.kind() == StoreErrorKind::Permanent => Ok(false),
+        compared => compared,
+    }
+}
+
+/// Returns the token of a new grant.
+pub(super) async fn token(side: &Side) -> Result<u64, StoreError> {
+    let (claim, token) = acquire_random(side).await?;
+    side.release(&claim, Mode::Exclusive).await?;
+    Ok(token.as_u64())
+}
+
+async fn acquire_random(side: &Side) -> Result<(Claim, FencingToken), StoreError> {
+    let key = LockKey::new(format!("distlock/probe/{}", HoldId::random()));
+    let claim = claim(
+        side,
+        key.unwrap_or_else(|_| unreachable!("it is short and printable")),
+    );
+    match side.acquire(&claim, Mode::Exclusive).await? {
+        SharedAttempt::Admitted(grant) => Ok((claim, grant.token)),
+        SharedAttempt::Busy(_) => {
+            Err(side.name_error(StoreError::transient("an unused key is busy")))
+        }
+    }
+}
+
+/// Returns a request with a short lease that does not queue.
+pub(super) fn claim(side: &Side, key: LockKey) -> Claim {
+    let asker = Asker::this_process(Some("distlock move"));
+    Claim {
+        key,
+        owner: OwnerId::random(),
+        hold: HoldId::random(),
+        ttl: TTL.min(side.store.capabilities().max_ttl),
+        queue: false,
+        asker: Arc::new(asker.unwrap_or_else(|_| unreachable!("the label is valid"))),
+    }
+}

@@ -1,0 +1,66 @@
+//! One of the two stores.
+
+use std::{fmt, sync::Arc};
+
+use crate::{
+    Claim, DistributedLock, LockInfo, LockKey, Mode, Release, SharedAttempt, StoreError,
+    store::dispatch,
+};
+
+/// A store whose errors say which of the two it is.
+#[derive(Clone, Debug)]
+pub(super) struct Side {
+    pub(super) store: Arc<dyn DistributedLock>,
+    /// `new` or `old`.
+    role: &'static str,
+    /// The store's name, such as `redis`.
+    pub(super) name: &'static str,
+}
+
+impl Side {
+    pub(super) fn new(role: &'static str, store: Arc<dyn DistributedLock>) -> Self {
+        let name = store.capabilities().store;
+        Self { store, role, name }
+    }
+
+    pub(super) async fn dedicated(&self) -> Result<Self, StoreError> {
+        let store = self.named(self.store.dedicated()).await?;
+        Ok(Self { store, ..*self })
+    }
+
+    pub(super) async fn acquire(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedAttempt, StoreError> {
+        self.named(dispatch::acquire(&*self.store, claim, mode))
+            .await
+    }
+
+    pub(super) async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
+        self.named(dispatch::release(&*self.store, claim, mode))
+            .await
+    }
+
+    pub(super) async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
+        self.named(self.store.inspect(key)).await
+    }
+
+    /// Awaits a request to this store, and names the store in its error.
+    pub(super) async fn named<T>(
+        &self,
+        request: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
+        request.await.map_err(|error| self.name_error(error))
+    }
+
+    pub(super) fn name_error(&self, error: StoreError) -> StoreError {
+        StoreError::new(error.kind(), format!("{self}: {error}")).with_source(error)
+    }
+}
+
+impl fmt::Display for Side {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the {} store ({})", self.role, self.name)
+    }
+}
