@@ -38,6 +38,7 @@ mod fence;
 mod health;
 mod node;
 mod ops;
+mod plain;
 mod record;
 mod settings;
 mod store;
@@ -47,5 +48,6 @@ mod wait;
 
 pub use builder::RedisLockBuilder;
 pub use fence::ScriptFence;
+pub use plain::PlainLock;
 pub use redis;
 pub use store::RedisLock;

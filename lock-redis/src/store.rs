@@ -112,6 +112,14 @@ impl RedisLock {
         Ok(all)
     }
 
+    /// Returns the server, unless this is a cluster.
+    pub(crate) fn single_node(&self) -> Option<&Node> {
+        match &self.0 {
+            Deployment::Server(node) => Some(node),
+            Deployment::Cluster(_) => None,
+        }
+    }
+
     fn of(node: Node) -> Self {
         Self(Deployment::Server(Arc::new(node)))
     }

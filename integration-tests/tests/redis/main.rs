@@ -11,6 +11,7 @@ mod examine;
 mod lifecycle;
 mod model;
 mod permissions;
+mod plain;
 mod queue;
 mod renewal;
 mod scale;

@@ -1,0 +1,1 @@
+return value and holder()
