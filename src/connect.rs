@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use lock_core::backend::config::{Opening, Target};
+use lock_core::backend::config::{Opening, StoreConfig, Target};
 
 use crate::{
-    DistributedLock, Error, LockClient, Result,
+    DistributedLock, Error, LockClient, Result, TokenOffset, split_token_offset,
     stores::{STORES, Store},
 };
 
@@ -24,7 +24,8 @@ pub async fn connect(url: &str) -> Result<LockClient> {
 
 /// Opens the store of `url`; the [crate's page](crate) lists the schemes.
 ///
-/// Each call with `memory:` opens a new store.
+/// Each call with `memory:` opens a new store. Every URL accepts the parameter `token_offset`; see
+/// [`TokenOffset`].
 ///
 /// # Errors
 ///
@@ -36,11 +37,49 @@ pub async fn connect(url: &str) -> Result<LockClient> {
 ///
 /// This function is cancel safe.
 pub async fn open(url: &str) -> Result<Arc<dyn DistributedLock>> {
+    if is_plain(url) {
+        let what = ONLY_AS_ALSO.to_owned();
+        return Err(Error::InvalidConfig { what });
+    }
     prepare(Target::new(url))?.await
+}
+
+pub(crate) const ONLY_AS_ALSO: &str =
+    "plain locks have no queue and no fencing tokens, so they can only be the setting `also`";
+
+/// Whether `url` names the locks of other libraries.
+pub(crate) fn is_plain(url: &str) -> bool {
+    let scheme = url
+        .split_once(':')
+        .map(|(scheme, _)| scheme.to_ascii_lowercase());
+    scheme.is_some_and(|scheme| scheme.ends_with("+plain"))
 }
 
 /// Parses the URL, and returns a future that opens its store with the default settings.
 pub(crate) fn prepare(target: Target<'_>) -> Result<Opening> {
+    prepare_with(target, None, TokenOffset::default())
+}
+
+/// Like [`prepare`], with the store's section of the settings, and the offset to use if the URL has none.
+pub(crate) fn prepare_with(
+    target: Target<'_>,
+    section: Option<&dyn StoreConfig>,
+    offset: TokenOffset,
+) -> Result<Opening> {
+    let (url, in_url) = split_token_offset(target.url)?;
+    let target = Target {
+        url: &url,
+        ..target
+    };
+    let opening = match section {
+        Some(section) => section.open(target)?,
+        None => prepare_defaults(target)?,
+    };
+    let offset = in_url.unwrap_or(offset);
+    Ok(Box::pin(async move { Ok(offset.apply(opening.await?)) }))
+}
+
+fn prepare_defaults(target: Target<'_>) -> Result<Opening> {
     let Some(store) = Store::of(target.url) else {
         // Does not repeat the scheme: in a malformed URL, it may be a secret.
         let schemes = STORES.iter().flat_map(Store::schemes);

@@ -245,12 +245,15 @@
 
 pub mod blocking;
 mod connect;
+mod offset;
 #[cfg(feature = "config")]
 mod settings;
 mod stores;
 
 pub use connect::{connect, open, store_of};
 pub use lock_core::*;
+#[doc(hidden)]
+pub use offset::split_token_offset;
 #[cfg(feature = "config")]
 pub use settings::*;
 
@@ -285,6 +288,9 @@ mod pages {
     struct Testing;
     #[doc = include_str!("../docs/operating.md")]
     struct Operating;
+    #[cfg(feature = "postgres")]
+    #[doc = include_str!("../docs/switching-stores.md")]
+    struct SwitchingStores;
     #[cfg(feature = "config")]
     #[doc = include_str!("../docs/configuration.md")]
     struct Configuration;

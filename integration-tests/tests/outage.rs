@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
 
+#[path = "outage/election.rs"]
+mod election;
+
 use std::time::Duration;
 
 use integration_tests::{
@@ -15,6 +18,12 @@ use tokio::time::sleep;
 test_deployments! {
     clients_survive_a_failing_network, except Sqlite: "it has no network";
     waiters_that_gave_up_meanwhile_leave_the_queue, except Sqlite: "it has no network";
+    #[ignore = "a long proof"]
+    an_election_survives_failing_networks, except Sqlite: "it has no network";
+}
+
+fn an_election_survives_failing_networks(deployment: Deployment) {
+    election::survive(deployment);
 }
 
 #[tokio::main(worker_threads = 2)]

@@ -85,6 +85,9 @@ fn dispatch(args: Args) -> Result<i32, Failure> {
         Command::Serve(options) => on_store(&global, async |store| {
             commands::serve::serve(options, store).await
         }),
+        Command::Move(options) => on_store(&global, async |store| {
+            commands::migration::switch(&options, store).await
+        }),
         Command::Config => store::config(&global),
         Command::Doctor(options) => on_store(&global, async |store| {
             let is_fit = commands::doctor::doctor(&options, store).await?;

@@ -112,8 +112,12 @@ pub(crate) fn wants(mode: Mode) -> String {
     }
 }
 
-/// A table of locks. It has a column for limit overrides if there are any.
-pub(crate) fn locks(locks: &[LockInfo], groups: &HashMap<LockKey, GroupInfo>) -> String {
+/// A table of locks. It has a column for the stores during a move, and one for limit overrides if there are any.
+pub(crate) fn locks(
+    locks: &[LockInfo],
+    groups: &HashMap<LockKey, GroupInfo>,
+    stores: &HashMap<&LockKey, Vec<&str>>,
+) -> String {
     let limit = |info: &LockInfo| groups.get(&info.key)?.limit;
     if locks.is_empty() {
         return "no locks".into();
@@ -128,7 +132,10 @@ pub(crate) fn locks(locks: &[LockInfo], groups: &HashMap<LockKey, GroupInfo>) ->
         "LEASE LEFT",
         "WAITERS",
     ];
-    table.set_header(header.into_iter().chain(has_limits.then_some("LIMIT")));
+    let header = header
+        .into_iter()
+        .chain((!stores.is_empty()).then_some("STORES"));
+    table.set_header(header.chain(has_limits.then_some("LIMIT")));
     for info in locks {
         let mut row = vec![name(&info.key)];
         row.extend(match &info.holder {
@@ -143,6 +150,11 @@ pub(crate) fn locks(locks: &[LockInfo], groups: &HashMap<LockKey, GroupInfo>) ->
             None => ["-"; 4].map(String::from),
         });
         row.push(info.waiters.len().to_string());
+        row.extend(stores.get(&info.key).map(|stores| match stores[..] {
+            [] => "-".to_owned(),
+            [store] => store.to_owned(),
+            _ => "both".to_owned(),
+        }));
         row.extend(limit(info).map(|limit| limit.to_string()));
         table.add_row(row);
     }

@@ -1,8 +1,8 @@
 //! Finds the store: by the options, and by the file and the variables that applications read.
 
-use std::{env, path::Path};
+use std::{env, path::Path, sync::Arc};
 
-use distlock::{LockClient, LockConfig, SettingInForce, StoreSettings};
+use distlock::{Both, LockClient, LockConfig, SettingInForce, StoreSettings};
 
 use crate::{
     args::global::Global,
@@ -56,7 +56,9 @@ impl Store {
         if url.is_empty() {
             return Err(usage("no store is configured: set DISTLOCK_URL or --store"));
         }
-        if url.to_ascii_lowercase().starts_with("memory:") {
+        let also = settings.config.also.as_ref().map(|also| also.expose());
+        let is_memory = |url: &str| url.to_ascii_lowercase().starts_with("memory:");
+        if is_memory(url) || also.is_some_and(is_memory) {
             return Err(usage(
                 "`memory:` does not exclude other processes; use another store",
             ));
@@ -69,6 +71,11 @@ impl Store {
                  per-user file",
                 file.display()
             )));
+        }
+        if is_default && also.is_some() {
+            return Err(usage(
+                "`also` names the old store, but no new store is set: set DISTLOCK_URL",
+            ));
         }
         for what in &settings.passed_over {
             warn(global.json, what);
@@ -86,17 +93,26 @@ impl Store {
     }
 
     pub(crate) async fn connect(&self) -> Result<LockClient, Failure> {
+        Ok(self.connect_both().await?.0)
+    }
+
+    /// Connects, and also returns the pair of stores during a move.
+    pub(crate) async fn connect_both(&self) -> Result<(LockClient, Option<Both>), Failure> {
         if self.verbose {
             tell(self.json, "store", self.name());
         }
-        Ok(self.settings.config.connect().await?)
+        let config = &self.settings.config;
+        Ok(match config.open_both().await? {
+            Some(both) => (config.client(Arc::new(both.clone()))?, Some(both)),
+            None => (config.connect().await?, None),
+        })
     }
 
     /// The file or the server, without secrets.
     pub(crate) fn name(&self) -> String {
         let url = &self.settings.config.url;
         #[cfg(feature = "sqlite")]
-        if let Ok(store) = distlock::sqlite::SqliteLockBuilder::from_url(url.expose()) {
+        if let Some(store) = sqlite_store(url.expose()) {
             let path = std::path::absolute(store.path());
             return format!(
                 "sqlite:{}",
@@ -140,15 +156,27 @@ pub(crate) fn config(global: &Global) -> Result<i32, Failure> {
     Ok(0)
 }
 
-/// A replacement for an inherited `DISTLOCK_URL` that names a relative SQLite file, so that a nested command
-/// finds the same file from any directory.
+/// Replacements for inherited variables that name a relative SQLite file, so that a nested command finds the
+/// same file from any directory.
+pub(crate) fn absolute_url_variables() -> impl Iterator<Item = (&'static str, String)> {
+    [VARIABLE, "DISTLOCK_ALSO"]
+        .into_iter()
+        .filter_map(absolute_url_variable)
+}
+
 #[cfg(feature = "sqlite")]
-pub(crate) fn absolute_url_variable() -> Option<(&'static str, String)> {
+fn sqlite_store(url: &str) -> Option<distlock::sqlite::SqliteLockBuilder> {
+    let (url, _) = distlock::split_token_offset(url).ok()?;
+    distlock::sqlite::SqliteLockBuilder::from_url(&url).ok()
+}
+
+#[cfg(feature = "sqlite")]
+fn absolute_url_variable(variable: &'static str) -> Option<(&'static str, String)> {
     use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
     const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'?').add(b'#');
-    let url = env::var(VARIABLE).ok()?;
-    let store = distlock::sqlite::SqliteLockBuilder::from_url(&url).ok()?;
+    let url = env::var(variable).ok()?;
+    let store = sqlite_store(&url)?;
     let path = Some(store.path()).filter(|path| path.is_relative())?;
     let path = std::path::absolute(path).ok()?;
     // A URL parser removes `..` textually, which is wrong after a symbolic link.
@@ -158,11 +186,11 @@ pub(crate) fn absolute_url_variable() -> Option<(&'static str, String)> {
     };
     let path = utf8_percent_encode(path.to_str()?, ESCAPED);
     let query = url.find('?').map_or("", |start| &url[start..]);
-    Some((VARIABLE, format!("sqlite://{path}{query}")))
+    Some((variable, format!("sqlite://{path}{query}")))
 }
 
 #[cfg(not(feature = "sqlite"))]
-pub(crate) fn absolute_url_variable() -> Option<(&'static str, String)> {
+fn absolute_url_variable(_: &'static str) -> Option<(&'static str, String)> {
     None
 }
 

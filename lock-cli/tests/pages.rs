@@ -35,6 +35,7 @@ fn commands_have_the_options_that_are_shown() {
         include_str!("../../docs/cli.md"),
         include_str!("../../docs/leader-election.md"),
         include_str!("../../docs/operating.md"),
+        include_str!("../../docs/switching-stores.md"),
     ];
     let lines = pages.iter().flat_map(|page| page.lines());
     let mut shown = 0;

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "settings/migration.rs"]
+mod migration;
 mod support;
 
 use std::{fs, process::Command};

@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use lock_core::{
     Result,
-    backend::config::{Descriptor, Key, Opening, StoreConfig, Target, duration},
+    backend::{
+        config::{Descriptor, Key, Opening, StoreConfig, Target, duration, opening},
+        url::has_scheme,
+    },
 };
 use serde::Deserialize;
 
-use crate::{RedisLockBuilder, settings};
+use crate::{PlainLock, RedisLockBuilder, plain, settings};
 
 /// The `redis` section of the settings, with the options of [`RedisLockBuilder`].
 #[derive(Clone, Debug, Deserialize, PartialEq)]
@@ -62,6 +65,8 @@ impl StoreConfig for RedisConfig {
                 "rediss+cluster",
                 "redlock",
                 "redlocks",
+                "redis+plain",
+                "rediss+plain",
             ],
             tls_schemes: &[
                 "rediss",
@@ -71,6 +76,7 @@ impl StoreConfig for RedisConfig {
                 "rediss-cluster",
                 "rediss+cluster",
                 "redlocks",
+                "rediss+plain",
             ],
             prefix: Ok(settings::PREFIX),
             allows_raw_password: false,
@@ -101,7 +107,14 @@ impl StoreConfig for RedisConfig {
     }
 
     fn open(&self, target: Target<'_>) -> Result<Opening> {
-        let builder = self.builder(target.url)?.prefix(target.prefix);
+        let is_plain = has_scheme(target.url, &["redis+plain", "rediss+plain"]);
+        let plain = is_plain
+            .then(|| plain::url::split(target.url))
+            .transpose()?;
+        let builder = match &plain {
+            Some((server, _)) => self.builder(server)?,
+            None => self.builder(target.url)?.prefix(target.prefix),
+        };
         #[cfg(feature = "tls")]
         let builder = match target.read_certificates()? {
             Some(pem) => builder.tls(redis::TlsCertificates {
@@ -115,7 +128,12 @@ impl StoreConfig for RedisConfig {
             })?,
             None => builder,
         };
-        Ok(Box::pin(builder.open()))
+        Ok(match plain {
+            Some((_, template)) => {
+                opening(async move { PlainLock::new(&builder.connect().await?, &template) })
+            }
+            None => Box::pin(builder.open()),
+        })
     }
 }
 

@@ -10,7 +10,12 @@ use lock_core::backend::{
 };
 
 use super::{LockConfig, keys};
-use crate::{Error, store_of, stores::Store};
+use crate::{
+    Error,
+    connect::{ONLY_AS_ALSO, is_plain},
+    split_token_offset, store_of,
+    stores::Store,
+};
 
 pub(super) fn check(config: &LockConfig) -> Result<(), InvalidSetting> {
     let url = config.url.expose();
@@ -18,6 +23,9 @@ pub(super) fn check(config: &LockConfig) -> Result<(), InvalidSetting> {
         return Err(InvalidSetting::new("url", "it must be set"));
     }
     check_url("url", url)?;
+    if is_plain(url) {
+        return Err(InvalidSetting::new("url", ONLY_AS_ALSO));
+    }
     for key in keys::client_keys(config) {
         check_value(&key, &key.value)?;
     }
@@ -28,18 +36,94 @@ pub(super) fn check(config: &LockConfig) -> Result<(), InvalidSetting> {
         let message = format!("it is {renewal}; it must be shorter than `ttl`, which is {ttl}");
         return Err(InvalidSetting::new("renewal", message));
     }
-    // Only a store's own crate knows its rules.
-    let descriptor = Store::of(url).and_then(Store::descriptor);
-    if let (Some(prefix), Some(descriptor)) = (&config.prefix, descriptor) {
-        let rule = descriptor
-            .prefix
-            .map_err(|message| InvalidSetting::new("prefix", message))?;
-        check_name("prefix", rule, prefix)?;
+    check_token_offset(config)?;
+    check_also(config)?;
+    if let Some(prefix) = &config.prefix {
+        let users = if config.also_prefix.is_some() { 1 } else { 2 };
+        check_prefix("prefix", prefix, config.urls().take(users))?;
     }
     for (name, section) in config.sections() {
-        check_section(name, section, url)?;
+        let fits = |url: &&str| store_of(url) == Some(name) && section.conflict_with(url).is_none();
+        check_section(name, section, config.urls().find(fits).unwrap_or(url))?;
     }
-    check_tls(config, descriptor.map(|it| it.tls_schemes))
+    check_tls(config)
+}
+
+fn check_token_offset(config: &LockConfig) -> Result<(), InvalidSetting> {
+    match split_token_offset(config.url.expose()) {
+        Ok((_, Some(in_url))) if ![0, in_url.get()].contains(&config.token_offset) => {
+            let message = format!(
+                "it is {}, but `url` has {}",
+                config.token_offset,
+                in_url.get()
+            );
+            Err(InvalidSetting::new("token_offset", message))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks the settings of a move.
+fn check_also(config: &LockConfig) -> Result<(), InvalidSetting> {
+    let Some(also) = &config.also else {
+        // A forgotten `also` would skip a phase of the move.
+        let unused = [
+            ("move", &config.move_name),
+            ("also_prefix", &config.also_prefix),
+        ];
+        return match unused.iter().find(|(_, value)| value.is_some()) {
+            Some((key, _)) => Err(InvalidSetting::new(
+                key,
+                "it is set, but `also` is not; set or remove both",
+            )),
+            None => Ok(()),
+        };
+    };
+    let url = also.expose();
+    check_url("also", url)?;
+    if let Some(prefix) = &config.also_prefix {
+        check_prefix("also_prefix", prefix, [url].into_iter())?;
+    }
+    if *also == config.url && config.old_prefix() == config.new_prefix() {
+        return Err(InvalidSetting::new(
+            "also",
+            "it names the same store as `url`",
+        ));
+    }
+    if is_plain(url) && config.move_name.is_some() {
+        let message = "plain locks have no fencing tokens to continue; remove it";
+        return Err(InvalidSetting::new("move", message));
+    }
+    Ok(())
+}
+
+/// Checks a prefix against each store that has prefixes. At least one must.
+fn check_prefix<'a>(
+    key: &str,
+    prefix: &str,
+    urls: impl Iterator<Item = &'a str>,
+) -> Result<(), InvalidSetting> {
+    let mut unused = Vec::new();
+    let mut is_used = false;
+    for url in urls {
+        // Only a store's own crate knows its rules.
+        match Store::of(url)
+            .and_then(Store::descriptor)
+            .map(|it| it.prefix)
+        {
+            _ if is_plain(url) => unused.push("plain locks have no prefix; use `?key=` in the URL"),
+            Some(Err(message)) => unused.push(message),
+            rule => {
+                is_used = true;
+                rule.and_then(Result::ok)
+                    .map_or(Ok(()), |rule| check_name(key, rule, prefix))?;
+            }
+        }
+    }
+    match unused.first() {
+        Some(message) if !is_used => Err(InvalidSetting::new(key, *message)),
+        _ => Ok(()),
+    }
 }
 
 /// Checks that the store can parse `url`, and looks for common mistakes.
@@ -133,15 +217,18 @@ fn check_name(key: &str, rule: NameRule, name: &str) -> Result<(), InvalidSettin
     Err(InvalidSetting::new(key, message))
 }
 
-/// `tls_schemes` is `None` if the store is not compiled in.
-fn check_tls(config: &LockConfig, tls_schemes: Option<&[&str]>) -> Result<(), InvalidSetting> {
+fn check_tls(config: &LockConfig) -> Result<(), InvalidSetting> {
     let Some(tls) = &config.tls else {
         return Ok(());
     };
     if !cfg!(feature = "tls") {
         return Err(InvalidSetting::new("tls", "it needs the feature `tls`"));
     }
-    if let Some(schemes) = tls_schemes.filter(|it| !has_scheme(config.url.expose(), it)) {
+    // `None` for a store that is not compiled in.
+    let tls_schemes = |url| Some(Store::of(url)?.descriptor()?.tls_schemes);
+    let may_use_tls = |url| tls_schemes(url).is_none_or(|schemes| has_scheme(url, schemes));
+    if !config.urls().any(may_use_tls) {
+        let schemes = tls_schemes(config.url.expose()).unwrap_or_default();
         let message = match schemes {
             [] => "the store of `url` does not use TLS".to_owned(),
             _ => format!(

@@ -10,7 +10,7 @@ use lock_core::backend::{
 
 use super::LockConfig;
 use crate::{
-    Wait,
+    Both, TokenOffset, Wait,
     stores::{MEMORY, STORES, Store},
 };
 
@@ -75,6 +75,11 @@ const LABEL: NameRule = NameRule {
     is_valid: |label| (1..=255).contains(&label.len()) && !label.contains(char::is_control),
 };
 
+const MOVE: NameRule = NameRule {
+    expected: "1 to 64 ASCII letters, digits, `.`, `_` or `-`",
+    is_valid: |name| Both::check_move_name(name).is_ok(),
+};
+
 /// Returns the keys outside the stores' sections, with their values in `config`.
 pub(super) fn client_keys(config: &LockConfig) -> Vec<Key> {
     let up_to = |max| Range::Time(MS, max, &[]);
@@ -100,6 +105,30 @@ pub(super) fn client_keys(config: &LockConfig) -> Vec<Key> {
             Range::Text("See the store's section"),
             config.prefix.as_deref().unwrap_or(DEFAULT_PREFIX),
             "Namespace for keys or tables. Separates applications that share a store.",
+        ),
+        Key::new(
+            "also",
+            Range::Url,
+            config.also.as_ref(),
+            "The old store while [switching stores](switching-stores.md). Every lock is held there too.",
+        ),
+        Key::new(
+            "also_prefix",
+            Range::Text("Like `prefix`"),
+            config.also_prefix.as_deref(),
+            "The prefix in the old store. Defaults to `prefix`.",
+        ),
+        Key::new(
+            "move",
+            Range::Name(MOVE),
+            config.move_name.as_deref(),
+            "A new name for each move. Keeps the old store's tokens until `distlock move`.",
+        ),
+        Key::new(
+            "token_offset",
+            Range::Count(0, TokenOffset::MAX),
+            Value::Count(config.token_offset),
+            "Added to every fencing token of the store. Also a parameter of every URL.",
         ),
         Key::new(
             "ttl",

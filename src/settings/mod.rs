@@ -4,16 +4,14 @@ mod check;
 mod file;
 mod keys;
 mod load;
+mod open;
 #[cfg(test)]
 mod page;
 mod tools;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use lock_core::backend::{
-    DEFAULT_PREFIX,
-    config::{Opening, StoreConfig, Target, duration},
-};
+use lock_core::backend::config::{StoreConfig, duration};
 use serde::Deserialize;
 
 use crate::{DistributedLock, LockClient, Result, Wait, stores::with_stores};
@@ -76,6 +74,15 @@ macro_rules! define_config {
             pub url: StoreUrl,
             /// Separates the applications that use a store; `None` is the store's default.
             pub prefix: Option<String>,
+            /// The old store during a move: every lock is held there too; see [`Both`](crate::Both).
+            pub also: Option<StoreUrl>,
+            /// The prefix in the old store; `None` is `prefix`.
+            pub also_prefix: Option<String>,
+            /// The key `move`: the name of the move, which keeps fencing tokens increasing.
+            #[serde(rename = "move")]
+            pub move_name: Option<String>,
+            /// Added to every token of the store; with 0, the URL decides.
+            pub token_offset: u64,
             /// The lease duration.
             #[serde(deserialize_with = "duration::required")]
             pub ttl: Duration,
@@ -115,6 +122,10 @@ macro_rules! define_config {
                 Self {
                     url: StoreUrl::default(),
                     prefix: None,
+                    also: None,
+                    also_prefix: None,
+                    move_name: None,
+                    token_offset: 0,
                     ttl: Duration::from_secs(30),
                     wait: Wait::AtMost(Duration::from_secs(35)),
                     max_hold: None,
@@ -204,12 +215,7 @@ impl LockConfig {
     ///
     /// This method is cancel safe.
     pub async fn connect(&self) -> Result<LockClient> {
-        self.check()?;
-        if let Some(warning) = check::ambiguous_prefix(self) {
-            tracing::warn!("{warning}");
-        }
-        let store = self.open()?.await?;
-        self.client(store)
+        self.client(self.open().await?)
     }
 
     /// Returns a client with these options for an open store, such as a [`MemoryLock`](crate::MemoryLock) in a test.
@@ -239,18 +245,5 @@ impl LockConfig {
             client = client.label(label);
         }
         client.build()
-    }
-
-    /// Prepares to open the store. After `check`, only its own section can be set.
-    fn open(&self) -> Result<Opening> {
-        let target = Target {
-            url: self.url.expose(),
-            prefix: self.prefix.as_deref().unwrap_or(DEFAULT_PREFIX),
-            tls: self.tls.as_ref(),
-        };
-        match self.sections().next() {
-            Some((_, section)) => section.open(target),
-            None => crate::connect::prepare(target),
-        }
     }
 }

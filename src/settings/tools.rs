@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use config::{Map, Value, ValueKind};
 use lock_core::backend::{
-    config::{Key, Range},
+    config::{Key, Range, Value as KeyValue},
     url::{has_scheme, redact},
 };
 
@@ -14,7 +14,7 @@ use super::{
     keys::{self, KEYS, format_value, in_section},
     load::{LockConfigLoader, Source, merge},
 };
-use crate::{Result, store_of, stores::Store};
+use crate::{Result, split_token_offset, store_of, stores::Store};
 
 /// The settings that select the locks; from [`LockConfigLoader::load_store`].
 #[derive(Clone, Debug)]
@@ -41,8 +41,8 @@ pub struct SettingInForce {
 }
 
 impl LockConfigLoader {
-    /// Reads only the settings that decide which locks are used: `url`, `prefix`, `tls` and the section of the
-    /// store; and also `ttl`.
+    /// Reads only the settings that decide which locks are used: `url`, `prefix`, `tls`, the section of the
+    /// store and the settings of a move; and also `ttl`.
     ///
     /// It is for tools that use the locks of an application, but hold them and wait for them in their own way.
     /// It ignores variables that are no settings, and settings for other stores;
@@ -53,21 +53,22 @@ impl LockConfigLoader {
     /// Same as [`load`](Self::load), for these settings.
     pub fn load_store(self) -> Result<StoreSettings> {
         let mut sources = self.read()?;
-        let url = sources
-            .iter()
-            .rev()
-            .find_map(|(_, values)| values.get("url"));
-        let url = StoreUrl::new(url.map(Value::to_string).unwrap_or_default());
+        let last = |key| {
+            let url = sources.iter().rev().find_map(|(_, values)| values.get(key));
+            url.map(|url| StoreUrl::new(url.to_string()))
+        };
+        let urls = [Some(last("url").unwrap_or_default()), last("also")];
+        let urls: Vec<_> = urls.into_iter().flatten().collect();
         let mut passed_over = Vec::new();
         for (source, values) in &mut sources {
-            retain(source, values, &url, &mut passed_over);
+            retain(source, values, &urls, &mut passed_over);
         }
         let (config, origins, values) = merge(sources)?;
         passed_over.extend(ambiguous_prefix(&config));
         let values = flatten(&values);
         let used = KEYS
             .iter()
-            .filter(|key| use_of(&key.name, &url) == Use::Yes);
+            .filter(|key| use_of(&key.name, &urls) == Use::Yes);
         let in_url = keys_in_url(&config);
         let in_force = used.filter_map(|key| {
             let name = key.name.as_str();
@@ -94,14 +95,24 @@ impl LockConfigLoader {
 
 /// Returns the keys that take their value from the URL.
 fn keys_in_url(config: &LockConfig) -> Vec<Key> {
-    let url = config.url.expose();
-    if let Some((name, section)) = config.sections().next() {
-        return in_section(name, section.keys_in_url(url));
+    let (url, offset) = split_token_offset(config.url.expose()).unwrap_or_default();
+    let mut keys = Vec::new();
+    if let (Some(offset), Some(key)) = (offset, keys::find("token_offset")) {
+        let value = KeyValue::Count(offset.get());
+        keys.push(Key {
+            value,
+            ..key.clone()
+        });
     }
-    let defaults = Store::of(url).and_then(|store| Some((store.name, store.defaults()?)));
-    defaults.map_or(Vec::new(), |(name, section)| {
-        in_section(name, section.keys_in_url(url))
-    })
+    let Some(store) = Store::of(&url) else {
+        return keys;
+    };
+    let defaults = store.defaults();
+    let section = config.sections().find(|(name, _)| *name == store.name);
+    if let Some(section) = section.map(|(_, section)| section).or(defaults.as_deref()) {
+        keys.extend(in_section(store.name, section.keys_in_url(&url)));
+    }
+    keys
 }
 
 /// What a tool does with a setting.
@@ -114,14 +125,26 @@ enum Use {
     OtherStore,
 }
 
-/// How a tool uses a key or a section.
-fn use_of(name: &str, url: &StoreUrl) -> Use {
+/// How a tool uses a key or a section. It is used if it fits one of the stores.
+fn use_of(name: &str, urls: &[StoreUrl]) -> Use {
+    let uses = urls.iter().map(|url| use_with(name, url));
+    uses.reduce(|first, second| {
+        if first == Use::OtherStore {
+            second
+        } else {
+            first
+        }
+    })
+    .unwrap_or(Use::No)
+}
+
+fn use_with(name: &str, url: &StoreUrl) -> Use {
     let url = url.expose();
     // For a store that is not compiled in, opening it reports that instead.
     let defaults = Store::of(url).and_then(Store::defaults);
     let descriptor = defaults.as_ref().map(|it| it.descriptor());
     let fits = match name.split('.').next().unwrap_or(name) {
-        "url" | "ttl" => true,
+        "url" | "also" | "also_prefix" | "move" | "token_offset" | "ttl" => true,
         "prefix" => descriptor.is_none_or(|it| it.prefix.is_ok()),
         "tls" => descriptor.is_none_or(|it| has_scheme(url, it.tls_schemes)),
         section if keys::store_of_section(section).is_some() => {
@@ -137,7 +160,7 @@ fn use_of(name: &str, url: &StoreUrl) -> Use {
 fn retain(
     source: &Source,
     values: &mut Map<String, Value>,
-    url: &StoreUrl,
+    urls: &[StoreUrl],
     passed_over: &mut Vec<String>,
 ) {
     let is_known = |name: &str| keys::find(name).is_some();
@@ -148,7 +171,7 @@ fn retain(
         ));
     };
     let (other_store, unknown) = ("it does not fit the store", "there is no such setting");
-    values.retain(|name, value| match (&mut value.kind, use_of(name, url)) {
+    values.retain(|name, value| match (&mut value.kind, use_of(name, urls)) {
         (ValueKind::Table(section), Use::OtherStore) => {
             for key in section.keys() {
                 warn(&format!("{name}.{key}"), other_store);

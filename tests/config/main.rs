@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod also;
 mod limits;
 mod secrets;
 mod sources;

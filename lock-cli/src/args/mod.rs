@@ -107,6 +107,11 @@ pub(crate) enum Command {
         #[arg(long, value_name = "OWNER")]
         member: Option<OwnerId>,
     },
+    /// Switch the fencing tokens from the old store (`also`) to the new one
+    ///
+    /// Run this once every process uses both stores, with their settings. It refuses while a lock is held only
+    /// in the old store, or if the new store's tokens are too small. Repeating it is harmless.
+    Move(crate::commands::migration::Move),
     /// Show the store and its settings, with the source of each
     ///
     /// Does not connect to the store.
@@ -284,7 +289,7 @@ Exit codes (--exit-code-base moves those from 200 up):
   206  release: the lock is not held
   207  release: the lock is held with another token
   208  distlock itself failed
-  209  doctor: locks do not work or, with --strict, a guarantee is weakened";
+  209  doctor: locks do not work or, with --strict, a guarantee is weakened; move: it is unsafe";
 
 const RUN_DETAILS: &str = "\
 Exit code:

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use distlock::{Error, Finding, LockClient, LockKey, OwnerId, Severity};
+use distlock::{Both, Error, Finding, LockClient, LockKey, OwnerId, Severity};
 use serde::Serialize;
 
 use crate::{
+    commands::migration,
     failure::{Failure, with_causes},
     output,
     store::Store,
@@ -33,8 +34,8 @@ pub(crate) struct Doctor {
 
 /// Returns whether the store is fit.
 pub(crate) async fn doctor(options: &Doctor, store: &Store) -> Result<bool, Failure> {
-    let client = store.connect().await?;
-    let report = examine(&client).await?;
+    let (client, both) = store.connect_both().await?;
+    let report = examine(&client, both.as_ref()).await?;
     client.shutdown().await;
     output::print(&if store.json {
         serde_json::json!(report).to_string()
@@ -55,8 +56,11 @@ impl Doctor {
     }
 }
 
-async fn examine(client: &LockClient) -> Result<Report, Failure> {
+async fn examine(client: &LockClient, both: Option<&Both>) -> Result<Report, Failure> {
     let mut findings = client.examine().await?;
+    if let Some(both) = both {
+        findings.extend(migration::obstacle(both).await);
+    }
     let key = own_key()?;
     findings.push(round_trip(client, &key).await.unwrap_or_else(|why| {
         Finding::failure(

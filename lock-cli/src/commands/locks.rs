@@ -1,6 +1,7 @@
 //! The commands that send a single request to the store.
 
 use std::{
+    collections::HashMap,
     io::{self, Write},
     num::NonZeroU32,
 };
@@ -13,6 +14,7 @@ use distlock::{
 
 use crate::{
     args::{Args, Claim, DEFAULT_TTL},
+    commands::migration,
     failure::{Failure, Kind, warn, with_causes},
     output,
     run::nested::OuterLocks,
@@ -140,7 +142,7 @@ pub(crate) async fn remove_member(
 }
 
 pub(crate) async fn list(prefix: &str, store: &Store) -> Result<i32, Failure> {
-    let client = store.connect().await?;
+    let (client, both) = store.connect_both().await?;
     let mut locks = Vec::new();
     let mut page = Page::default();
     loop {
@@ -154,11 +156,23 @@ pub(crate) async fn list(prefix: &str, store: &Store) -> Result<i32, Failure> {
     locks.sort_by(|a, b| a.key.cmp(&b.key));
     let groups = sharing::groups(&client, &locks, usize::MAX).await;
     let limit = |info: &LockInfo| groups.get(&info.key)?.limit;
+    let mut stores = HashMap::new();
+    if let Some(both) = &both {
+        for info in &locks {
+            stores.insert(&info.key, migration::stores_of(both, info).await?);
+        }
+    }
     output::print(&if store.json {
-        let objects = locks.iter().map(|info| lock_json(info, limit(info)));
+        let objects = locks.iter().map(|info| {
+            let mut object = lock_json(info, limit(info));
+            if let Some(stores) = stores.get(&info.key) {
+                object["stores"] = serde_json::json!(stores);
+            }
+            object
+        });
         serde_json::Value::from_iter(objects).to_string()
     } else {
-        output::locks(&locks, &groups)
+        output::locks(&locks, &groups, &stores)
     })?;
     Ok(0)
 }

@@ -5,6 +5,7 @@ pub(crate) mod bench;
 pub(crate) mod doctor;
 pub(crate) mod follow;
 pub(crate) mod locks;
+pub(crate) mod migration;
 #[cfg(feature = "serve")]
 pub(crate) mod serve;
 #[cfg(feature = "watch")]

@@ -189,7 +189,7 @@ async fn run_under(
 ) -> Result<Ended, Failure> {
     group.ready().map_err(cannot_start)?;
     let mut environment = outer_locks.environment(guard.key(), guard.token(), guard.owner());
-    environment.extend(store::absolute_url_variable());
+    environment.extend(store::absolute_url_variables());
     let start = Start {
         command: &args.command,
         environment,

@@ -2,7 +2,7 @@
 
 mod scripts;
 mod template;
-mod url;
+pub(crate) mod url;
 
 use std::{sync::Arc, time::Duration};
 
@@ -87,12 +87,6 @@ impl PlainLock {
             template,
             capabilities,
         })
-    }
-
-    /// Splits `redis+plain://…?key=TEMPLATE` into the server's URL and the template.
-    #[doc(hidden)]
-    pub fn split_url(url: &str) -> Result<(String, String)> {
-        url::split(url)
     }
 
     async fn run(

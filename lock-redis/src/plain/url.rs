@@ -6,7 +6,7 @@ use super::template::Template;
 
 /// Splits a `redis+plain:` URL into the server's URL and the key template. Errors do not repeat the URL, which
 /// may contain a password.
-pub(super) fn split(url: &str) -> Result<(String, String)> {
+pub(crate) fn split(url: &str) -> Result<(String, String)> {
     let invalid = |what: &str| Error::InvalidConfig {
         what: format!("the plain Redis URL cannot be used: {what}"),
     };

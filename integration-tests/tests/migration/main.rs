@@ -1,0 +1,17 @@
+//! Switching stores, and joining other programs' locks, on real servers.
+
+#![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
+
+mod conformance;
+mod failures;
+mod joining;
+mod moves;
+
+use distlock::{LockConfig, StoreUrl};
+
+/// The settings of a process that uses both stores.
+fn both(new: &str, old: &str) -> LockConfig {
+    let mut config = LockConfig::new(new);
+    config.also = Some(StoreUrl::new(old));
+    config
+}

@@ -1,0 +1,112 @@
+//! Switching stores from the command line, from one SQLite file to another.
+
+use std::process::{Command, Output};
+
+use serde_json::{Value, json};
+
+use crate::support::{Place, code, output, stderr};
+
+/// Far ahead of the new store's tokens.
+const OLD: &str = "sqlite:old.db?token_offset=1000000000000";
+
+fn old_only(place: &Place, args: &str) -> Command {
+    let mut command = place.distlock(args);
+    command.env("DISTLOCK_URL", OLD);
+    command
+}
+
+fn with_both(mut command: Command) -> Command {
+    command.env("DISTLOCK_ALSO", OLD).env("DISTLOCK_MOVE", "m1");
+    command
+}
+
+fn parsed(output: &Output) -> Value {
+    assert!(output.status.success(), "{output:?}");
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+#[test]
+fn the_runbook_keeps_tokens_increasing() {
+    let place = Place::new();
+    let token = |command: &mut Command| parsed(&output(command)).as_u64().unwrap();
+    let print_token = || place.run_script("k", "echo $DISTLOCK_TOKEN");
+    let mut tokens = vec![token(print_token().env("DISTLOCK_URL", OLD))];
+    tokens.push(token(&mut with_both(print_token())));
+
+    let behind = output(&mut with_both(place.distlock("move")));
+    assert_eq!(behind.status.code(), Some(209), "{behind:?}");
+    let doctor = output(&mut with_both(place.distlock("doctor")));
+    let report = String::from_utf8(doctor.stdout).unwrap();
+    let (_, proposal) = report.split_once("`token_offset` by ").unwrap();
+    let offset = proposal.split(' ').next().unwrap();
+    let both =
+        |args: &str| output(with_both(place.distlock(args)).env("DISTLOCK_TOKEN_OFFSET", offset));
+
+    assert_eq!(code(&mut old_only(&place, "try straggler --ttl 10m")), 0);
+    assert!(both("try upgraded --ttl 10m").status.success());
+    let listed = parsed(&both("--json list"));
+    assert_eq!(
+        [&listed[0]["stores"], &listed[1]["stores"]],
+        [&json!(["old"]), &json!(["new", "old"])]
+    );
+    assert!(
+        String::from_utf8(both("list").stdout)
+            .unwrap()
+            .ends_with(" both\n")
+    );
+    let refused = both("move");
+    assert_eq!(refused.status.code(), Some(209));
+    assert!(
+        stderr(&refused).contains("straggler is held only in the old store"),
+        "{refused:?}"
+    );
+
+    assert!(both("release straggler --force").status.success());
+    assert_eq!(parsed(&both("--json move --check"))["switched"], false);
+    assert_eq!(
+        parsed(&both("--json move")),
+        json!({"move": "m1", "switched": true})
+    );
+    tokens.push(token(
+        with_both(print_token()).env("DISTLOCK_TOKEN_OFFSET", offset),
+    ));
+    tokens.push(token(print_token().env("DISTLOCK_TOKEN_OFFSET", offset)));
+    assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
+}
+
+#[test]
+fn a_nested_run_is_reentrant_from_any_directory() {
+    let place = Place::new();
+    let distlock = env!("CARGO_BIN_EXE_distlock");
+    let script = format!(
+        "mkdir elsewhere; cd elsewhere; \
+         test $DISTLOCK_TOKEN = $('{distlock}' run k --no-wait -- sh -c 'echo $DISTLOCK_TOKEN')"
+    );
+    assert_eq!(code(&mut with_both(place.run_script("k", &script))), 0);
+    assert!(!place.path("elsewhere/old.db").exists());
+}
+
+#[test]
+fn the_same_file_under_two_names_is_refused_and_leaves_no_lock() {
+    let place = Place::new();
+    let ended = output(
+        place
+            .distlock("try k")
+            .env("DISTLOCK_ALSO", "sqlite:locks.db"),
+    );
+    assert_eq!(ended.status.code(), Some(205));
+    assert!(stderr(&ended).contains("are the same"), "{ended:?}");
+    assert_eq!(
+        parsed(&output(&mut place.distlock("--json list"))),
+        json!([])
+    );
+}
+
+#[test]
+fn move_needs_the_settings_of_a_move() {
+    let place = Place::new();
+    let ended = output(place.distlock("move").env("DISTLOCK_ALSO", OLD));
+    assert_eq!(ended.status.code(), Some(205));
+    assert!(stderr(&ended).contains("DISTLOCK_MOVE"), "{ended:?}");
+    assert!(!place.path("locks.db").exists());
+}
