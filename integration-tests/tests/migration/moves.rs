@@ -120,8 +120,11 @@ impl Fleet {
     }
 
     async fn all_make_progress(&self) {
-        for client in &self.clients {
-            let goal = client.grants.load(SeqCst) + GRANTS_PER_STEP;
+        let goals = self
+            .clients
+            .iter()
+            .map(|client| client.grants.load(SeqCst) + GRANTS_PER_STEP);
+        for (client, goal) in self.clients.iter().zip(goals.collect::<Vec<_>>()) {
             eventually("a client gets its turns", async || {
                 assert!(!client.task.is_finished(), "a client has failed");
                 client.grants.load(SeqCst) >= goal
