@@ -56,7 +56,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     assert!(!early.is_held(), "a look at the guard would have told her");
 
-    // After a fail-over that lost a grant, two owners can have the same token.
+    // After a failover that lost a grant, two owners can have the same token.
     let carol = Ticket {
         owner: OwnerId::random(),
         ..guard.ticket()

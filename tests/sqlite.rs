@@ -11,7 +11,7 @@ const LONG: Duration = Duration::from_secs(600);
 /// How long something that must happen may take on a slow machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A client, and the folder of its store.
+/// A client, and the directory of its store.
 async fn client() -> (LockClient, TempDir) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let url = format!("sqlite://{}", folder.path().join("locks.db").display());
@@ -76,7 +76,7 @@ async fn a_wait_is_as_long_as_it_says() {
     is_free(&locks, "k").await;
 }
 
-/// Tasks that acquire two locks in opposite order get time-outs, and nobody hangs.
+/// Tasks that acquire two locks in opposite order get timeouts, and nobody hangs.
 #[tokio::test]
 async fn locks_in_opposite_order_end_in_a_timeout() {
     let (locks, _folder) = client().await;

@@ -57,7 +57,7 @@ async fn growth(cluster: &EtcdCluster) {
     client.shutdown().await;
 }
 
-/// Transactions of a bare client, on a lease of its own.
+/// Transactions of a bare client, on its own lease.
 #[derive(Clone)]
 struct Floor {
     client: Client,

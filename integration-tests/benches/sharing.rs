@@ -2,7 +2,7 @@
 //!
 //! `cargo bench -p integration-tests --bench sharing` starts private servers and prints for each store the
 //! median time of a pair of acquire and release, as a writer and as a reader, and how many pairs a second 64
-//! tasks have: each a lock of its own, and all the same as readers.
+//! tasks have: each its own lock, and all the same as readers.
 
 #![allow(clippy::unwrap_used)]
 

@@ -7,12 +7,12 @@
 //! | [`claims`] | claims, and what a store says to them |
 //! | [`proxy`] | a network that delays, drops, resets, swallows and cuts, one way or both |
 //! | [`outages`] | what a client goes through when that network fails |
-//! | [`host`] | a host of its own for a client, whose packets are lost below TCP |
+//! | [`host`] | its own host for a client, whose packets are lost below TCP |
 //! | [`program`] | `distlock`, of these sources and of version 0.1 |
 //! | [`process`], [`taker`] | client processes that are driven over a pipe, paused and killed |
 //! | [`clock`] | a wall clock that a test moves while a server runs on it |
 //! | [`counters`] | what is counted through the `metrics` facade |
-//! | [`fenced`] | a resource in a process of its own that checks fencing tokens |
+//! | [`fenced`] | a resource in its own process that checks fencing tokens |
 //! | [`protected`] | data behind the fences of the store crates |
 //! | [`history`] | what clients did, and when, as they saw it |
 //! | [`checker`] | no two hold at once, tokens grow, everything is accounted for |

@@ -87,10 +87,10 @@ fn a_run_without_power_is_void() {
             "100000",
         ],
     );
-    let Verdict::Void(why) = &report.verdict else {
+    let Verdict::Void(error) = &report.verdict else {
         panic!("{report}");
     };
-    assert!(why[0].contains("less than 100000 a second"), "{why:?}");
+    assert!(error[0].contains("less than 100000 a second"), "{error:?}");
 }
 
 /// A resource that does not check lets late writers through, and the campaign sees it.

@@ -33,7 +33,7 @@ fn command(url: &str, args: &str) -> Command {
     command
 }
 
-/// Three commands, of which two wait; each works for longer than the first moments of a hand-over.
+/// Three commands, of which two wait; each works for longer than the first moments of a handover.
 fn a_command_that_has_waited_does_its_work(deployment: Deployment) {
     let servers = deployment.shared();
     let run = |code: u8| {

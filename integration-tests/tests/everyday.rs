@@ -1,5 +1,5 @@
 //! Everyday use: the program `distlock` and a small application as people have them, with the defaults, the
-//! real ttl of 30 s, and a URL.
+//! real TTL of 30 s, and a URL.
 
 #![allow(clippy::unwrap_used)]
 
@@ -21,7 +21,7 @@ use integration_tests::{
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-/// The exit code of `distlock run --no-wait` when somebody else has the lock.
+/// The exit code of `distlock run --no-wait` when another owner has the lock.
 const BUSY: i32 = 200;
 
 test_deployments! {
@@ -265,7 +265,7 @@ fn a_server_may_restart_during_a_job(deployment: Deployment) {
 async fn job(locks: &LockClient) {
     let begin = Instant::now();
     let done = locks.lock("report").run_once(async |_| ()).await;
-    let done = done.unwrap_or_else(|why| panic!("after {:?}: {why}", begin.elapsed()));
+    let done = done.unwrap_or_else(|error| panic!("after {:?}: {error}", begin.elapsed()));
     assert!(matches!(done, Outcome::Done(())), "{done:?}");
 }
 

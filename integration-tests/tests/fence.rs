@@ -307,7 +307,7 @@ async fn a_transaction_passes_with_the_newest_ticket() {
     ));
 }
 
-/// The parts, in a transaction with a condition of its own.
+/// The parts, in a transaction with its own condition.
 #[tokio::test]
 async fn a_transaction_of_the_callers_own_is_fenced() {
     let cluster = EtcdCluster::one();

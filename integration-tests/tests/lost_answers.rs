@@ -1,10 +1,10 @@
-//! A request or its answer is lost or late: all is as if both had arrived, and nothing else has ended.
+//! A request or its reply is lost or late: all is as if both had arrived, and nothing else has ended.
 //!
 //! A store may also say that it does not know, with an error. A claim is then repeated, as the
 //! client does.
 //!
-//! Each verb that changes a lock is called in each scene, once undisturbed and then again with the
-//! connection reset in place of the first reply, of the second, and so on until the verb needs no
+//! Each operation that changes a lock is called in each scene, once undisturbed and then again with the
+//! connection reset in place of the first reply, of the second, and so on until the operation needs no
 //! more of them; with the connection reset in place of the first request; and with replies that come
 //! when the caller has given up.
 
@@ -90,7 +90,7 @@ async fn a_resent_override_spares_the_next_holder(deployment: Deployment) {
 /// Who has come to the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Who {
-    /// Whoever calls the verb, through the connection that breaks.
+    /// Whoever calls the operation, through the connection that breaks.
     Caller,
     /// Another process of the same owner.
     Twin,
@@ -100,7 +100,7 @@ enum Who {
 
 use Who::{Caller, First, Second, Twin};
 
-/// Those who have come before a verb is called, in this order, and the verbs.
+/// Those who have come before an operation is called, in this order, and the operations.
 struct Cases {
     scenes: &'static [&'static [Who]],
     verbs: &'static [Verb],
@@ -178,7 +178,7 @@ enum Verb {
     Share,
 }
 
-/// Which grant a verb is about.
+/// Which grant an operation is about.
 #[derive(Clone, Copy, Debug)]
 enum Token {
     Any,
@@ -202,7 +202,7 @@ const fn ttl(seconds: u64) -> Ttl {
     }
 }
 
-/// What goes wrong while a verb is called.
+/// What goes wrong while an operation is called.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     None,
@@ -214,7 +214,7 @@ enum Fault {
     ReplyLate,
 }
 
-/// A store behind a network of its own.
+/// A store behind its own network.
 async fn open(servers: &Servers) -> (Network, Arc<dyn DistributedLock>) {
     let network = Network::to(servers).await;
     let store = connected(async || distlock::open(network.url()).await).await;
@@ -307,14 +307,14 @@ struct Stage {
     readers: &'static [Who],
 }
 
-/// What came of a verb.
+/// What came of an operation.
 struct Seen {
     /// Nothing if the store did not know.
     answer: Option<String>,
     /// Whether the call was repeated until it succeeded.
     is_applied: bool,
     before: String,
-    /// The lock after the answer, and again after the caller's store may have been closed.
+    /// The lock after the reply, and again after the caller's store may have been closed.
     lock: [String; 2],
 }
 
@@ -403,7 +403,7 @@ impl Stage {
         }
     }
 
-    /// Calls a verb while something goes wrong; whether it did.
+    /// Calls an operation while something goes wrong; whether it did.
     async fn play(self, verb: Verb, network: &Network, fault: Fault, closes: bool) -> (Seen, bool) {
         let holder = self.look().await.and_then(|info| info.holder);
         let current = holder.map(|holder| holder.token);
@@ -451,7 +451,7 @@ impl Stage {
         (seen, was_disturbed)
     }
 
-    /// What a verb says; nothing if it may or may not have been applied.
+    /// What an operation says; nothing if it may or may not have been applied.
     async fn call(&self, verb: Verb, current: Option<FencingToken>) -> Option<String> {
         let (store, mut claim) = (&self.store, self.claim(Caller).clone());
         let key = claim.key.clone();
@@ -509,8 +509,8 @@ impl Stage {
         };
         match answer {
             Ok(answer) => Some(answer),
-            Err(why) if why.is_transient() => None,
-            Err(why) => panic!("{verb:?}: {why}"),
+            Err(error) if error.is_transient() => None,
+            Err(error) => panic!("{verb:?}: {error}"),
         }
     }
 
@@ -623,13 +623,13 @@ impl Stage {
     }
 }
 
-/// The answer to a request that may be repeated, on a machine that does much else.
+/// The reply to a request that may be repeated, on a machine that does much else.
 async fn answered<T>(request: impl AsyncFn() -> Result<T, StoreError>) -> T {
     let end = Instant::now() + Duration::from_secs(60);
     loop {
         match request().await {
             Ok(answer) => return answer,
-            Err(why) => assert!(why.is_transient() && Instant::now() < end, "{why}"),
+            Err(error) => assert!(error.is_transient() && Instant::now() < end, "{error}"),
         }
     }
 }

@@ -44,7 +44,7 @@ enum StoreFault {
 /// What finds a bug.
 #[derive(Clone, Copy, Debug)]
 enum Check {
-    /// A behaviour of the suite, on the store in memory.
+    /// A behavior of the suite, on the store in memory.
     Suite(&'static str, StoreFault),
     /// The campaign on Redis, with these faults.
     Campaign(&'static str),
@@ -149,10 +149,10 @@ fn campaign_finds(bug: Bug, faults: &str) -> f64 {
     report.found_after.unwrap_or(report.seconds)
 }
 
-/// How long a behaviour may take without a bug, on a busy machine.
+/// How long a behavior may take without a bug, on a busy machine.
 const SOUND_LIMIT: Duration = Duration::from_secs(180);
 
-/// Runs a behaviour. Returns its time in seconds, and the reason if it failed; taking longer than `limit` is a
+/// Runs a behavior. Returns its time in seconds, and the reason if it failed; taking longer than `limit` is a
 /// failure as well.
 fn fails(
     bug: Option<Bug>,

@@ -1,4 +1,4 @@
-//! Holders that fork, are blocked, or die, as processes of their own on the SQLite store.
+//! Holders that fork, are blocked, or die, as separate processes on the SQLite store.
 
 #![allow(clippy::unwrap_used)]
 
@@ -55,7 +55,7 @@ async fn a_forked_child_has_no_part_in_the_lock() {
     assert_eq!(holder.ask("release"), "released");
 }
 
-/// The only thread of the application's runtime is blocked for three ttls.
+/// The only thread of the application's runtime is blocked for three TTLs.
 #[tokio::test]
 async fn a_blocked_process_keeps_its_lock() {
     let setup = setup().await;

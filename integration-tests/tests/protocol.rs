@@ -1,5 +1,5 @@
 //! The protocol as a model, every state of which is looked at: claims, renewals, releases,
-//! messages that are late, lost or in another order, clients that stand still, a fail-over that
+//! messages that are late, lost or in another order, clients that stand still, a failover that
 //! forgets, and a resource that checks tokens. Six mistakes each give a counterexample.
 //!
 //! Time is a few ticks. Nobody has to do anything at any time: a client that stands still is one
@@ -27,7 +27,7 @@ enum Mistake {
     RenewalRecreates,
     /// A client that was woken up takes the lock for its own.
     WakeUpIsGrant,
-    /// Tokens come from a counter that a fail-over sets back.
+    /// Tokens come from a counter that a failover sets back.
     TokenFromCounter,
     /// The resource takes every token.
     ResourceTakesAll,
@@ -410,7 +410,7 @@ impl Protocol {
     fn grant(&self, state: &mut State, client: usize, hold: u8) -> Lease {
         let next = state.server.last_token + 1;
         let token = if self.fail_over && self.mistake != Mistake::TokenFromCounter {
-            // They follow the clock, and a fail-over takes longer than the clocks of two servers
+            // They follow the clock, and a failover takes longer than the clocks of two servers
             // are apart.
             next.max((state.now + u8::from(state.failed_over)) * TOKENS_PER_TICK)
         } else {
@@ -448,7 +448,7 @@ fn the_protocol_holds() {
     assert!(checker.unique_state_count() > 10_000);
 }
 
-/// After a fail-over that forgets, two may hold the lock, and their tokens tell them apart.
+/// After a failover that forgets, two may hold the lock, and their tokens tell them apart.
 #[test]
 #[ignore = "a long proof"]
 fn after_a_fail_over_tokens_hold() {
@@ -457,7 +457,7 @@ fn after_a_fail_over_tokens_hold() {
     checker.assert_properties();
 }
 
-/// A mistake, the property that it breaks, and whether that takes a fail-over.
+/// A mistake, the property that it breaks, and whether that takes a failover.
 const MISTAKES: [(Mistake, &str, bool); 6] = [
     (Mistake::DeadlineFromReply, ONE_HOLDER, false),
     (Mistake::ReleaseWithoutOwner, ONE_HOLDER, false),

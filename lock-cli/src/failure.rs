@@ -182,13 +182,13 @@ pub(crate) fn note(json: bool, what: &str, message: impl Display) {
 
 /// Reports that a command cannot be executed. Returns the exit code of shells: 127 if there is no such
 /// command, otherwise 126.
-pub(crate) fn not_executed(command: &OsStr, why: &io::Error, json: bool) -> i32 {
+pub(crate) fn not_executed(command: &OsStr, error: &io::Error, json: bool) -> i32 {
     let name = command.to_string_lossy();
-    let kind = match why.kind() {
+    let kind = match error.kind() {
         io::ErrorKind::NotFound => Kind::NotFound,
         _ => Kind::NotExecutable,
     };
-    Failure::new(kind, format!("cannot execute {name}: {why}")).report(json, 0);
+    Failure::new(kind, format!("cannot execute {name}: {error}")).report(json, 0);
     kind.exit_code(0)
 }
 

@@ -12,6 +12,7 @@ mod failure;
 #[cfg(any(feature = "serve", feature = "watch"))]
 mod observe;
 mod output;
+mod probe;
 mod run;
 mod sharing;
 mod signals;
@@ -19,8 +20,7 @@ mod store;
 
 use std::{env, process};
 
-use args::global::Global;
-use args::{Args, Command};
+use args::{Args, Command, global::Global};
 use failure::{Failure, Kind};
 use store::Store;
 
@@ -42,7 +42,7 @@ fn main() {
 fn program() -> i32 {
     let args = match args::usage::read() {
         Ok(args) => args,
-        Err(why) => return args::usage::refuse(why),
+        Err(error) => return args::usage::refuse(error),
     };
     let (json, base) = (args.global.json, args.global.exit_code_base);
     let accepted = args.global.accept.clone();
@@ -131,7 +131,7 @@ fn on_store(
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|why| Failure::new(Kind::Internal, format!("cannot start: {why}")))?
+        .map_err(|error| Failure::new(Kind::Internal, format!("cannot start: {error}")))?
         .block_on(work(&store))
         .map_err(|failure| failure.on(store.name()))
 }

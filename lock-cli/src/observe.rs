@@ -45,10 +45,10 @@ const PAUSE: Duration = Duration::from_millis(600);
 pub(crate) const PAGE: usize = 2000;
 
 /// For how many shared locks to read the members, which takes a request each.
-const MOST_GROUPS: usize = 50;
+const MAX_GROUPS: usize = 50;
 
 /// How many pages to read in a second at most.
-const MOST_PAGES: u32 = 2;
+const MAX_PAGES: u32 = 2;
 
 impl Observer {
     pub(crate) fn new(client: LockClient, prefix: String) -> Self {
@@ -82,13 +82,13 @@ impl Observer {
             }
         }
         let now = Instant::now();
-        self.next = now + PAUSE.max(Duration::from_secs(1) * pages / MOST_PAGES);
+        self.next = now + PAUSE.max(Duration::from_secs(1) * pages / MAX_PAGES);
         locks.sort_by(|a, b| {
             let by_waiters = b.waiters.len().cmp(&a.waiters.len());
             by_waiters.then_with(|| a.key.cmp(&b.key))
         });
         let rates = self.changes.compare(&locks, now);
-        let groups = sharing::groups(&self.client, &locks, MOST_GROUPS).await;
+        let groups = sharing::groups(&self.client, &locks, MAX_GROUPS).await;
         Ok(View {
             locks,
             groups,

@@ -236,7 +236,7 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
 /// Converts the result of writing; a closed pipe is no failure.
 pub(crate) fn written(result: io::Result<()>) -> Result<(), Failure> {
     match result {
-        Err(why) if why.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         written => written.map_err(not_written),
     }
 }
@@ -253,8 +253,8 @@ pub(crate) fn write(text: &str) -> io::Result<()> {
     stdout.flush()
 }
 
-fn not_written(why: io::Error) -> Failure {
-    Failure::new(Kind::Internal, format!("cannot write the result: {why}"))
+fn not_written(error: io::Error) -> Failure {
+    Failure::new(Kind::Internal, format!("cannot write the result: {error}"))
 }
 
 #[cfg(test)]

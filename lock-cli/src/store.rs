@@ -10,7 +10,7 @@ use crate::{
     output,
 };
 
-/// The default store: a file in this user's state folder.
+/// The default store: a file in this user's state directory.
 #[cfg(feature = "sqlite")]
 const DEFAULT_STORE: Option<&str> = Some("sqlite:");
 #[cfg(not(feature = "sqlite"))]

@@ -115,12 +115,12 @@ fn what_cannot_be_used_is_refused_first() {
         ),
         (&["--store", "memory:x"], "just `memory:`"),
     ];
-    for (args, why) in refused {
+    for (args, error) in refused {
         let output = bench(folder.path(), args);
         let text = stderr(&output);
         assert_eq!(output.status.code(), Some(205), "{args:?}: {text}");
         assert!(
-            text.starts_with("distlock: ") && text.contains(why),
+            text.starts_with("distlock: ") && text.contains(error),
             "{args:?}: {text}"
         );
         assert!(!text.contains("secret"), "{text}");

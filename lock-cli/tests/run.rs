@@ -82,7 +82,7 @@ fn sigterm_comes_a_grace_before_sigkill() {
     assert!(place.is_free("k"));
 }
 
-/// If `distlock` itself is stopped past the lease, its keeper ends the group in time, and
+/// If `distlock` itself is stopped past the lease, its supervisor ends the group in time, and
 /// `distlock` reports that when it continues.
 #[test]
 fn a_stopped_distlock_does_not_leave_its_command_running() {
@@ -162,7 +162,7 @@ fn sigkill_of_distlock_ends_its_command_too() {
     });
     assert!(!place.is_free("k") || second.has_ended());
     assert_eq!(second.code(), 0);
-    // ttl + 1 s, and the same again for a slow machine.
+    // TTL + 1 s, and the same again for a slow machine.
     assert!(killed.elapsed() < 8 * SECOND, "{:?}", killed.elapsed());
 }
 
@@ -416,7 +416,7 @@ fn process_1_collects_what_is_orphaned() {
     outer
         .env("DISTLOCK_URL", place.url())
         .current_dir(place.path(""));
-    // A group of its own, since `unshare` waits for its child and ignores the signal.
+    // A dedicated group, since `unshare` waits for its child and ignores the signal.
     let mut run = Running::start(outer.process_group(0));
     place.text("started");
     assert_eq!(place.text("parent"), "1\n");

@@ -11,7 +11,7 @@ use std::{fs, process::Command};
 use serde_json::Value;
 use support::{Place, Running, code, output, stderr, until};
 
-/// Without the URL that the test folder sets.
+/// Without the URL that the test directory sets.
 fn unset(mut command: Command, place: &Place) -> Command {
     command
         .env_remove("DISTLOCK_URL")

@@ -96,7 +96,7 @@ fn impossible_limits_are_wrong_usage() {
 }
 
 /// An exclusive command inside a shared one of the same lock is an upgrade. Behind a waiting writer
-/// it could never succeed, so it is refused although it would wait for ever.
+/// it could never succeed, so it is refused although it would wait forever.
 #[test]
 fn a_reader_writes_from_inside() {
     let place = Place::new();

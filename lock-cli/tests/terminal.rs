@@ -56,7 +56,7 @@ impl Terminal {
     fn expect(&mut self, text: &str) -> String {
         match self.session.exp_string(text) {
             Ok(before) => before,
-            Err(why) => panic!("no {text:?} at the terminal: {why:?}"),
+            Err(error) => panic!("no {text:?} at the terminal: {error:?}"),
         }
     }
 
@@ -204,7 +204,7 @@ fn ctrl_z_stops_and_fg_continues() {
     }
 }
 
-/// A job that is stopped past its lease does not continue: somebody else may have the lock.
+/// A job that is stopped past its lease does not continue: another owner may have the lock.
 #[test]
 fn a_job_that_is_stopped_past_its_lease_is_ended() {
     let place = Place::new();

@@ -179,7 +179,7 @@ fn a_long_list_has_every_lock_once() {
     assert_eq!(keys, expected);
 }
 
-/// Without a URL the store is a file in the user's state folder.
+/// Without a URL the store is a file in the user's state directory.
 #[test]
 fn the_embedded_store_needs_no_setting() {
     let place = Place::new();

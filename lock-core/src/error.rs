@@ -189,9 +189,9 @@ impl From<Fenced> for Error {
 }
 
 impl From<InvalidTtl> for Error {
-    fn from(why: InvalidTtl) -> Self {
+    fn from(error: InvalidTtl) -> Self {
         Self::InvalidConfig {
-            what: why.to_string(),
+            what: error.to_string(),
         }
     }
 }

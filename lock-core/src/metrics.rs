@@ -147,7 +147,7 @@ impl Metrics {
         self.shed[reason as usize].increment(1);
     }
 
-    /// Starts to measure an acquisition; dropped before `finished`, it counts as cancelled.
+    /// Starts to measure an acquisition; dropped before `finished`, it counts as canceled.
     pub(crate) fn acquiring(self: &Arc<Self>, key: &LockKey) -> Acquiring {
         use field::Empty;
         Acquiring {
@@ -167,7 +167,7 @@ impl Metrics {
         }
     }
 
-    /// A renewal has ended after this time, with an answer or without.
+    /// A renewal has ended after this time, with a reply or without.
     pub(crate) fn renewed(&self, answer: &Result<Renewal, StoreError>, after: Duration) {
         let outcome = match answer {
             Ok(Renewal::Renewed { .. }) => 0,
@@ -183,7 +183,7 @@ impl Metrics {
         self.server_changes.increment(1);
     }
 
-    /// A release has ended, with an answer or without.
+    /// A release has ended, with a reply or without.
     pub(crate) fn released(&self, answer: &Result<Release, StoreError>) {
         let outcome = match answer {
             Ok(Release::Released { .. }) => 0,

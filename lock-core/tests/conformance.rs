@@ -72,7 +72,7 @@ impl Subject for Slow {
     }
 }
 
-/// A thousand acquisitions are dropped at every poll point; the attempt was applied, and its answer
+/// A thousand acquisitions are dropped at every poll point; the attempt was applied, and its reply
 /// is on the way.
 #[test]
 fn a_thousand_acquires_dropped_before_the_answer() {
@@ -91,7 +91,7 @@ fn a_thousand_acquires_dropped_before_the_attempt_arrives() {
     });
 }
 
-/// A behaviour that is missing in the list would never run.
+/// A behavior that is missing in the list would never run.
 #[test]
 fn every_behaviour_is_in_the_list() {
     let suite = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/conformance");

@@ -176,7 +176,7 @@ async fn failures_and_losses_are_counted_exactly() {
     faults.release.set_for(1, Fault::Forbid);
     assert!(guard.release().await.is_err());
 
-    // Ended by somebody else, which the holder notices when it releases the lock.
+    // Force-released, which the holder notices when it releases the lock.
     let guard = client.acquire("b").await.unwrap();
     assert!(other.force_release("b", None).await.unwrap());
     assert!(guard.release().await.is_err());

@@ -12,7 +12,7 @@ fn client() -> LockClient {
     LockClient::new(Arc::new(MemoryLock::new()))
 }
 
-/// A reader may read again without a request. A writer that reads gets a hold of its own, which can outlast
+/// A reader may read again without a request. A writer that reads gets its own hold, which can outlast
 /// the write.
 #[tokio::test]
 async fn an_owner_reenters_for_free_in_the_same_mode() {

@@ -19,7 +19,7 @@ fn client(store: &MemoryLock) -> LockClient {
     LockClient::new(Arc::new(store.handle()))
 }
 
-/// In fifty applications, all threads of the runtime are blocked for three ttls; no lock is lost.
+/// In fifty applications, all threads of the runtime are blocked for three TTLs; no lock is lost.
 #[test]
 fn a_blocked_runtime_loses_no_lock() {
     thread::scope(|scope| {
@@ -145,7 +145,7 @@ async fn time_in_suspend_counts() {
     assert_eq!(guard.lost().await, LostReason::Expired);
 }
 
-/// An interval that is set replaces the third of the ttl.
+/// An interval that is set replaces the third of the TTL.
 #[tokio::test]
 async fn renewals_come_at_the_set_interval() {
     let clock = ManualClock::new();
@@ -158,9 +158,9 @@ async fn renewals_come_at_the_set_interval() {
             .build()
     };
     for wrong in [Duration::ZERO, 30_000 * MS, Duration::MAX] {
-        let why = client(wrong).unwrap_err();
-        assert!(matches!(why, Error::InvalidConfig { .. }), "{why}");
-        assert!(why.to_string().contains("renew_every"), "{why}");
+        let error = client(wrong).unwrap_err();
+        assert!(matches!(error, Error::InvalidConfig { .. }), "{error}");
+        assert!(error.to_string().contains("renew_every"), "{error}");
     }
     let guard = client(20_000 * MS).unwrap().acquire("k").await.unwrap();
     clock.advance(20_000 * MS);
@@ -169,7 +169,7 @@ async fn renewals_come_at_the_set_interval() {
 }
 
 /// The local deadline is before the end of the lease, by a margin for clocks of different speed: 1
-/// % of the ttl and 2 ms.
+/// % of the TTL and 2 ms.
 #[tokio::test]
 async fn the_deadline_has_a_margin() {
     let clock = ManualClock::new();
@@ -317,7 +317,7 @@ async fn ensure_asks_for_what_it_needs() {
     assert_eq!(guard.ttl(), 1030 * MS);
 }
 
-/// After a manual renewal for a longer ttl, later renewals ask for the same.
+/// After a manual renewal for a longer TTL, later renewals ask for the same.
 #[tokio::test]
 async fn later_renewals_ask_for_what_was_asked_last() {
     let client = client(&MemoryLock::new());
@@ -431,7 +431,7 @@ async fn tasks_of_one_owner_share_one_hold() {
     assert!(is_free(&store, "k").await);
 }
 
-/// The task that acquires for its owner is cancelled; another task of the owner takes over.
+/// The task that acquires for its owner is canceled; another task of the owner takes over.
 #[tokio::test]
 async fn another_task_takes_over_from_a_cancelled_one() {
     let store = MemoryLock::new();
@@ -510,7 +510,7 @@ async fn very_many_locks_are_not_renewed_all_at_once() {
     assert!(guards.iter().all(LockGuard::is_held));
 }
 
-/// Another server took over and may have lost the lock, so that somebody else could hold it. The holder
+/// Another server took over and may have lost the lock, so that another owner could hold it. The holder
 /// learns that at once, not at the next renewal in ten seconds.
 #[tokio::test]
 async fn a_lock_that_another_server_has_forgotten_is_lost_at_once() {
@@ -647,7 +647,7 @@ async fn impossible_settings_are_refused() {
     assert!(guard.ttl() >= MS);
 }
 
-/// Each acquisition keeps its own ttl and its own renewals.
+/// Each acquisition keeps its own TTL and its own renewals.
 #[tokio::test]
 async fn each_acquisition_has_its_own_ttl() {
     let store = MemoryLock::new();

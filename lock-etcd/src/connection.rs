@@ -41,7 +41,7 @@ pub(crate) struct Cluster {
     /// When the list of members was last read.
     listed: Mutex<Instant>,
     /// How many operations a transaction may have, as far as this process knows.
-    most_ops: AtomicUsize,
+    max_txn_ops: AtomicUsize,
 }
 
 struct Members {
@@ -75,7 +75,7 @@ impl Member {
 
 /// How many operations a transaction has at most, until the server refuses one. Its limit is 128 by
 /// default, with nested ones, and it does not report it.
-pub(crate) const MOST_OPS: usize = 100;
+pub(crate) const MAX_TXN_OPS: usize = 100;
 
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -107,7 +107,7 @@ impl Cluster {
                 id: None,
             }),
             listed: Mutex::new(Instant::now()),
-            most_ops: AtomicUsize::new(MOST_OPS),
+            max_txn_ops: AtomicUsize::new(MAX_TXN_OPS),
         }
     }
 
@@ -122,13 +122,14 @@ impl Cluster {
         self.operation_timeout
     }
 
-    pub(crate) fn most_ops(&self) -> usize {
-        self.most_ops.load(Ordering::Relaxed)
+    pub(crate) fn max_txn_ops(&self) -> usize {
+        self.max_txn_ops.load(Ordering::Relaxed)
     }
 
     /// Lowers the number of operations per transaction, after the server has refused this many.
     pub(crate) fn refused(&self, ops: usize) {
-        self.most_ops.fetch_min((ops / 2).max(1), Ordering::Relaxed);
+        self.max_txn_ops
+            .fetch_min((ops / 2).max(1), Ordering::Relaxed);
     }
 
     fn names(&self) -> String {
@@ -210,11 +211,11 @@ impl Cluster {
             Ok(list) => list.header().map_or(0, ResponseHeader::cluster_id),
             // Some versions, such as 3.5.28, show the list to root only. Any user may ask for a lease,
             // even one that does not exist; but that is slower, since a follower asks its leader.
-            Err(why) if !why.error.is_transient() && why.recovery == Recovery::GiveUp => {
+            Err(cause) if !cause.error.is_transient() && cause.recovery == Recovery::GiveUp => {
                 let answer = client.lease_client().time_to_live(1, None).await?;
                 answer.header().map_or(0, ResponseHeader::cluster_id)
             }
-            Err(why) => return Err(why),
+            Err(cause) => return Err(cause),
         };
         if self.is_own(&member.address, id) {
             counter!("distlock_connections_total", "store" => "etcd", "for" => "requests")
@@ -252,7 +253,7 @@ impl Cluster {
         if let Some(client) = &member.client {
             // The last connection may have been discarded because its token had expired.
             match client.refresh_token().await {
-                Err(why) if !is_auth_disabled(&why) => return Err(why.into()),
+                Err(error) if !is_auth_disabled(&error) => return Err(error.into()),
                 _ => return Ok(Client::clone(client)),
             }
         }
@@ -262,7 +263,7 @@ impl Cluster {
             let (name, password) = login().await?;
             match connect(anonymous.clone().with_user(name, password)).await {
                 // Like etcd's own client, ignores the user if the cluster does not need one.
-                Err(why) if is_auth_disabled(&why) => {}
+                Err(error) if is_auth_disabled(&error) => {}
                 connected => return Ok(connected?),
             }
         }
@@ -271,9 +272,9 @@ impl Cluster {
 }
 
 /// Whether a user was refused because the cluster has no authentication.
-fn is_auth_disabled(why: &etcd_client::Error) -> bool {
-    let why = why.to_string();
-    why.contains("authentication is not enabled")
+fn is_auth_disabled(error: &etcd_client::Error) -> bool {
+    let error = error.to_string();
+    error.contains("authentication is not enabled")
 }
 
 /// A connection to a member.
@@ -282,7 +283,7 @@ pub(crate) struct Link {
     pub(crate) client: Client,
     /// Idle streams for keep-alives.
     pub(crate) keepers: Mutex<Vec<(LeaseKeeper, LeaseKeepAliveStream)>>,
-    /// When it last delivered an answer.
+    /// When it last delivered a reply.
     answered: Mutex<Instant>,
 }
 
@@ -293,7 +294,7 @@ pub(crate) struct Connection {
     /// By the address of the member.
     links: Mutex<HashMap<Arc<str>, LazyLink>>,
     /// Limits the requests in flight. The server serves them one after the other: with more than it can
-    /// answer in time, all would time out and be repeated, for ever.
+    /// answer in time, all would time out and be repeated, forever.
     in_flight: Semaphore,
     closed: AtomicBool,
 }
@@ -350,10 +351,10 @@ impl Connection {
         let limit = self.cluster.hedge_delay();
         let opened = members.iter().map(|m| timeout(limit, self.open(m)));
         for opened in join_all(opened).await {
-            if let Ok(Err(why)) = opened
-                && why.recovery == Recovery::WrongCluster
+            if let Ok(Err(error)) = opened
+                && error.recovery == Recovery::WrongCluster
             {
-                return Err(StoreError::permanent(why.error.to_string()));
+                return Err(StoreError::permanent(error.error.to_string()));
             }
         }
         Ok(())
@@ -382,7 +383,7 @@ impl Connection {
         Ok(self.send(request).await?.0)
     }
 
-    /// Sends a request and awaits its answer for the operation time-out at most. Returns also whether
+    /// Sends a request and awaits its reply for the operation timeout at most. Returns also whether
     /// the request may have been applied more than once, or may still be.
     pub(crate) async fn send<T, F>(
         &self,
@@ -406,7 +407,7 @@ impl Connection {
         }
     }
 
-    /// Asks one member, and also the next one when there is no answer for a while. Returns the first
+    /// Asks one member, and also the next one when there is no reply for a while. Returns the first
     /// answer.
     async fn exchange<T, F>(&self, request: impl Fn(&Arc<Link>) -> F) -> Result<(T, bool), Failure>
     where
@@ -423,8 +424,11 @@ impl Connection {
                         *link.answered.lock() = Instant::now();
                         self.list_members(&link);
                     }
-                    Err(why)
-                        if matches!(why.recovery, Recovery::Reconnect | Recovery::Authenticate) =>
+                    Err(error)
+                        if matches!(
+                            error.recovery,
+                            Recovery::Reconnect | Recovery::Authenticate
+                        ) =>
                     {
                         self.discard(&link);
                     }
@@ -432,10 +436,10 @@ impl Connection {
                 }
                 answer
             };
-            asked.await.map_err(|why| (member, why))
+            asked.await.map_err(|error| (member, error))
         };
         // In tests that pause tokio's clock, it runs ahead of the real one, and connections time out while
-        // the server is answering. Then only the operation time-out ends the tries.
+        // the server is answering. Then only the operation timeout ends the tries.
         let (begin, virtual_begin) = (Instant::now(), tokio::time::Instant::now());
         let runs_ahead =
             || virtual_begin.elapsed() > begin.elapsed() + self.cluster.operation_timeout;
@@ -540,8 +544,8 @@ impl Connection {
 
 /// The pause after the n-th failure in a row: up to 0.3 s, doubling, with jitter.
 pub(crate) fn backoff(failures: u32) -> Duration {
-    let (first, most) = (Duration::from_millis(20), Duration::from_millis(320));
-    backend::backoff(failures, first, most)
+    let (first, max) = (Duration::from_millis(20), Duration::from_millis(320));
+    backend::backoff(failures, first, max)
 }
 
 #[cfg(test)]

@@ -163,15 +163,15 @@ fn text(error: &Error) -> String {
     // A transport error has its reason only in its sources.
     let (mut text, mut source) = match error {
         Error::GRpcStatus(status) => (status.message().to_owned(), status.source()),
-        Error::TransportError(why) => (why.to_string(), why.source()),
+        Error::TransportError(cause) => (cause.to_string(), cause.source()),
         other => (other.to_string(), None),
     };
-    while let Some(why) = source {
-        let why_text = why.to_string();
+    while let Some(cause) = source {
+        let why_text = cause.to_string();
         if !text.contains(&why_text) {
             text = format!("{text}: {why_text}");
         }
-        source = why.source();
+        source = cause.source();
     }
     text
 }
@@ -184,7 +184,7 @@ pub(crate) fn foreign_value(key: &[u8]) -> StoreError {
     ))
 }
 
-/// The answer does not fit the request.
+/// The reply does not fit the request.
 pub(crate) fn unexpected_reply() -> StoreError {
     StoreError::permanent("the server's answer does not fit the request")
 }

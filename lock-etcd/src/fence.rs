@@ -96,7 +96,7 @@ impl TxnFence {
             .and_then(then)
             .or_else([self.last()]);
         let answer = client.kv_client().txn(txn).await;
-        let answer = answer.map_err(|why| failed(Failure::from(why).error))?;
+        let answer = answer.map_err(|error| failed(Failure::from(error).error))?;
         if answer.succeeded() {
             let mut answers = answer.op_responses();
             answers.truncate(count);
@@ -158,7 +158,7 @@ impl TxnFence {
         TxnOp::get(format!("{}/", self.name), Some(options))
     }
 
-    /// The token of the last key, in the answer to [`last`](Self::last).
+    /// The token of the last key, in the reply to [`last`](Self::last).
     fn newest(&self, answer: &TxnResponse) -> Option<FencingToken> {
         let answers = answer.op_responses();
         let Some(TxnOpResponse::Get(found)) = answers.first() else {

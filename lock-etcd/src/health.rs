@@ -21,19 +21,19 @@ use crate::{
 pub(crate) async fn examine(connection: &Connection) -> Result<Capabilities, StoreError> {
     // etcd grants no lease that is shorter than an election; that is two seconds with its defaults.
     const USUAL: u64 = 2;
-    let least = match grant(connection, 1).await {
+    let min_ttl = match grant(connection, 1).await {
         Ok(lease) => {
             revoke(connection, lease.id).await.ok();
             lease.seconds.max(1)
         }
         // Locks can still be inspected and released.
-        Err(why) if why.recovery == Recovery::FreeSpace => USUAL,
-        Err(why) => return Err(why.error),
+        Err(error) if error.recovery == Recovery::FreeSpace => USUAL,
+        Err(error) => return Err(error.error),
     };
     let mut capabilities = Capabilities::new("etcd", TokenSource::Revision, Durability::Disk);
     capabilities.sharing = Sharing::Full;
-    capabilities.min_ttl = Ttl::new(Duration::from_secs(least))
-        .map_err(|why| StoreError::permanent(why.to_string()))?;
+    capabilities.min_ttl = Ttl::new(Duration::from_secs(min_ttl))
+        .map_err(|error| StoreError::permanent(error.to_string()))?;
     // A user may lack the right to ask.
     let limit = connection.cluster().operation_timeout();
     if let Ok(Some(voters)) = timeout(limit, voters(connection)).await
@@ -55,16 +55,16 @@ pub(crate) async fn examine(connection: &Connection) -> Result<Capabilities, Sto
 pub(crate) async fn findings(
     connection: &Connection,
     names: &Names,
-    least: Ttl,
+    min_ttl: Ttl,
 ) -> Result<Vec<Finding>, StoreError> {
     let status = match connection.call(status_of).await {
         Ok(status) => Some(status),
-        Err(why) if why.error.to_string().contains("no leader") => {
-            let why = why.error.to_string();
+        Err(error) if error.error.to_string().contains("no leader") => {
+            let error = error.error.to_string();
             let meaning = "locks cannot be acquired, and held ones expire, until there is one";
-            return Ok(vec![Finding::failure("leader", why, meaning)]);
+            return Ok(vec![Finding::failure("leader", error, meaning)]);
         }
-        Err(why) if why.error.is_transient() => return Err(why.error),
+        Err(error) if error.error.is_transient() => return Err(error.error),
         // A user may lack the right to ask.
         Err(_) => None,
     };
@@ -77,7 +77,7 @@ pub(crate) async fn findings(
     };
     findings.extend(alarms(raised.as_deref()));
     findings.push(leases(connection, names).await?);
-    let ttl = format!("no lease is shorter than {:?}", least.as_duration());
+    let ttl = format!("no lease is shorter than {:?}", min_ttl.as_duration());
     findings.push(Finding::ok("ttl", ttl));
     Ok(findings)
 }

@@ -170,8 +170,8 @@ impl DistributedLock for EtcdLock {
 
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
         self.handle.connection.check_open()?;
-        let least = self.handle.shared.capabilities.min_ttl;
-        health::findings(&self.handle.connection, &self.handle.shared.names, least).await
+        let min_ttl = self.handle.shared.capabilities.min_ttl;
+        health::findings(&self.handle.connection, &self.handle.shared.names, min_ttl).await
     }
 
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {

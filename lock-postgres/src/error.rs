@@ -14,7 +14,7 @@ pub(crate) fn store_error(error: sqlx::Error) -> StoreError {
         sqlx::Error::Database(error) => {
             let code = code(error.as_ref());
             let (kind, advice) = if is_fatal(error.as_ref()) {
-                last_words(&code, error.message())
+                classify_fatal(&code, error.message())
             } else {
                 meaning(&code)
             };
@@ -48,7 +48,7 @@ pub(crate) fn store_error(error: sqlx::Error) -> StoreError {
 }
 
 /// The meaning of an error with which the server or a pooler ends the connection.
-fn last_words(code: &str, message: &str) -> (StoreErrorKind, &'static str) {
+fn classify_fatal(code: &str, message: &str) -> (StoreErrorKind, &'static str) {
     // PgBouncer uses one code for all its own errors (`disconnect_client` in its source). These texts are
     // the permanent ones.
     const REFUSALS: [&str; 7] = [
@@ -233,7 +233,7 @@ mod tests {
             "SASL authentication failed",
             "TLS client certificate required",
         ] {
-            let (kind, _) = last_words("08P01", refusal);
+            let (kind, _) = classify_fatal("08P01", refusal);
             assert_eq!(kind, StoreErrorKind::Permanent, "{refusal}");
         }
         for (code, passing) in [
@@ -242,7 +242,7 @@ mod tests {
             ("08P01", "client_login_timeout (server down)"),
             ("XX000", "no connection to check out"),
         ] {
-            let (kind, _) = last_words(code, passing);
+            let (kind, _) = classify_fatal(code, passing);
             assert_eq!(kind, StoreErrorKind::Transient, "{passing}");
         }
     }

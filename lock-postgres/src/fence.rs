@@ -117,7 +117,7 @@ impl RowFence {
             .bind(id)
             .fetch_one(&mut **transaction)
             .await
-            .map_err(|why| failed(store_error(why)))?;
+            .map_err(|error| failed(store_error(error)))?;
         let owner = uuid::Uuid::from_u128(ticket.owner.as_u128());
         let newest = catch::run(transaction, "", &self.pass_sql(&id, token, owner))
             .await

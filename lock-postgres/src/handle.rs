@@ -8,7 +8,7 @@ use crate::{
     sweeper::Sweeper,
     wait::{
         heartbeat::Background,
-        listener::{Waiters, arrives},
+        listener::{Waiters, probe_notifications},
     },
 };
 use lock_core::{
@@ -73,7 +73,7 @@ impl PostgresLock {
         let polls = match &builder.listen {
             Listen::SameUrl => connector.is_pooled(),
             Listen::Never => true,
-            Listen::Url(hosts) => !arrives(&hosts.each, &mut session).await,
+            Listen::Url(hosts) => !probe_notifications(&hosts.each, &mut session).await,
         };
         let capabilities = health::capabilities(basic, &session.facts, polls);
         for warning in &capabilities.warnings {
@@ -106,8 +106,8 @@ impl PostgresLock {
         if self.shares() {
             return Ok(());
         }
-        let why = "the functions in the database are too old for shared locks; run ensure_schema() or \
+        let message = "the functions in the database are too old for shared locks; run ensure_schema() or \
             sql/schema.sql as the owner of the tables, and connect again";
-        Err(StoreError::new(StoreErrorKind::NotSupported, why))
+        Err(StoreError::new(StoreErrorKind::NotSupported, message))
     }
 }

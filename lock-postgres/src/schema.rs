@@ -148,23 +148,23 @@ pub(crate) async fn ensure(
         if found.next_step().is_none() {
             return Ok(());
         }
-        let Err(why) = do_next_step(connection, begin, names).await else {
+        let Err(error) = do_next_step(connection, begin, names).await else {
             continue;
         };
         attempts += 1;
-        let is_stuck = found.missing.is_none() && sqlstate(&why).as_deref() == Some("55P03");
-        if attempts < 20 && is_race(&why) && !is_stuck {
+        let is_stuck = found.missing.is_none() && sqlstate(&error).as_deref() == Some("55P03");
+        if attempts < 20 && is_race(&error) && !is_stuck {
             // Version 0.1 or an operator creates them at the same time: IF NOT EXISTS is not atomic.
             tokio::time::sleep(jitter(Duration::from_millis(100))).await;
             continue;
         }
-        let why = store_error(why);
+        let error = store_error(error);
         let Some(what) = found.missing else {
-            tracing::warn!(%why, "cannot add newer functions to the database; the older ones are used");
+            tracing::warn!(%error, "cannot add newer functions to the database; the older ones are used");
             return Ok(());
         };
-        let message = format!("{what} is missing and cannot be created: {why}");
-        return Err(StoreError::new(why.kind(), message).with_source(why));
+        let message = format!("{what} is missing and cannot be created: {error}");
+        return Err(StoreError::new(error.kind(), message).with_source(error));
     }
 }
 

@@ -235,7 +235,7 @@ impl DistributedLock for PostgresLock {
 
     async fn server_changed(&self) {
         let mut primary = self.connector.primary.changes();
-        // Losing the listener may mean a fail-over. A request then finds the new primary.
+        // Losing the listener may mean a failover. A request then finds the new primary.
         let follow = async {
             loop {
                 self.waiters.lost_listener().await;
@@ -244,8 +244,8 @@ impl DistributedLock for PostgresLock {
                     after: String::new(),
                     limit: 1,
                 };
-                while let Err(why) = self.task.view(view()).await
-                    && why.is_transient()
+                while let Err(error) = self.task.view(view()).await
+                    && error.is_transient()
                 {
                     sleep(jitter(Duration::from_millis(500))).await;
                 }

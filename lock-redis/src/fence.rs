@@ -69,21 +69,21 @@ impl ScriptFence {
             .arg(ticket.owner.to_string())
             .arg(args);
         let answer = call.invoke_async(connection).await;
-        answer.map_err(|why| refusal(ticket, &why))
+        answer.map_err(|error| refusal(ticket, &error))
     }
 }
 
 /// Converts the error of a script.
-fn refusal(ticket: &Ticket, why: &RedisError) -> Error {
+fn refusal(ticket: &Ticket, error: &RedisError) -> Error {
     let failed = |source| Error::Store {
         operation: "pass the fence of",
         key: Some(ticket.key.clone()),
         source,
     };
-    if why.code() != Some("FENCED") {
-        return failed(store_error(why));
+    if error.code() != Some("FENCED") {
+        return failed(store_error(error));
     }
-    let newest = why.detail().and_then(|detail| detail.trim().parse().ok());
+    let newest = error.detail().and_then(|detail| detail.trim().parse().ok());
     match newest.and_then(FencingToken::new) {
         Some(newest) => Fenced::new(ticket, newest).into(),
         None => failed(StoreError::permanent(

@@ -122,7 +122,7 @@ pub(crate) async fn can_notify(connection: &Connection, prefix: &str) -> Result<
     Ok(published.is_some())
 }
 
-/// A channel without subscribers, for which the user needs the same rights as for the real ones.
+/// A channel without subscribers, for which the user needs the same permissions as for the real ones.
 fn test_channel(prefix: &str) -> String {
     format!("{prefix}:wake:examine")
 }
@@ -134,13 +134,13 @@ async fn notifications(connection: &Connection, prefix: &str) -> Finding {
     let published = connection
         .call(redis::cmd("PUBLISH").arg(&channel).arg(""))
         .await;
-    if let Err(why) = subscribed
+    if let Err(error) = subscribed
         .map(drop)
         .and(published.map(drop).map_err(StoreError::from))
     {
         return Finding::note(
             "rights",
-            format!("waiters cannot be notified ({why})"),
+            format!("waiters cannot be notified ({error})"),
             "they poll twice a second instead",
         );
     }
@@ -149,9 +149,9 @@ async fn notifications(connection: &Connection, prefix: &str) -> Finding {
         .await;
     match asked {
         Ok(_) => Finding::ok("rights", "the user may publish and subscribe"),
-        Err(why) => Finding::note(
+        Err(error) => Finding::note(
             "rights",
-            format!("the user may not ask for subscribers ({})", why.error),
+            format!("the user may not ask for subscribers ({})", error.error),
             "a waiter that has died delays those behind it by two seconds",
         ),
     }
@@ -206,7 +206,7 @@ async fn answer(connection: &Connection, command: &[&str]) -> Result<Option<Valu
     request.arg(&command[1..]);
     match connection.call(&request).await {
         Ok(value) => Ok(Some(value)),
-        Err(why) if why.is(Refusal::NoAccess) || why.error.is_transient() => Err(why.error),
+        Err(error) if error.is(Refusal::NoAccess) || error.error.is_transient() => Err(error.error),
         Err(_) => Ok(None),
     }
 }

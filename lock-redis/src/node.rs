@@ -144,9 +144,9 @@ impl Node {
             return Err(StoreError::closed());
         }
         let mut findings = health::findings(&self.batcher.connection, &self.options.prefix).await?;
-        if let Err(why) = self.server().check_uptime() {
+        if let Err(error) = self.server().check_uptime() {
             let meaning = "until then, it does not count for a majority";
-            findings.push(Finding::warning("restart", why.to_string(), meaning));
+            findings.push(Finding::warning("restart", error.to_string(), meaning));
         }
         Ok(findings)
     }

@@ -107,7 +107,8 @@ impl RedisLock {
     ) -> Result<Majority, StoreError> {
         let nodes = redlock::open(servers, options).await?.into_iter();
         let stores = nodes.map(|node| Arc::new(Self::of(node)) as Arc<dyn DistributedLock>);
-        let all = Majority::new(stores).map_err(|why| StoreError::permanent(why.to_string()))?;
+        let all =
+            Majority::new(stores).map_err(|error| StoreError::permanent(error.to_string()))?;
         warn(&all.capabilities(), &all);
         Ok(all)
     }

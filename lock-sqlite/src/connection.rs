@@ -93,7 +93,7 @@ pub(crate) struct Connection {
 /// How often a request that finds the file locked is repeated without a pause. After the same number of
 /// tries the pause gets a millisecond longer.
 const AT_ONCE: u64 = 10;
-const LONGEST_PAUSE: Duration = Duration::from_millis(10);
+const MAX_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 enum State {
@@ -125,7 +125,7 @@ impl Connection {
     ) -> Result<Self, StoreError> {
         prepare(&mut connection)
             .await
-            .map_err(|why| file.error(why))?;
+            .map_err(|error| file.error(error))?;
         Ok(Self::new(file, State::Open(connection)))
     }
 
@@ -157,7 +157,12 @@ impl Connection {
         let State::Open(connection) = self.in_turn(take).await? else {
             return Ok(());
         };
-        let closed = async { connection.close().await.map_err(|why| self.file.error(why)) };
+        let closed = async {
+            connection
+                .close()
+                .await
+                .map_err(|error| self.file.error(error))
+        };
         self.file.within_limit(closed).await
     }
 
@@ -223,7 +228,7 @@ impl File {
                 let mut connection = self.options().connect().await?;
                 prepare(&mut connection).await.map(|()| connection)
             };
-            *state = State::Open(open.await.map_err(|why| self.error(why))?);
+            *state = State::Open(open.await.map_err(|error| self.error(error))?);
         }
         let State::Open(connection) = &mut *state else {
             return Err(StoreError::closed());
@@ -232,7 +237,7 @@ impl File {
         if let Err(sqlx::Error::WorkerCrashed) = rows {
             *state = State::Unopened;
         }
-        rows.map_err(|why| self.error(why))
+        rows.map_err(|error| self.error(error))
     }
 
     /// SQLite itself would sleep for at least 1 ms, 20 times as long as another process needs to write.
@@ -248,10 +253,10 @@ impl File {
         loop {
             let query = sqlx::query_with(sql.clone(), arguments.clone());
             match query.fetch_all(&mut *connection).await {
-                Err(why) if is_busy(&why) && Instant::now() < until => tries += 1,
+                Err(error) if is_busy(&error) && Instant::now() < until => tries += 1,
                 answer => return answer,
             }
-            let pause = Duration::from_millis(tries / AT_ONCE).min(LONGEST_PAUSE);
+            let pause = Duration::from_millis(tries / AT_ONCE).min(MAX_PAUSE);
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }

@@ -1,4 +1,4 @@
-//! What can be checked about the file and its folder without opening it.
+//! What can be checked about the file and its directory without opening it.
 //!
 //! Only SQLite may open the file: if any other descriptor of it is closed, the process loses SQLite's
 //! locks on it, <https://www.sqlite.org/howtocorrupt.html#_posix_advisory_locks_canceled_by_a_separate_thread_doing_close_>.
@@ -43,7 +43,7 @@ pub(crate) fn network(_path: &Path) -> Option<&'static str> {
     None
 }
 
-/// Whether this user may write the file or the folder at `path`.
+/// Whether this user may write the file or the directory at `path`.
 #[cfg(unix)]
 pub(crate) fn may_write(path: &Path) -> io::Result<()> {
     Ok(rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?)
@@ -57,7 +57,7 @@ pub(crate) fn may_write(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the file exists, and this user has all rights that SQLite needs to open it.
+/// Whether the file exists, and this user has all permissions that SQLite needs to open it.
 pub(crate) fn is_usable(path: &Path) -> bool {
     path.is_file()
         && may_write(path).is_ok()

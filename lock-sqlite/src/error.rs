@@ -136,8 +136,8 @@ mod tests {
             sqlx::Error::WorkerCrashed,
             sqlx::Error::Io(io::Error::other("")),
         ] {
-            let why = explain(Path::new("locks"), Duration::ZERO, broken);
-            assert!(why.is_transient(), "{why}");
+            let error = explain(Path::new("locks"), Duration::ZERO, broken);
+            assert!(error.is_transient(), "{error}");
         }
     }
 }

@@ -65,13 +65,13 @@ impl SqliteLock {
         self.settings.claim_window.as_millis() as i64
     }
 
-    pub(crate) fn foreign(&self, why: Foreign) -> StoreError {
-        foreign_value(&self.file.path, &why.0)
+    pub(crate) fn foreign(&self, error: Foreign) -> StoreError {
+        foreign_value(&self.file.path, &error.0)
     }
 
     pub(crate) fn json(&self, list: &impl serde::Serialize) -> Result<String, StoreError> {
         serde_json::to_string(list)
-            .map_err(|why| StoreError::permanent("cannot write JSON").with_source(why))
+            .map_err(|error| StoreError::permanent("cannot write JSON").with_source(error))
     }
 
     pub(crate) fn ttl(&self, claim: &Claim) -> Ttl {
@@ -103,7 +103,7 @@ pub(crate) async fn open(path: PathBuf, settings: Settings) -> Result<SqliteLock
     let file = File::new(path, settings.busy_timeout);
     let mut connection = file.within_limit(schema::open(&file)).await?;
     let version = schema::sqlite_version(&mut connection).await;
-    let version = version.map_err(|why| file.error(why))?;
+    let version = version.map_err(|error| file.error(error))?;
     let mut capabilities = Capabilities::new("sqlite", TokenSource::ServerClock, Durability::Disk);
     capabilities.sharing = Sharing::Full;
     capabilities.in_order = true;

@@ -30,7 +30,7 @@ pub(crate) async fn open(file: &File) -> Result<SqliteConnection, StoreError> {
         match try_open(file).await {
             // Several processes may start at the same time, and the change to a write-ahead log does
             // not wait for a lock by itself.
-            Err(why) if why.is_transient() && Instant::now() < until => {
+            Err(error) if error.is_transient() && Instant::now() < until => {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
             opened => return opened,
@@ -40,7 +40,7 @@ pub(crate) async fn open(file: &File) -> Result<SqliteConnection, StoreError> {
 
 async fn try_open(file: &File) -> Result<SqliteConnection, StoreError> {
     check_rights(file)?;
-    let explain = |why| file.error(why);
+    let explain = |error| file.error(error);
     let options = file.options().create_if_missing(true);
     let mut connection = options.connect().await.map_err(explain)?;
     let state = state(&mut connection).await.map_err(explain)?;
@@ -53,8 +53,8 @@ async fn try_open(file: &File) -> Result<SqliteConnection, StoreError> {
             version: VERSION,
             has_old_clock,
         } => {
-            if has_old_clock && let Err(why) = renew_clock(&mut connection).await {
-                tracing::debug!(%why, "the view of the clock stays as it was");
+            if has_old_clock && let Err(error) = renew_clock(&mut connection).await {
+                tracing::debug!(%error, "the view of the clock stays as it was");
             }
         }
         FileState::Empty => {
@@ -81,7 +81,7 @@ async fn try_open(file: &File) -> Result<SqliteConnection, StoreError> {
 
 /// Adds the tables and columns for shared locks, unless they are there.
 pub(crate) async fn add_sharing(file: &File) -> Result<(), StoreError> {
-    let explain = |why| file.error(why);
+    let explain = |error| file.error(error);
     let is_there = async |connection: &mut SqliteConnection| {
         let tables = "SELECT count(*) FROM sqlite_schema WHERE name = 'limits'";
         let tables = sqlx::query_scalar(tables).fetch_one(connection).await;
@@ -95,7 +95,7 @@ pub(crate) async fn add_sharing(file: &File) -> Result<(), StoreError> {
     let added = sqlx::raw_sql(include_str!("sharing.sql"))
         .execute(&mut connection)
         .await;
-    let Err(why) = added else {
+    let Err(error) = added else {
         return Ok(());
     };
     drop(connection);
@@ -103,11 +103,11 @@ pub(crate) async fn add_sharing(file: &File) -> Result<(), StoreError> {
     let mut connection = file.options().connect().await.map_err(explain)?;
     match is_there(&mut connection).await {
         Ok(true) => Ok(()),
-        _ => Err(explain(why)),
+        _ => Err(explain(error)),
     }
 }
 
-/// Refuses a file that this user may not write, in a folder that this user may write: SQLite would leave
+/// Refuses a file that this user may not write, in a directory that this user may write: SQLite would leave
 /// files of this user there, and its owner could not use the file any more.
 fn check_rights(file: &File) -> Result<(), StoreError> {
     let folder_is_open = file
@@ -115,12 +115,12 @@ fn check_rights(file: &File) -> Result<(), StoreError> {
         .parent()
         .is_some_and(|folder| disk::may_write(folder).is_ok());
     match disk::may_write(&file.path) {
-        Err(why) if why.kind() != io::ErrorKind::NotFound && folder_is_open => {
+        Err(error) if error.kind() != io::ErrorKind::NotFound && folder_is_open => {
             Err(StoreError::permanent(format!(
                 "lock file {}: this user may not write it; inspecting its locks also requires write permission",
                 file.path.display()
             ))
-            .with_source(why))
+            .with_source(error))
         }
         _ => Ok(()),
     }
@@ -176,8 +176,8 @@ async fn use_wal(connection: &mut SqliteConnection, file: &File) -> Result<(), S
     let row = sqlx::query("PRAGMA journal_mode = WAL")
         .fetch_one(connection)
         .await
-        .map_err(|why| file.error(why))?;
-    let mode: String = row.try_get(0).map_err(|why| file.error(why))?;
+        .map_err(|error| file.error(error))?;
+    let mode: String = row.try_get(0).map_err(|error| file.error(error))?;
     if mode == "wal" {
         return Ok(());
     }

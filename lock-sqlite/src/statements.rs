@@ -17,7 +17,7 @@ pub(crate) const PREPARE: &str = "
       DELETE FROM waiters WHERE key = new.key AND hold = substr(new.holds, -33, 32);
     END";
 
-/// `?1` key, `?2` owner, `?3` hold, `?4` ttl, `?5` label, `?6` host, `?7` pid. No row: busy.
+/// `?1` key, `?2` owner, `?3` hold, `?4` TTL, `?5` label, `?6` host, `?7` pid. No row: busy.
 ///
 /// The holder enters again; any other owner needs a free lock, with no live waiter ahead.
 pub(crate) const ACQUIRE: &str = "

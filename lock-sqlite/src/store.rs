@@ -77,8 +77,8 @@ impl DistributedLock for SqliteLock {
         &self,
         claims: &[(Claim, Mode)],
     ) -> Vec<Result<SharedRenewal, StoreError>> {
-        if let Err(why) = self.can_share().await {
-            return vec![Err(why); claims.len()];
+        if let Err(error) = self.can_share().await {
+            return vec![Err(error); claims.len()];
         }
         // Concurrent renewals of one lock share a read and a write.
         let renewals = claims.iter();

@@ -35,7 +35,7 @@ impl SqliteLock {
         let Some(row) = row else {
             return Ok(());
         };
-        let last: Option<String> = get(&row, "last").map_err(|why| self.foreign(why))?;
+        let last: Option<String> = get(&row, "last").map_err(|error| self.foreign(error))?;
         let idle = self.settings.forget_after.as_millis() as i64;
         let step = |statement| {
             let statement = query(statement).bind(last.clone()).bind(idle);

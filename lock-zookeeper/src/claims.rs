@@ -210,7 +210,7 @@ impl Claims {
         }
     }
 
-    /// Changes a claim, and restarts its time: the ttl of a lease, or the time in which a waiter must try again.
+    /// Changes a claim, and restarts its time: the TTL of a lease, or the time in which a waiter must try again.
     /// `false` when it was over.
     pub(crate) fn update(&self, id: &str, change: impl FnOnce(&mut ClaimNode)) -> bool {
         match self.0.lock().get_mut(id) {
@@ -304,9 +304,9 @@ impl Drop for KeptPosition<'_> {
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Whether a node may still exist after this error, in a session that is alive.
-fn can_be_retried(why: Error) -> bool {
+fn can_be_retried(error: Error) -> bool {
     !matches!(
-        why,
+        error,
         Error::NoNode | Error::SessionExpired | Error::ClientClosed | Error::AuthFailed
     )
 }

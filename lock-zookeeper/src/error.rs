@@ -6,14 +6,14 @@ use lock_core::{StoreError, StoreErrorKind};
 use zookeeper_client::Error;
 
 /// The error of a failed request, with its kind.
-pub(crate) fn store_error(why: Error) -> StoreError {
-    let kind = match why {
+pub(crate) fn store_error(error: Error) -> StoreError {
+    let kind = match error {
         Error::NoAuth | Error::InvalidAcl | Error::BadArguments(_) => StoreErrorKind::Permanent,
         Error::Unimplemented => StoreErrorKind::NotSupported,
         // Connections, sessions, elections and quotas: all of them may pass.
         _ => StoreErrorKind::Transient,
     };
-    let hint = match why {
+    let hint = match error {
         Error::NoAuth => "; the locks belong to another user, or one with another password",
         Error::AuthFailed => "; it refuses the user or the password, or demands them",
         Error::InvalidAcl => {
@@ -22,7 +22,7 @@ pub(crate) fn store_error(why: Error) -> StoreError {
         }
         _ => "",
     };
-    StoreError::new(kind, format!("ZooKeeper: {why}{hint}")).with_source(why)
+    StoreError::new(kind, format!("ZooKeeper: {error}{hint}")).with_source(error)
 }
 
 /// Converts the error of opening a session.

@@ -58,7 +58,7 @@ impl StoreState {
                 }
                 Err(Error::NodeExists) => return Ok(()),
                 Err(Error::NoNode) => self.create_root(session).await.map_err(store_error)?,
-                Err(why) => return Err(store_error(why)),
+                Err(error) => return Err(store_error(error)),
             }
         }
     }

@@ -87,7 +87,7 @@ async fn voters(session: &Client) -> Result<Option<Vec<u64>>, StoreError> {
             Ok(Some(voters.filter_map(id).collect()))
         }
         Err(Error::NoAuth | Error::NoNode | Error::Unimplemented) => Ok(None),
-        Err(why) => Err(store_error(why)),
+        Err(error) => Err(store_error(error)),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use distlock::{Error, LockConfig};
 
-use crate::{variables, why};
+use crate::{error_of, variables};
 
 #[tokio::test]
 async fn a_token_offset_comes_from_the_url_or_the_settings() {
@@ -49,7 +49,7 @@ fn contradictory_settings_are_refused() {
             "`token_offset`: it is 8, but `url` has 7",
         ),
     ] {
-        let message = why(variables(&[url, (name, value)]).load());
+        let message = error_of(variables(&[url, (name, value)]).load());
         assert!(
             message.contains(expected) && message.contains(name),
             "{message}"
@@ -68,7 +68,7 @@ async fn plain_locks_are_only_accepted_as_the_old_store() {
     let pair = [("DISTLOCK_URL", "memory:"), ("DISTLOCK_ALSO", url)];
     variables(&pair).load().unwrap();
     for extra in [("DISTLOCK_MOVE", "m"), ("DISTLOCK_ALSO_PREFIX", "p")] {
-        let message = why(variables(&[pair[0], pair[1], extra]).load());
+        let message = error_of(variables(&[pair[0], pair[1], extra]).load());
         assert!(message.contains("plain locks have no"), "{message}");
     }
 }

@@ -41,7 +41,7 @@ fn a_file_beyond_a_limit_is_refused_in_a_short_message() {
             "dotted.toml",
         ),
     ] {
-        let message = why(load(name, &text));
+        let message = error_of(load(name, &text));
         assert!(message.len() < 1000, "{name}: {} bytes", message.len());
         assert!(message.contains(expected), "{message}");
     }

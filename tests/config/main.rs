@@ -38,7 +38,7 @@ fn variables(list: &[(&'static str, &'static str)]) -> LockConfigLoader {
 }
 
 /// The message; every error here is about the configuration.
-fn why(refused: Result<LockConfig, Error>) -> String {
+fn error_of(refused: Result<LockConfig, Error>) -> String {
     let error = refused.unwrap_err();
     assert!(matches!(error, Error::InvalidConfig { .. }), "{error}");
     format!("{error}")

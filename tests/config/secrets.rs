@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use distlock::{Error, LockConfig};
 
-use crate::{Folder, load, variables, why};
+use crate::{Folder, error_of, load, variables};
 
 /// Not even in the logs of other crates, at any level.
 #[cfg(all(
@@ -66,8 +66,8 @@ async fn secrets_stay_secret() {
         "url = 'redis://me:hunter2@h'\nprefix = '{'",
         "url = 'postgres://me:hunter2@h/d'\n[postgres]\nlisten = false\nlisten_url = 'postgres://me:hunter2@h/d'\nx = 1",
     ] {
-        let why = why(load("locks.toml", text));
-        assert!(!why.contains("hunter2"), "{why}");
+        let message = error_of(load("locks.toml", text));
+        assert!(!message.contains("hunter2"), "{message}");
     }
     for wrong in [
         "redis://me:hunter2@h:x",

@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use distlock::{LockConfig, Wait};
 
-use crate::{Folder, load, variables, why};
+use crate::{Folder, error_of, load, variables};
 
 #[test]
 fn three_formats_say_the_same() {
@@ -114,12 +114,12 @@ fn errors_name_the_key_the_range_and_the_source() {
         (String::new(), vec!["`url`", "set", "locks.toml"]),
     ];
     for (text, parts) in cases {
-        let why = why(load("locks.toml", &text));
+        let message = error_of(load("locks.toml", &text));
         for part in parts {
-            assert!(why.contains(part), "{text}: {why}");
+            assert!(message.contains(part), "{text}: {message}");
         }
         if text.contains("url") {
-            assert!(why.contains("locks.toml"), "{text}: {why}");
+            assert!(message.contains("locks.toml"), "{text}: {message}");
         }
     }
     for (variable, value, part) in [
@@ -130,9 +130,12 @@ fn errors_name_the_key_the_range_and_the_source() {
         ("DISTLOCK_TLS__CERT", "x", "no such"),
         ("DISTLOCK_RENEWAL", "40s", "shorter"),
     ] {
-        let why = why(variables(&[("DISTLOCK_URL", "memory:"), (variable, value)]).load());
-        assert!(why.contains(&format!("variable {variable}")), "{why}");
-        assert!(why.contains(part), "{why}");
+        let message = error_of(variables(&[("DISTLOCK_URL", "memory:"), (variable, value)]).load());
+        assert!(
+            message.contains(&format!("variable {variable}")),
+            "{message}"
+        );
+        assert!(message.contains(part), "{message}");
     }
 }
 
@@ -142,10 +145,10 @@ fn errors_call_a_missing_value_null() {
         ("l.json", r#"{"url": "memory:", "max_holds": null}"#),
         ("l.yaml", "url: 'memory:'\nmax_holds:"),
     ] {
-        let why = why(load(name, text));
+        let message = error_of(load(name, text));
         assert!(
-            why.contains("it is null; it must be a number between 1"),
-            "{why}"
+            message.contains("it is null; it must be a number between 1"),
+            "{message}"
         );
     }
 }
@@ -156,16 +159,16 @@ fn files_that_cannot_be_read_are_named() {
     let missing = LockConfig::loader()
         .file(folder.0.path().join("locks.toml"))
         .load();
-    assert!(why(missing).contains("locks.toml"));
-    assert!(why(load("locks.ini", "")).contains(".toml"));
+    assert!(error_of(missing).contains("locks.toml"));
+    assert!(error_of(load("locks.ini", "")).contains(".toml"));
     for (name, text) in [
         ("locks.toml", "url = 'memory:"),
         ("locks.json", "{"),
         ("locks.json", "[1]"),
         ("locks.yaml", "url: ["),
     ] {
-        let why = why(load(name, text));
-        assert!(why.contains(name), "{why}");
+        let message = error_of(load(name, text));
+        assert!(message.contains(name), "{message}");
     }
 }
 
@@ -195,10 +198,10 @@ fn texts_that_look_like_numbers_stay_or_are_refused() {
         ("l.yaml", "url: 'postgres://h'\npostgres:\n  schema: 010"),
     ] {
         if cfg!(all(feature = "redis", feature = "postgres")) {
-            let why = why(load(name, text));
+            let message = error_of(load(name, text));
             assert!(
-                why.contains("quotes") && why.contains(name),
-                "{text}: {why}"
+                message.contains("quotes") && message.contains(name),
+                "{text}: {message}"
             );
         }
     }
@@ -233,8 +236,11 @@ fn files_are_read_as_editors_write_them() {
     ] {
         let path = folder.write("l.toml", "");
         fs::write(&path, bytes).unwrap();
-        let why = why(LockConfig::loader().file(path).load());
-        assert!(why.contains(part) && why.contains("save it"), "{why}");
+        let message = error_of(LockConfig::loader().file(path).load());
+        assert!(
+            message.contains(part) && message.contains("save it"),
+            "{message}"
+        );
     }
 }
 
@@ -275,8 +281,11 @@ fn a_key_that_is_there_twice_is_refused_in_every_format() {
         ),
     ];
     for (name, text, part) in twice {
-        let why = why(load(name, text));
-        assert!(why.contains(part) && why.contains(name), "{text}: {why}");
+        let message = error_of(load(name, text));
+        assert!(
+            message.contains(part) && message.contains(name),
+            "{text}: {message}"
+        );
     }
 }
 
@@ -326,9 +335,9 @@ fn texts_arrive_as_they_were_written() {
             match load(name, &file) {
                 Ok(config) => assert_eq!(config.label.as_deref(), Some(text), "{file}"),
                 // A word without quotes is no TOML at all.
-                Err(why) => assert!(
-                    why.to_string().contains("quotes") || name == "l.toml",
-                    "{file}: {why}"
+                Err(message) => assert!(
+                    message.to_string().contains("quotes") || name == "l.toml",
+                    "{file}: {message}"
                 ),
             }
         }
@@ -358,11 +367,14 @@ fn a_prefix_with_quotes_or_blanks_around_it_causes_a_warning() {
 #[test]
 fn minutes_are_not_taken_for_months() {
     for key in ["ttl", "wait", "max_hold"] {
-        let why = why(load(
+        let message = error_of(load(
             "locks.toml",
             &format!("url = 'memory:'\n{key} = '10M'"),
         ));
-        assert!(why.contains(key) && why.contains("`10m`"), "{why}");
+        assert!(
+            message.contains(key) && message.contains("`10m`"),
+            "{message}"
+        );
     }
     let config = load("locks.toml", "url = 'memory:'\nmax_hold = '2months'");
     assert!(config.unwrap().max_hold > Some(Duration::from_secs(59 * 86_400)));
@@ -387,5 +399,5 @@ fn variables_of_others_are_no_settings() {
     ]);
     assert_eq!(config.load().unwrap(), LockConfig::new("memory:"));
     let mistyped = variables(&[("DISTLOCK_URL", "memory:"), ("DISTLOCK_REDIS_PORT", "6379")]);
-    assert!(why(mistyped.load()).contains("DISTLOCK_REDIS_PORT"));
+    assert!(error_of(mistyped.load()).contains("DISTLOCK_REDIS_PORT"));
 }

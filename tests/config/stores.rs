@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use distlock::{Error, LockConfig};
 
-use crate::{Folder, load, why};
+use crate::{Folder, error_of, load};
 
 /// The error says what is wrong with the URL, where it is, and what to do.
 #[cfg(all(
@@ -28,15 +28,18 @@ fn an_invalid_url_is_named_with_its_source() {
         ("memory:x", "just `memory:`"),
     ] {
         let refused = LockConfig::loader().variables("D", [("D_URL", url)]).load();
-        let why = why(refused);
+        let message = error_of(refused);
         assert!(
-            why.contains("`url`") && why.contains("D_URL"),
-            "{url}: {why}"
+            message.contains("`url`") && message.contains("D_URL"),
+            "{url}: {message}"
         );
-        assert!(why.contains(part) && !why.contains("ter2"), "{url}: {why}");
+        assert!(
+            message.contains(part) && !message.contains("ter2"),
+            "{url}: {message}"
+        );
     }
     let listen = "url = 'postgres://h/d'\n[postgres]\nlisten_url = 'redis://h'";
-    assert!(why(load("l.toml", listen)).contains("`postgres.listen_url`"));
+    assert!(error_of(load("l.toml", listen)).contains("`postgres.listen_url`"));
 }
 
 #[tokio::test]
@@ -64,13 +67,13 @@ fn a_section_that_is_not_compiled_in_names_its_feature() {
         ("sqlite", cfg!(feature = "sqlite")),
     ] {
         let section = load("locks.toml", &format!("url = 'memory:'\n[{store}]"));
-        let why = why(section);
+        let message = error_of(section);
         let part = if is_there {
             "another store".to_owned()
         } else {
             format!("feature `{store}`")
         };
-        assert!(why.contains(&part), "{why}");
+        assert!(message.contains(&part), "{message}");
     }
 }
 
@@ -91,16 +94,16 @@ async fn the_section_of_the_store_is_used() {
         .await
         .unwrap();
     config.url = distlock::StoreUrl::new(format!("{url}?busy_timeout_ms=1"));
-    let why = config.check().unwrap_err().to_string();
+    let message = config.check().unwrap_err().to_string();
     assert!(
-        why.contains("`sqlite`") && why.contains("parameters"),
-        "{why}"
+        message.contains("`sqlite`") && message.contains("parameters"),
+        "{message}"
     );
     config.url = "memory:".into();
-    let why = config.check().unwrap_err().to_string();
+    let message = config.check().unwrap_err().to_string();
     assert!(
-        why.contains("`sqlite`") && why.contains("another store"),
-        "{why}"
+        message.contains("`sqlite`") && message.contains("another store"),
+        "{message}"
     );
 }
 
@@ -190,16 +193,16 @@ async fn the_stores_accept_all_valid_settings() {
         assert!(matches!(error, Error::Store { .. }), "{url}: {error}");
         for bad in bad {
             config.prefix = Some(bad);
-            let why = config.check().unwrap_err().to_string();
-            assert!(why.contains("`prefix`"), "{why}");
+            let message = config.check().unwrap_err().to_string();
+            assert!(message.contains("`prefix`"), "{message}");
         }
     }
     for bad in ["", "1a", "a\"b", &"x".repeat(64)] {
         let text = format!("url = 'postgres://h/d'\n[postgres]\nschema = '{bad}'");
-        assert!(why(load("locks.toml", &text)).contains("`postgres.schema`"));
+        assert!(error_of(load("locks.toml", &text)).contains("`postgres.schema`"));
     }
-    let why = load("locks.toml", "url = 'sqlite:x'\nprefix = 'a'");
-    assert!(why.unwrap_err().to_string().contains("`prefix`"));
+    let message = load("locks.toml", "url = 'sqlite:x'\nprefix = 'a'");
+    assert!(message.unwrap_err().to_string().contains("`prefix`"));
 }
 
 #[cfg(all(
@@ -214,10 +217,10 @@ async fn certificates_are_for_tls() {
     let folder = Folder::new();
     let tls = |url: &str, rest: &str| load("locks.toml", &format!("url = '{url}'\n[tls]\n{rest}"));
     for url in ["redis://h", "etcd://h", "zk://h", "memory:", "sqlite:x"] {
-        assert!(why(tls(url, "ca = 'x'")).contains("`tls`"));
+        assert!(error_of(tls(url, "ca = 'x'")).contains("`tls`"));
     }
-    assert!(why(tls("rediss://h", "key = 'x'")).contains("`tls.certificate`"));
-    assert!(why(tls("rediss://h", "certificate = 'x'")).contains("`tls.key`"));
+    assert!(error_of(tls("rediss://h", "key = 'x'")).contains("`tls.certificate`"));
+    assert!(error_of(tls("rediss://h", "certificate = 'x'")).contains("`tls.key`"));
     let missing = folder.0.path().join("ca.pem");
     for url in [
         "rediss://127.0.0.1:1",

@@ -11,14 +11,14 @@ pub(crate) struct Options {
     /// Where to listen
     #[arg(long, env = "SHOP_LISTEN", default_value = "127.0.0.1:8080")]
     pub(crate) listen: SocketAddr,
-    /// The database of the stock: a postgres:// or sqlite:// URL; a file in the folder otherwise
+    /// The database of the stock: a postgres:// or sqlite:// URL; a file in the directory otherwise
     #[arg(long, env = "SHOP_STOCK", hide_env_values = true)]
     stock: Option<String>,
     /// How many of each article a new stock has
     #[arg(long, env = "SHOP_ITEMS", default_value_t = 100)]
     pub(crate) items: u32,
     /// The settings of the locks, in TOML, YAML or JSON; DISTLOCK_URL, DISTLOCK_TTL and the like go
-    /// above it. Without either the locks are in a file in the folder
+    /// above it. Without either the locks are in a file in the directory
     #[arg(long, env = "SHOP_LOCKS")]
     locks: Option<PathBuf>,
     /// Where the files are that it makes by itself

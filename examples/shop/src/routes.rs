@@ -45,7 +45,7 @@ pub(crate) fn routes(shop: Arc<Shop>) -> Router {
 async fn front(State(shop): State<Arc<Shop>>) -> Response {
     match shop.stock.articles().await {
         Ok(articles) => page::front(&articles, shop.locks.capabilities().store).into_response(),
-        Err(why) => failed(&why),
+        Err(error) => failed(&error),
     }
 }
 
@@ -62,11 +62,11 @@ async fn buy(State(shop): State<Arc<Shop>>, Path(item): Path<String>, _: String)
             (StatusCode::NOT_FOUND, page::message("No such article.")).into_response()
         }
         Ok(Ok(Sale::TooLate)) | Err(Error::Lost { .. }) => later(1),
-        Ok(Err(why)) => failed(&why),
+        Ok(Err(error)) => failed(&error),
         Err(Error::Busy { busy, .. }) => later(seconds(Some(&busy))),
         Err(Error::Timeout { busy, .. }) => later(seconds(busy.as_deref())),
-        Err(why) if why.is_retryable() => later(5),
-        Err(why) => failed(&why),
+        Err(error) if error.is_retryable() => later(5),
+        Err(error) => failed(&error),
     }
 }
 
@@ -84,8 +84,8 @@ fn later(seconds: u64) -> Response {
 }
 
 /// The reason is for the operators of the shop.
-fn failed(why: &dyn std::error::Error) -> Response {
-    eprintln!("{why}");
+fn failed(error: &dyn std::error::Error) -> Response {
+    eprintln!("{error}");
     let status = StatusCode::INTERNAL_SERVER_ERROR;
     (status, page::message("Something is broken.")).into_response()
 }

@@ -81,8 +81,8 @@ async fn sells_exactly(locks: &str, stock: &str) {
                         Ok(410) => return,
                         Ok(503) => {}
                         Ok(other) => panic!("{other}"),
-                        Err(why) => {
-                            assert!(killed.load(SeqCst) && *shop == urls[0], "{why}");
+                        Err(error) => {
+                            assert!(killed.load(SeqCst) && *shop == urls[0], "{error}");
                             unanswered.fetch_add(1, SeqCst);
                         }
                     }

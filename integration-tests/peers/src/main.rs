@@ -1,6 +1,6 @@
 //! The benchmarks of every store, on private servers, with the libraries one could use instead.
 //!
-//! `cargo run --release -- --help` in this folder tells the options; they are those of
+//! `cargo run --release -- --help` in this directory tells the options; they are those of
 //! `distlock bench`. Each peer is used as its documentation shows, with its own settings, and the
 //! same lease as distlock where it has one.
 
@@ -33,8 +33,8 @@ fn main() -> ExitCode {
     let options = Options::parse();
     match run(&options.bench) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("peers: {why}");
+        Err(error) => {
+            eprintln!("peers: {error}");
             ExitCode::FAILURE
         }
     }

@@ -39,20 +39,20 @@ async fn obey(line: &str, client: &LockClient, guard: &mut Option<LockGuard>) ->
             let acquire = client.lock(*key).ttl(millis(ttl)).wait(millis(wait));
             match acquire.acquire().await {
                 Ok(got) => format!("granted {}", guard.insert(got).token()),
-                Err(why) => why.to_string(),
+                Err(error) => error.to_string(),
             }
         }
         (["is_held"], Some(held)) => guard.insert(held).is_held().to_string(),
         (["release"], Some(held)) => match held.release().await {
             Ok(()) => "released".into(),
-            Err(why) => why.to_string(),
+            Err(error) => error.to_string(),
         },
         (["write", url, value], Some(held)) => {
             // Without a look at the guard, as if the request had been on its way.
             let ticket = guard.insert(held).ticket();
             match write(url, &ticket, value).await {
                 Ok(()) => "written".into(),
-                Err(why) => why.to_string(),
+                Err(error) => error.to_string(),
             }
         }
         (["fork"], Some(held)) => match fork::fork() {
@@ -61,10 +61,10 @@ async fn obey(line: &str, client: &LockClient, guard: &mut Option<LockGuard>) ->
                 *guard = Some(held);
                 match fork::waitpid(child) {
                     Ok(status) => format!("child {}", status >> 8),
-                    Err(why) => why.to_string(),
+                    Err(error) => error.to_string(),
                 }
             }
-            Err(why) => why.to_string(),
+            Err(error) => error.to_string(),
         },
         (["block", time], held) => {
             *guard = held;

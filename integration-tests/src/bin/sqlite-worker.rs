@@ -75,13 +75,13 @@ async fn tries(path: &str, key: &str) -> Result<(), Failure> {
             guard.release().await?;
             say("granted".to_owned());
         }
-        Err(why) => {
-            let store = match why.downcast_ref::<lock_core::Error>() {
+        Err(cause) => {
+            let store = match cause.downcast_ref::<lock_core::Error>() {
                 Some(error) => error.store_error(),
-                None => why.downcast_ref::<StoreError>(),
+                None => cause.downcast_ref::<StoreError>(),
             };
             let kind = store.map(|error| format!("{:?}", error.kind()));
-            say(format!("{} {why}", kind.unwrap_or_default()));
+            say(format!("{} {cause}", kind.unwrap_or_default()));
         }
     }
     Ok(())
@@ -114,7 +114,7 @@ async fn fill(path: &str, filler: &str) -> Result<(), Failure> {
         match store.try_acquire(&next).await {
             Ok(Attempt::Granted(_)) => taken.push(next),
             Ok(Attempt::Busy(busy)) => return Err(format!("{busy:?}").into()),
-            Err(why) => break why,
+            Err(error) => break error,
         }
     };
     say(format!("{:?} {failure}", failure.kind()));

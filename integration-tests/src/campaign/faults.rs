@@ -91,7 +91,7 @@ pub enum Kind {
     ForgetScripts,
     /// Redis takes no writes for a while
     RefuseWrites,
-    /// Redis is busy with a script of somebody else's
+    /// Redis is busy with another client's script
     BusyScript,
     /// a replica becomes the master, and the former master goes on
     FailOver,
@@ -465,7 +465,7 @@ impl Site {
         }
         let begin = Instant::now();
         let mut moved = false;
-        // An answer that was long under way tells the wrong time.
+        // A reply that was long under way tells the wrong time.
         while !moved && begin.elapsed() < PATIENCE {
             moved = (self.is_ahead().await - self.clock.ahead()).abs() < by.abs() / 2;
         }

@@ -26,7 +26,7 @@ impl Site {
     }
 
     /// How long nobody may get a lock when all faults are over: the longest lease, 2 s for a waiter
-    /// that died, up to 2 s of back-off after failures, and a second.
+    /// that died, up to 2 s of backoff after failures, and a second.
     ///
     /// A waiter in etcd costs its lease; leases begin anew with a new leader, for whose election
     /// there is a second, and are looked at twice a second.

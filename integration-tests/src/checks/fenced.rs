@@ -1,4 +1,4 @@
-//! A resource that checks fencing tokens: one counter for each key, in a process of its own.
+//! A resource that checks fencing tokens: one counter for each key, in its own process.
 //!
 //! Whoever comes with a token hands over the owner it was granted to. A token that is smaller than
 //! the largest seen so far is stale; one that is equal but comes from another owner was granted
@@ -105,7 +105,7 @@ impl Resource {
     ///
     /// # Errors
     ///
-    /// The token is too old, or somebody else's.
+    /// The token is too old, or belongs to another owner.
     pub fn access(
         &mut self,
         key: &str,
@@ -201,7 +201,7 @@ fn answer(line: &str, resource: &mut Resource, log: &mut impl Write) -> io::Resu
     })
 }
 
-/// A resource in a process of its own.
+/// A resource in its own process.
 #[derive(Debug)]
 pub struct ResourceProcess {
     _process: Process,

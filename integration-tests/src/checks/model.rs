@@ -20,7 +20,7 @@ pub enum HandOver {
     Grants,
 }
 
-/// Compares the answers of `histories` random histories of 80 steps with those of the reference:
+/// Compares the replies of `histories` random histories of 80 steps with those of the reference:
 /// contract clauses 1 to 4, 7 and 8. Half of the requests go through `other`: a hold acquires
 /// through one of the two, and everything else through either.
 ///
@@ -103,7 +103,7 @@ enum Seen {
     Info(Option<(Option<OwnerId>, u32, Vec<OwnerId>)>),
 }
 
-/// Both stores give the answers of one history.
+/// Both stores give the replies of one history.
 struct History {
     seed: u64,
     random: StdRng,

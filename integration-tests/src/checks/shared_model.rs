@@ -15,7 +15,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use crate::model::play;
 
-/// Compares the answers of `histories` random histories of 60 steps, `at_once` of them side by side.
+/// Compares the replies of `histories` random histories of 60 steps, `at_once` of them side by side.
 ///
 /// Whoever waits tries again after each step, so it makes no difference how a store hands a lock over.
 /// A history in which that takes too long is void, whatever its answers are: a store may take the waiters for
@@ -215,7 +215,7 @@ impl History {
         );
     }
 
-    /// The answers are the same, unless the history is void.
+    /// The replies are the same, unless the history is void.
     fn check(&self, expected: &Seen, found: &Seen, claim: &Claim, mode: Mode) {
         assert!(
             expected == found || self.is_slow(),

@@ -1,6 +1,6 @@
-//! A host of its own on this machine, whose packets get lost.
+//! A dedicated host on this machine, whose packets get lost.
 //!
-//! A [`Host`] is a network namespace behind a link of its own. What a [`Proxy`](crate::proxy::Proxy)
+//! A [`Host`] is a network namespace behind its own link. What a [`Proxy`](crate::proxy::Proxy)
 //! cannot do happens here: packets disappear below TCP, which sends them again, later each time, and
 //! neither side is told. It takes root, or a namespace in which one is root:
 //! `unshare --map-root-user --net COMMAND`.
@@ -171,7 +171,7 @@ fn output(command: &mut Command) -> io::Result<Vec<u8>> {
     if output.status.success() {
         Ok(output.stdout)
     } else {
-        let why = String::from_utf8_lossy(&output.stderr);
-        Err(io::Error::other(format!("{command:?}: {why}")))
+        let error = String::from_utf8_lossy(&output.stderr);
+        Err(io::Error::other(format!("{command:?}: {error}")))
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     deployment::{Network, Servers},
 };
 
-/// Goes through all that can happen, side by side, each with a lock and a network of its own.
+/// Goes through all that can happen, side by side, each with its own lock and network.
 ///
 /// # Panics
 ///
@@ -63,7 +63,7 @@ async fn open(url: &str, limit: Duration) -> Result<Arc<dyn DistributedLock>> {
     })
 }
 
-/// A client behind a network that does not wait long for an answer.
+/// A client behind a network that does not wait long for a reply.
 async fn hasty(network: &Network) -> LockClient {
     let store = connected(async || open(network.url(), ms(500)).await).await;
     let client = LockClient::builder(store).operation_timeout(ms(800));
@@ -76,7 +76,7 @@ async fn undisturbed(servers: &Servers) -> LockClient {
     LockClient::new(store.unwrap())
 }
 
-/// After an outage longer than the ttl the guard is lost in time, and the next one is renewed as
+/// After an outage longer than the TTL the guard is lost in time, and the next one is renewed as
 /// ever.
 async fn renewal_works_again_after_an_outage(servers: &Servers) {
     let network = Network::to(servers).await;
@@ -153,7 +153,7 @@ async fn a_failed_renewal_is_retried(servers: &Servers) {
         guard.renew(ms(9000)).await.is_ok()
     })
     .await;
-    // Replaced by somebody else: the next renewal ends it, and changes nothing.
+    // Replaced by another program: the next renewal ends it, and changes nothing.
     assert!(rival.force_release("retried", None).await.unwrap());
     let other = claim("retried");
     granted(&**rival.store(), &other).await;
@@ -164,7 +164,7 @@ async fn a_failed_renewal_is_retried(servers: &Servers) {
     assert_eq!(holder(&**rival.store(), "retried").await, Some(other.owner));
 }
 
-/// The server cannot be reached for less and for more than the ttl, with a holder and a waiter there.
+/// The server cannot be reached for less and for more than the TTL, with a holder and a waiter there.
 async fn an_outage_is_shorter_or_longer_than_the_ttl(servers: &Servers) {
     let network = Network::to(servers).await;
     let (holder, waiter) = (hasty(&network).await, hasty(&network).await);
@@ -192,8 +192,8 @@ async fn an_outage_is_shorter_or_longer_than_the_ttl(servers: &Servers) {
     assert!(matches!(guard.release().await, Err(Error::Lost { .. })));
 }
 
-/// Attempts that are cancelled with the answer on its way leave nothing behind, long before their
-/// ttl.
+/// Attempts that are canceled with the reply on its way leave nothing behind, long before their
+/// TTL.
 async fn cancelled_attempts_are_undone(servers: &Servers) {
     let network = Network::to(servers).await;
     // With time to connect: that takes several of the delayed answers, on a server that is busy.

@@ -545,8 +545,8 @@ async fn write_all(to: &OwnedWriteHalf, mut piece: &[u8]) -> io::Result<()> {
         to.writable().await?;
         match to.try_write(piece) {
             Ok(n) => piece = &piece[n..],
-            Err(why) if why.kind() == io::ErrorKind::WouldBlock => {}
-            Err(why) => return Err(why),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(())

@@ -306,9 +306,9 @@ impl DistributedLock for Sabotaged {
                 }
             }
             (Bug::LossNotTold, Ok(Renewal::Gone { .. })) => Err(StoreError::transient("no answer")),
-            (Bug::OneFailureEndsWatchdog, Err(why)) if why.is_transient() => {
+            (Bug::OneFailureEndsWatchdog, Err(error)) if error.is_transient() => {
                 self.shared.memory.lock().failed.insert(claim.hold);
-                Err(why)
+                Err(error)
             }
             (_, answer) => answer,
         }

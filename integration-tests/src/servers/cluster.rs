@@ -98,7 +98,7 @@ impl RedisCluster {
             replicas.all(|replica| replica.info("master_link_status") == "up")
         });
         // A master votes only for a node that it knows as a replica, and a lost election is repeated after
-        // four node time-outs (Redis cluster specification, "Replica election and promotion").
+        // four node timeouts (Redis cluster specification, "Replica election and promotion").
         until("the masters know the replicas", || {
             masters.iter().all(|master| {
                 let nodes = master.command(&["CLUSTER", "NODES"]);

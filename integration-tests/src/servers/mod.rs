@@ -1,4 +1,4 @@
-//! Servers that belong to one test run: a free port, loopback only, a temporary data folder,
+//! Servers that belong to one test run: a free port, loopback only, a temporary data directory,
 //! stopped by whoever started them.
 
 pub mod cluster;

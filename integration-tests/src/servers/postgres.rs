@@ -24,7 +24,7 @@ use crate::{clock::ShiftedClock, preload::Library, process::Process};
 /// that Debian has installed.
 pub const BINARIES: &str = "DISTLOCK_TEST_POSTGRES_BIN";
 
-/// A server on a free port on loopback, with its data in a temporary folder.
+/// A server on a free port on loopback, with its data in a temporary directory.
 ///
 /// Postgres does not run as root; then the server runs as the user `postgres`, or as `nobody`.
 /// It is killed when it is dropped.
@@ -159,7 +159,7 @@ impl PostgresServer {
         format!("postgres://{role}@{}/{database}", self.address())
     }
 
-    /// What the server has logged since its folder was made.
+    /// What the server has logged since its directory was made.
     pub fn log(&self) -> String {
         let log = fs::read(self.folder.path().join("log")).expect("the server's log");
         String::from_utf8_lossy(&log).into_owned()
@@ -186,7 +186,7 @@ impl PostgresServer {
         self.connect("postgres").await
     }
 
-    /// A connection of the superuser to a database, which no time-out of the server's settings ends.
+    /// A connection of the superuser to a database, which no timeout of the server's settings ends.
     pub async fn connect(&self, database: &str) -> PgConnection {
         let options: PgConnectOptions = self.url_of("postgres", database).parse().expect("a URL");
         options
@@ -268,7 +268,7 @@ impl PostgresServer {
         self.signal_all(Signal::KILL);
         if let Some(mut process) = self.process.take() {
             process.kill();
-            // Nobody else would remove it, and with 4,096 of them no Postgres starts on this machine.
+            // Nothing else would remove it, and with 4,096 of them no Postgres starts on this machine.
             if let Some(segment) = self.segment() {
                 let _ = Command::new("ipcrm").args(["-m", &segment]).output();
             }
@@ -308,7 +308,7 @@ impl PostgresServer {
             .args(["-c", "log_line_prefix=%m [%p] %a "])
             .args(["-c", "lc_messages=C"])
             .args(["-c", "fsync=off"])
-            // In its folder: what a killed server has in /dev/shm stays until the machine restarts.
+            // In its directory: what a killed server has in /dev/shm stays until the machine restarts.
             .args(["-c", "dynamic_shared_memory_type=mmap"])
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .stdout(Stdio::null())
@@ -405,11 +405,11 @@ pub(super) fn demote(command: &mut Command) {
     if let Some((user, group)) = other_user() {
         command.uid(user).gid(group);
     }
-    // The folder that the tests are run in may be closed to that user.
+    // The directory that the tests are run in may be closed to that user.
     command.current_dir("/");
 }
 
-/// A temporary folder of the user whom the servers run as.
+/// A temporary directory of the user whom the servers run as.
 pub(super) fn own_folder() -> TempDir {
     let folder = tempfile::tempdir().expect("a temporary folder");
     if let Some((user, group)) = other_user() {

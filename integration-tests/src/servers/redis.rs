@@ -17,7 +17,7 @@ use crate::{clock::ShiftedClock, process::Process};
 /// The environment variable that names the server's program; `redis-server` without it.
 pub const PROGRAM: &str = "DISTLOCK_TEST_REDIS_SERVER";
 
-/// A server on a free port on loopback, with its data in a temporary folder.
+/// A server on a free port on loopback, with its data in a temporary directory.
 ///
 /// It is killed when it is dropped.
 #[derive(Debug)]
@@ -122,7 +122,7 @@ impl RedisServer {
         self.folder.path().to_owned()
     }
 
-    /// Sends one command on a connection of its own and returns the reply as text: the lines of
+    /// Sends one command on its own connection and returns the reply as text: the lines of
     /// nested replies one after the other, `(nil)` for nothing, `ERR …` for an error.
     ///
     /// # Panics
@@ -141,7 +141,7 @@ impl RedisServer {
         read_reply(&mut self.try_open(parts)?)
     }
 
-    /// Sends one command on a connection of its own, such as SUBSCRIBE, and leaves that open.
+    /// Sends one command on its own connection, such as SUBSCRIBE, and leaves that open.
     ///
     /// # Panics
     ///

@@ -7,9 +7,9 @@ use super::{Shared, redis::RedisServer, until};
 /// Two servers, one of which is master, and their Sentinels; the name of the master is `main`.
 #[derive(Debug)]
 pub struct Watched {
-    /// The first one is master until a fail-over.
+    /// The first one is master until a failover.
     pub servers: [RedisServer; 2],
-    /// Two of them have to agree on a fail-over.
+    /// Two of them have to agree on a failover.
     pub sentinels: [RedisServer; 3],
 }
 
@@ -118,7 +118,7 @@ impl Watched {
     pub fn reunite(&self) {
         until("one server follows the other", || {
             let master = self.master();
-            // Nobody interferes with a fail-over that is under way.
+            // Nobody interferes with a failover that is under way.
             let is_quiet = self.sentinels.iter().all(|sentinel| {
                 let seen = sentinel.command(&["SENTINEL", "MASTER", "main"]);
                 let port = self.servers[master].port();
@@ -138,7 +138,7 @@ impl Watched {
     }
 
     /// Whether a server reports this about its replication. A Sentinel that changes the role of a server closes the
-    /// connections of its clients (`sentinelSendSlaveOf` in Redis' `sentinel.c`), so there may be no answer.
+    /// connections of its clients (`sentinelSendSlaveOf` in Redis' `sentinel.c`), so there may be no reply.
     fn reports(&self, server: usize, line: &str) -> bool {
         let info = self.servers[server].try_command(&["INFO", "replication"]);
         info.is_ok_and(|info| info.contains(line))

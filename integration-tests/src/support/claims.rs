@@ -15,7 +15,7 @@ pub const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// A claim of a new owner with a ttl of 30 s that does not queue.
+/// A claim of a new owner with a TTL of 30 s that does not queue.
 ///
 /// # Panics
 ///
@@ -43,7 +43,7 @@ pub fn queuing(key: &str) -> Claim {
 ///
 /// # Panics
 ///
-/// When there can be no such ttl.
+/// When there can be no such TTL.
 pub fn with_ttl(claim: Claim, millis: u64) -> Claim {
     Claim {
         ttl: Ttl::from_millis(millis).expect("a ttl"),
@@ -113,7 +113,7 @@ pub async fn connected<S>(connect: impl AsyncFn() -> lock_core::Result<S>) -> S 
     loop {
         match connect().await {
             Ok(store) => return store,
-            Err(why) => assert!(why.is_retryable() && Instant::now() < end, "{why}"),
+            Err(error) => assert!(error.is_retryable() && Instant::now() < end, "{error}"),
         }
     }
 }

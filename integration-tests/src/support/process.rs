@@ -21,7 +21,7 @@ impl Process {
     pub fn start(command: &mut Command) -> Self {
         match command.spawn() {
             Ok(child) => Self(child),
-            Err(why) => panic!("cannot start {command:?}: {why}"),
+            Err(error) => panic!("cannot start {command:?}: {error}"),
         }
     }
 

@@ -8,7 +8,7 @@ use std::{
 
 use crate::process::Process;
 
-/// A client in a process of its own; see `src/bin/lock-taker.rs` for what it understands.
+/// A client in its own process; see `src/bin/lock-taker.rs` for what it understands.
 #[derive(Debug)]
 pub struct Taker {
     /// The process, to pause or kill it.
@@ -27,7 +27,7 @@ impl Taker {
         Self::run(Command::new(program).arg(url))
     }
 
-    /// Starts `command`, which has to be `lock-taker`, perhaps on a host of its own.
+    /// Starts `command`, which has to be `lock-taker`, perhaps on its own host.
     ///
     /// # Panics
     ///
@@ -68,7 +68,7 @@ impl Taker {
         line.trim_end().to_owned()
     }
 
-    /// Sends a command and returns its answer.
+    /// Sends a command and returns its reply.
     ///
     /// # Panics
     ///

@@ -1,4 +1,4 @@
-//! Names, ttls and waits of any kind.
+//! Names, TTLs and waits of any kind.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -161,7 +161,7 @@ fn name(random: &mut impl Rng) -> String {
     name
 }
 
-/// From next to nothing to next to for ever, long enough for those to be held that are.
+/// From next to nothing to next to forever, long enough for those to be held that are.
 fn ttl(random: &mut impl Rng, max: Duration) -> Duration {
     let min = Duration::from_secs(20);
     match random.random_range(0..20) {

@@ -1,5 +1,5 @@
 //! The same thing again and again, on every store: acquires that are dropped, holders that stand
-//! still, and whatever can be written as a name, a ttl and a wait.
+//! still, and whatever can be written as a name, a TTL and a wait.
 //!
 //! Each has a small size here; with `DISTLOCK_TEST_FULL=1` (`make endurance`) it is the one that
 //! docs/reliability.md describes.

@@ -9,7 +9,7 @@ use tokio::{runtime::Handle, task::JoinSet};
 
 use crate::place::{Place, times};
 
-/// So many holders at a time, each with a lock and a rival of its own.
+/// So many holders at a time, each with its own lock and rival.
 const HOLDERS: usize = 8;
 
 test_deployments! {

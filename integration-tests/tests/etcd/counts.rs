@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::*;
 
-/// Clause 11: a thousand held locks with a ttl of 30 s do not move the
+/// Clause 11: a thousand held locks with a TTL of 30 s do not move the
 /// revision, and cost their keep-alives; three hundred waiters on one key share few watches and
 /// cost little.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,7 +81,7 @@ async fn a_thousand_locks_and_hundreds_of_waiters_are_cheap() {
     no_lease_is_left(&cluster).await;
 }
 
-/// At most 6 requests a hand-over, for 16 waiters and
+/// At most 6 requests a handover, for 16 waiters and
 /// for 200.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hand_over_costs_at_most_six_requests() {

@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::support::*;
 
 fn kind_and_text<T: std::fmt::Debug>(answer: Result<T, StoreError>) -> (StoreErrorKind, String) {
-    let why = answer.unwrap_err();
-    (why.kind(), why.to_string())
+    let error = answer.unwrap_err();
+    (error.kind(), error.to_string())
 }
 
 /// Out of space: transient and named; what is held is renewed and released all the
@@ -206,8 +206,8 @@ async fn a_password_changes_while_a_lock_is_held() {
     sleep(ms(6000)).await; // longer than its lease
     assert!(guard.is_held(), "{:?}", guard.lost().await);
     guard.release().await.unwrap();
-    let why = EtcdLock::connect(&as_app(&cluster)).await.unwrap_err();
-    assert!(why.to_string().contains("password"), "{why}");
+    let error = EtcdLock::connect(&as_app(&cluster)).await.unwrap_err();
+    assert!(error.to_string().contains("password"), "{error}");
 }
 
 /// Authentication is switched on, and off, while locks are held.
@@ -230,7 +230,7 @@ async fn authentication_is_switched_on_while_running() {
     guard.release().await.unwrap();
 }
 
-/// Wrong passwords and missing rights are permanent and come at once; no secret is
+/// Wrong passwords and missing permissions are permanent and come at once; no secret is
 /// told.
 #[tokio::test]
 async fn missing_rights_are_permanent() {
@@ -240,12 +240,12 @@ async fn missing_rights_are_permanent() {
     for user in ["app:hunter2", "nobody:hunter2", "app:"] {
         let url = format!("etcd://{user}@{}", cluster.address(0));
         let begin = Instant::now();
-        let why = EtcdLock::connect(&url).await.unwrap_err();
+        let error = EtcdLock::connect(&url).await.unwrap_err();
         assert!(begin.elapsed() < ms(2500), "{:?}", begin.elapsed());
-        let source = why.store_error().unwrap();
-        assert_eq!(source.kind(), StoreErrorKind::Permanent, "{why}");
-        assert!(why.to_string().contains("password"), "{why}");
-        assert!(!format!("{why} {why:?}").contains("hunter2"));
+        let source = error.store_error().unwrap();
+        assert_eq!(source.kind(), StoreErrorKind::Permanent, "{error}");
+        assert!(error.to_string().contains("password"), "{error}");
+        assert!(!format!("{error} {error:?}").contains("hunter2"));
     }
     let mute = format!("etcd://mute:pw@{}", cluster.address(0));
     let elsewhere = EtcdLock::builder(&as_app(&cluster))
@@ -254,8 +254,8 @@ async fn missing_rights_are_permanent() {
     let stores = [EtcdLock::connect(&mute).await, elsewhere.connect().await];
     for store in stores {
         // Some tell it when they connect.
-        let why = match store {
-            Err(why) => why,
+        let error = match store {
+            Err(error) => error,
             Ok(store) => {
                 let client = lock_core::LockClient::new(std::sync::Arc::new(store));
                 let begin = Instant::now();
@@ -265,10 +265,10 @@ async fn missing_rights_are_permanent() {
             }
         };
         assert!(
-            matches!(&why, Error::Store { .. }) && !why.is_retryable(),
-            "{why}"
+            matches!(&error, Error::Store { .. }) && !error.is_retryable(),
+            "{error}"
         );
-        assert!(why.to_string().contains("lacks a permission"), "{why}");
+        assert!(error.to_string().contains("lacks a permission"), "{error}");
     }
 }
 
@@ -320,32 +320,32 @@ async fn busy_timeout_and_unreachable_are_told_apart() {
                 (Some("first"), guard.token())
             );
         }
-        why => panic!("{why}"),
+        error => panic!("{error}"),
     }
     match other.lock("l").wait(ms(300)).acquire().await.unwrap_err() {
         Error::Timeout { waited, busy, .. } => {
             assert!(waited >= ms(300));
             assert_eq!(busy.unwrap().holder.unwrap().owner, guard.owner());
         }
-        why => panic!("{why}"),
+        error => panic!("{error}"),
     }
     cluster.kill(0);
     let begin = Instant::now();
-    let why = other.lock("m").wait(ms(500)).acquire().await.unwrap_err();
+    let error = other.lock("m").wait(ms(500)).acquire().await.unwrap_err();
     assert!(
-        matches!(&why, Error::Store { .. }) && why.is_retryable(),
-        "{why}"
+        matches!(&error, Error::Store { .. }) && error.is_retryable(),
+        "{error}"
     );
-    assert!(why.to_string().contains("cannot be reached"), "{why}");
+    assert!(error.to_string().contains("cannot be reached"), "{error}");
     assert!(begin.elapsed() < ms(10_000));
-    let why = other.inspect("m").await.unwrap_err();
+    let error = other.inspect("m").await.unwrap_err();
     assert!(
-        why.to_string().starts_with("cannot inspect lock m"),
-        "{why}"
+        error.to_string().starts_with("cannot inspect lock m"),
+        "{error}"
     );
 }
 
-/// Every verb in every state has one answer.
+/// Every operation in every state has one answer.
 #[tokio::test]
 async fn every_verb_in_every_state() {
     let cluster = EtcdCluster::one();
@@ -373,7 +373,7 @@ async fn every_verb_in_every_state() {
     );
     not_held(store.release(&mine).await.unwrap());
     assert!(!store.force_release(&mine.key, None).await.unwrap());
-    // Somebody else's.
+    // Another owner's.
     let theirs = claim("mine");
     let grant = granted(&*store, &theirs).await;
     assert_eq!(
@@ -434,8 +434,8 @@ async fn no_call_hangs() {
                 .operation_timeout(ms(500))
                 .connect()
                 .await
-                .map_err(|why| {
-                    let source = why.store_error().unwrap();
+                .map_err(|error| {
+                    let source = error.store_error().unwrap();
                     StoreError::new(source.kind(), source.to_string())
                 }),
         ),
@@ -453,7 +453,7 @@ async fn no_call_hangs() {
     granted(&store, &claim("n")).await;
 }
 
-/// The answer of a request that was given up is not read as that of another.
+/// The reply of a request that was given up is not read as that of another.
 #[tokio::test]
 async fn late_answers_go_to_nobody() {
     let cluster = EtcdCluster::one();

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::support::*;
 
 /// The lease ends while a keep-alive is on its way: the holder has given up by then, and the
-/// late answer changes nothing.
+/// late reply changes nothing.
 #[tokio::test]
 async fn a_lease_that_ends_while_its_renewal_is_on_the_way() {
     let cluster = EtcdCluster::one();
@@ -108,7 +108,7 @@ async fn a_keep_alive_stream_that_ends_is_opened_again() {
     guard.release().await.unwrap();
 }
 
-/// The server is killed and comes back with its data, within the ttl.
+/// The server is killed and comes back with its data, within the TTL.
 #[tokio::test]
 async fn a_restart_within_the_ttl_is_no_loss() {
     let mut cluster = EtcdCluster::one();
@@ -143,7 +143,7 @@ async fn a_key_without_its_lock_is_lost_though_its_lease_lives() {
 /// What the server grants counts, and not what was asked for.
 #[tokio::test]
 async fn the_granted_ttl_counts() {
-    // 1.5 election time-outs, in whole seconds: 2 s; more than some of the ttls asked for.
+    // 1.5 election timeouts, in whole seconds: 2 s; more than some of the TTLs asked for.
     let slow = ["--heartbeat-interval", "100", "--election-timeout", "1000"];
     let cluster = EtcdCluster::with(1, &slow);
     let client = client(&cluster).await;
@@ -228,10 +228,10 @@ async fn a_lost_release_ends_with_its_lease() {
         } else {
             proxy.faults().hold_replies(true)
         }
-        let why = guard.release().await.unwrap_err();
+        let error = guard.release().await.unwrap_err();
         assert!(
-            matches!(&why, Error::Store { .. }) && why.is_retryable(),
-            "{why}"
+            matches!(&error, Error::Store { .. }) && error.is_retryable(),
+            "{error}"
         );
         let begin = Instant::now();
         eventually("the key is gone", async || keys(&cluster).await.is_empty()).await;
@@ -240,7 +240,7 @@ async fn a_lost_release_ends_with_its_lease() {
         proxy.faults().heal();
         eventually("it answers", async || client.inspect("l").await.is_ok()).await;
     }
-    // A release again meets somebody else's lock, and leaves it alone.
+    // A release again meets another owner's lock, and leaves it alone.
     let (first, next) = (claim("m"), claim("m"));
     let store = client.store();
     granted(&**store, &first).await;
@@ -370,7 +370,7 @@ async fn a_hot_lock_leaves_few_names() {
     assert!(names.len() <= 20, "{} names", names.len());
 }
 
-/// A key that moves to a longer lease keeps its name, which so is nobody else's while it lasts.
+/// A key that moves to a longer lease keeps its name, which no other claim can take while it lasts.
 #[tokio::test]
 async fn a_key_on_a_longer_lease_keeps_its_name_to_itself() {
     let cluster = EtcdCluster::one();
@@ -387,7 +387,7 @@ async fn a_key_on_a_longer_lease_keeps_its_name_to_itself() {
     let moved = key_of(&cluster, first.owner).await;
     assert_eq!(moved.key(), key.key());
     assert_ne!(moved.lease(), key.lease());
-    // Others come with leases as long as the first one, and queue under names of their own.
+    // Others come with leases as long as the first one, and queue under their own names.
     let waiting: Vec<_> = (0..5).map(|_| with_ttl(queuing("l"), 5000)).collect();
     for (place, waiter) in waiting.iter().enumerate() {
         let busy = busy(&*store, waiter).await;
@@ -457,7 +457,7 @@ async fn a_place_taken_through_a_dedicated_handle_is_kept() {
     assert_eq!(now, place);
 }
 
-/// A claim has its place, and does not know it since the answer was lost: the place is kept until it
+/// A claim has its place, and does not know it since the reply was lost: the place is kept until it
 /// asks again.
 #[tokio::test]
 async fn a_place_is_kept_though_the_answer_was_lost() {

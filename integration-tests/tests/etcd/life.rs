@@ -1,4 +1,4 @@
-//! The life of a lock through the client: renewal, loss, release, cancellation, re-entry.
+//! The life of a lock through the client: renewal, loss, release, cancellation, reentrancy.
 
 use integration_tests::servers::etcd::EtcdCluster;
 use lock_core::{Error, LockGuard, LostReason};
@@ -18,7 +18,7 @@ async fn delete(cluster: &EtcdCluster, guard: &LockGuard) {
     cluster.admin().await.delete(key.key(), None).await.unwrap();
 }
 
-/// Each acquisition keeps its own ttl and cadence on a shared client.
+/// Each acquisition keeps its own TTL and cadence on a shared client.
 #[tokio::test]
 async fn each_acquisition_has_its_own_ttl() {
     let cluster = EtcdCluster::one();
@@ -56,7 +56,7 @@ async fn a_deleted_lock_is_lost_quietly() {
     assert!(matches!(guard.release().await, Err(Error::Lost { .. })));
 }
 
-/// A runtime that ends with a lock held: no panic, and the lock is free by its ttl.
+/// A runtime that ends with a lock held: no panic, and the lock is free by its TTL.
 #[test]
 fn a_runtime_that_ends_leaves_nothing_for_long() {
     let cluster = EtcdCluster::one();
@@ -83,17 +83,17 @@ fn a_runtime_that_ends_leaves_nothing_for_long() {
 }
 
 /// A release that could not be sent can be sent again by the watchdog; until then the lock
-/// stays, and it is not renewed for ever.
+/// stays, and it is not renewed forever.
 #[tokio::test]
 async fn a_failed_release_is_not_forgotten() {
     let mut cluster = EtcdCluster::one();
     let client = client(&cluster).await;
     let guard = client.lock("l").ttl(ms(60_000)).acquire().await.unwrap();
     cluster.kill(0);
-    let why = guard.release().await.unwrap_err();
+    let error = guard.release().await.unwrap_err();
     assert!(
-        matches!(&why, Error::Store { .. }) && why.is_retryable(),
-        "{why}"
+        matches!(&error, Error::Store { .. }) && error.is_retryable(),
+        "{error}"
     );
     cluster.restart(0);
     let begin = Instant::now();
@@ -101,7 +101,7 @@ async fn a_failed_release_is_not_forgotten() {
     assert!(begin.elapsed() < ms(25_000));
 }
 
-/// A client in a `static`, as several tests of a file use it: each has a runtime of its own. A
+/// A client in a `static`, as several tests of a file use it: each has its own runtime. A
 /// waiter looks by itself every two seconds.
 #[test]
 fn waiters_are_told_whichever_runtimes_have_ended() {

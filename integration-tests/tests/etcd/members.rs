@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::*;
 
-/// Locks with a ttl of 12 s whose renewals are due at different times.
+/// Locks with a TTL of 12 s whose renewals are due at different times.
 async fn staggered(client: &LockClient) -> Vec<LockGuard> {
     let mut guards = Vec::new();
     for n in 0..24 {
@@ -60,11 +60,11 @@ async fn any_member_may_stand_still() {
     assert!(client.shutdown().await.is_clean());
 }
 
-/// Half the ttl, less what the local deadline stays behind the server's.
+/// Half the TTL, less what the local deadline stays behind the server's.
 const HALF: Duration = ms(5800);
 
 /// Each of three members is killed in turn, and started again: no lock is lost, and no
-/// renewal comes later than half the ttl.
+/// renewal comes later than half the TTL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_member_may_be_killed() {
     let mut cluster = EtcdCluster::three();
@@ -83,7 +83,7 @@ async fn any_member_may_be_killed() {
     assert!(client.shutdown().await.is_clean());
 }
 
-/// Acquires, releases and hand-overs go on while any one member stands still or is
+/// Acquires, releases and handovers go on while any one member stands still or is
 /// killed, the one that leads included.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_change_hands_without_any_one_member() {
@@ -143,10 +143,10 @@ async fn without_a_majority_the_holder_knows_in_time() {
         cluster.pause(member);
     }
     let begin = Instant::now();
-    let why = client.lock("m").wait(ms(500)).acquire().await.unwrap_err();
+    let error = client.lock("m").wait(ms(500)).acquire().await.unwrap_err();
     assert!(
-        matches!(&why, Error::Store { .. }) && why.is_retryable(),
-        "{why}"
+        matches!(&error, Error::Store { .. }) && error.is_retryable(),
+        "{error}"
     );
     assert!(begin.elapsed() < ms(5000), "{:?}", begin.elapsed());
     let deadline = Instant::now() + guard.valid_for();
@@ -191,14 +191,14 @@ async fn a_new_leader_prolongs_no_hold() {
     }
     assert!(Instant::now() < end + ms(500));
     let (granted, next) = timeout(PATIENCE, waiting).await.unwrap().unwrap();
-    // The election, a whole ttl, the server's half second; and more for a slow machine.
+    // The election, a whole TTL, the server's half second; and more for a slow machine.
     assert!(granted < end + ms(10_000), "{:?}", granted - end);
     assert!(granted >= end);
     assert!(next.token() > token);
 }
 
 /// A leader that is cut off from the others, and does not know it yet, answers
-/// keep-alives as if the leases were its own (up to 3.4.37 and 3.5.22). Nobody else holds the lock
+/// keep-alives as if the leases were its own (up to 3.4.37 and 3.5.22). No other owner holds the lock
 /// while a renewal is told that it succeeded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_renews_nothing_for_long() {
@@ -230,7 +230,7 @@ async fn a_leader_that_is_cut_off_renews_nothing_for_long() {
             match answer {
                 Ok(Renewal::Renewed { .. }) => renewed = sent,
                 Ok(Renewal::Gone { .. }) => break,
-                Err(why) => assert!(why.is_transient(), "{why}"),
+                Err(error) => assert!(error.is_transient(), "{error}"),
             }
             sleep(ms(5)).await;
         }
@@ -283,15 +283,15 @@ async fn a_member_that_is_cut_off_tells_no_old_news() {
     let next = claim("l");
     eventually_granted(&*others, &next).await;
     for _ in 0..3 {
-        let why = alone.inspect(&held.key).await.unwrap_err();
-        assert!(why.is_transient(), "{why}");
-        let why = alone
+        let error = alone.inspect(&held.key).await.unwrap_err();
+        assert!(error.is_transient(), "{error}");
+        let error = alone
             .list("", lock_core::Page::default())
             .await
             .unwrap_err();
-        assert!(why.is_transient(), "{why}");
-        let why = alone.try_acquire(&claim("l")).await.unwrap_err();
-        assert!(why.is_transient(), "{why}");
+        assert!(error.is_transient(), "{error}");
+        let error = alone.try_acquire(&claim("l")).await.unwrap_err();
+        assert!(error.is_transient(), "{error}");
     }
     cluster.heal();
     eventually("it answers again", async || {
@@ -316,7 +316,7 @@ async fn what_is_applied_late_counts_once() {
             cluster.pause(member);
         }
         let answer = store.try_acquire(&claim).await;
-        assert!(answer.is_err_and(|why| why.is_transient()));
+        assert!(answer.is_err_and(|error| error.is_transient()));
         for member in followers {
             cluster.resume(member);
         }
@@ -403,14 +403,14 @@ async fn members_of_different_clusters_are_refused() {
     while refused < 4 {
         assert!(Instant::now() < end, "refused only {refused} times");
         // A member that is late to answer is not known to be of another cluster.
-        let Err(why) = EtcdLock::connect(&url).await else {
+        let Err(error) = EtcdLock::connect(&url).await else {
             continue;
         };
         refused += 1;
-        assert!(!why.is_retryable(), "{why}");
+        assert!(!error.is_retryable(), "{error}");
         let addresses = [one.address(0), two.address(0)];
-        let names_both = addresses.iter().all(|it| why.to_string().contains(it));
-        assert!(names_both, "{why}");
+        let names_both = addresses.iter().all(|it| error.to_string().contains(it));
+        assert!(names_both, "{error}");
     }
     // One that comes later gets no request, also when no other member answers.
     two.kill(0);
@@ -418,8 +418,8 @@ async fn members_of_different_clusters_are_refused() {
     two.restart(0);
     one.pause(0);
     let claim = claim("l");
-    let why = store.try_acquire(&claim).await.unwrap_err();
-    assert!(why.is_transient(), "{why}");
+    let error = store.try_acquire(&claim).await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
     one.resume(0);
     eventually_granted(&store, &claim).await;
     assert_eq!(count(&two).await, 0);

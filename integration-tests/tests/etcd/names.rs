@@ -53,7 +53,7 @@ async fn names_and_prefixes_are_separate() {
     }
 }
 
-/// What somebody else keeps where a lock's keys are is an error of its own, and is
+/// What another program keeps where a lock's keys are is an error of its own, and is
 /// left as it was; other locks are not touched.
 #[tokio::test]
 async fn foreign_keys_are_left_alone() {
@@ -79,9 +79,9 @@ async fn foreign_keys_are_left_alone() {
                 store.force_release(&claim.key, None).await.map(drop),
             ),
         ] {
-            let why = answer.expect_err(what);
-            assert_eq!(why.kind(), StoreErrorKind::Permanent, "{what}: {why}");
-            assert!(why.to_string().contains("left alone"), "{what}: {why}");
+            let error = answer.expect_err(what);
+            assert_eq!(error.kind(), StoreErrorKind::Permanent, "{what}: {error}");
+            assert!(error.to_string().contains("left alone"), "{what}: {error}");
         }
         let found = admin.get(foreign, None).await.unwrap();
         assert_eq!(found.kvs()[0].value(), b"garbage");

@@ -13,7 +13,7 @@ use crate::support::*;
 
 type Waiting = JoinHandle<lock_core::Result<LockGuard>>;
 
-/// Acquires `l` in a task of its own, and waits until it queues.
+/// Acquires `l` in its own task, and waits until it queues.
 async fn waiting(client: &LockClient, looking: &LockClient, place: usize) -> Waiting {
     let client = client.clone();
     let waiting = tokio::spawn(async move { client.lock("l").wait(ms(60_000)).acquire().await });
@@ -257,7 +257,7 @@ async fn a_dead_holder_and_twenty_dead_waiters_end_with_their_leases() {
     assert_eq!(keys(&cluster).await.len(), 1);
 }
 
-/// Waiters that time out or are cancelled leave nothing; killed ones cost their leases;
+/// Waiters that time out or are canceled leave nothing; killed ones cost their leases;
 /// who is behind them is served.
 #[tokio::test]
 async fn waiters_that_give_up_leave_nothing() {
@@ -299,7 +299,7 @@ async fn waiters_that_give_up_leave_nothing() {
     }
 }
 
-/// A waiter's lease is kept alive while it waits, for many of its ttls.
+/// A waiter's lease is kept alive while it waits, for many of its TTLs.
 #[tokio::test]
 async fn a_waiter_outlives_its_ttl() {
     let cluster = EtcdCluster::one();

@@ -38,13 +38,16 @@ async fn clusters_are_reached_in_every_way() {
         "etcd://localhost/x",
         "nonsense",
     ] {
-        let why = EtcdLock::connect(url).await.unwrap_err();
-        assert!(matches!(why, Error::InvalidConfig { .. }), "{url}: {why}");
+        let error = EtcdLock::connect(url).await.unwrap_err();
+        assert!(
+            matches!(error, Error::InvalidConfig { .. }),
+            "{url}: {error}"
+        );
     }
-    let why = EtcdLock::connect(&format!("etcd://127.0.0.1:{dead}"))
+    let error = EtcdLock::connect(&format!("etcd://127.0.0.1:{dead}"))
         .await
         .unwrap_err();
-    assert!(why.is_retryable(), "{why}");
+    assert!(error.is_retryable(), "{error}");
 }
 
 /// TLS with an authority of one's own; without it the server is not trusted.
@@ -59,9 +62,9 @@ async fn clusters_are_reached_over_tls() {
          {key} -out {certificate}"
     ));
     let cluster = EtcdCluster::with_tls(&certificate, &key);
-    let why = EtcdLock::connect(&cluster.tls_url()).await.unwrap_err();
-    assert!(why.to_string().contains("certificate"), "{why}");
-    assert!(!why.is_retryable());
+    let error = EtcdLock::connect(&cluster.tls_url()).await.unwrap_err();
+    assert!(error.to_string().contains("certificate"), "{error}");
+    assert!(!error.is_retryable());
     let authority =
         lock_etcd::etcd_client::Certificate::from_pem(std::fs::read(&certificate).unwrap());
     let options = lock_etcd::etcd_client::TlsOptions::new().ca_certificate(authority);
@@ -72,9 +75,9 @@ async fn clusters_are_reached_over_tls() {
     let identity = lock_etcd::etcd_client::Identity::from_pem(read(&certificate), read(&other));
     let builder = EtcdLock::builder(&cluster.tls_url()).unwrap();
     let builder = builder.tls(options.clone().identity(identity)).unwrap();
-    let why = builder.connect().await.unwrap_err();
-    assert!(why.to_string().contains("key"), "{why}");
-    assert!(!why.is_retryable(), "{why}");
+    let error = builder.connect().await.unwrap_err();
+    assert!(error.to_string().contains("key"), "{error}");
+    assert!(!error.is_retryable(), "{error}");
     let builder = EtcdLock::builder(&cluster.tls_url()).unwrap();
     let store = builder.tls(options).unwrap().connect().await.unwrap();
     let held = claim("l");

@@ -17,7 +17,7 @@ pub(crate) async fn store(cluster: &EtcdCluster) -> Arc<EtcdLock> {
     Arc::new(open(&cluster.url()).await)
 }
 
-/// A client of its own, as another process would have.
+/// A separate client, as another process would have.
 pub(crate) async fn client(cluster: &EtcdCluster) -> LockClient {
     client_at(&cluster.url()).await
 }
@@ -50,7 +50,7 @@ pub(crate) fn through(proxy: &Proxy) -> String {
     format!("etcd://{}", proxy.address())
 }
 
-/// A client in a process of its own.
+/// A client in its own process.
 pub(crate) fn taker(cluster: &EtcdCluster) -> Taker {
     Taker::start(env!("CARGO_BIN_EXE_lock-taker"), cluster.url())
 }

@@ -6,7 +6,7 @@ use lock_core::{DistributedLock, Error, FencingToken, Release};
 use crate::support::*;
 
 /// Tokens grow over releases, ends by force, restarts of the server, compactions, and
-/// do not with re-entry; nothing is kept for them.
+/// do not with reentrancy; nothing is kept for them.
 #[tokio::test]
 async fn tokens_grow_and_leave_nothing() {
     let mut cluster = EtcdCluster::one();

@@ -118,7 +118,7 @@ async fn acquire(store: &impl DistributedLock, claim: &lock_core::Claim) {
                 granted(attempt);
                 break;
             }
-            Err(why) => assert!(why.is_transient(), "{why}"),
+            Err(error) => assert!(error.is_transient(), "{error}"),
         }
     }
 }
@@ -155,7 +155,7 @@ async fn contention_leaves_no_errors_behind() {
                         assert!(Instant::now() >= deadline, "{reason:?}");
                         slept_through += 1;
                     }
-                    Err(why) => panic!("{why}"),
+                    Err(error) => panic!("{error}"),
                 }
             }
             slept_through
@@ -201,9 +201,9 @@ async fn a_row_that_is_locked_by_hand_keeps_nobody_else() {
     let asking = tokio::spawn({
         let (store, held, failed) = (store.clone(), held.clone(), failed.clone());
         async move {
-            while let Err(why) = store.renew(&held).await {
-                assert!(why.is_transient(), "{why}");
-                assert!(why.to_string().contains("locked the row"), "{why}");
+            while let Err(error) = store.renew(&held).await {
+                assert!(error.is_transient(), "{error}");
+                assert!(error.to_string().contains("locked the row"), "{error}");
                 failed.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -283,11 +283,11 @@ async fn one_bad_request_does_not_fail_its_neighbours() {
         async move {
             let mut refused = 0;
             while !done.load(Ordering::Relaxed) {
-                let why = store
+                let error = store
                     .try_acquire(&claim("poison", 1_000))
                     .await
                     .unwrap_err();
-                assert!(!why.is_transient(), "{why}");
+                assert!(!error.is_transient(), "{error}");
                 refused += 1;
             }
             refused

@@ -44,7 +44,7 @@ mod listed {
     lock_core::conformance_tests!(Listed::new());
 }
 
-/// A pooler for each behaviour: its stores have to share four connections.
+/// A pooler for each behavior: its stores have to share four connections.
 struct Pooled(Place, PgBouncer);
 
 impl Pooled {

@@ -49,7 +49,7 @@ async fn waiting(client: &LockClient, name: &str) -> usize {
     info.map_or(0, |info| info.waiters.len())
 }
 
-/// A hand-over takes a release and a claim, however many wait, and wakes one.
+/// A handover takes a release and a claim, however many wait, and wakes one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hand_over_takes_few_statements() {
     let place = place().await;

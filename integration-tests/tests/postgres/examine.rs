@@ -44,7 +44,7 @@ async fn a_server_that_keeps_everything_has_no_warning() {
     }
 }
 
-/// What a crash or a fail-over may lose.
+/// What a crash or a failover may lose.
 #[tokio::test]
 async fn what_weakens_a_guarantee_is_found() {
     let server = Arc::new(PostgresServer::with(&[
@@ -151,7 +151,7 @@ async fn a_read_only_role_is_found() {
         .await;
 }
 
-/// A role that was given its rights by name has none on a table that was added later.
+/// A role that was given its permissions by name has none on a table that was added later.
 #[tokio::test]
 async fn a_right_that_only_shared_locks_need_is_missed() {
     let place = Place::shared();

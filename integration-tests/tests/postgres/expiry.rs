@@ -31,7 +31,7 @@ async fn left(place: &Place) -> f64 {
     place.server.value(&sql).await
 }
 
-/// An acquire that waits for the row longer than its ttl is not born dead.
+/// An acquire that waits for the row longer than its TTL is not born dead.
 #[tokio::test]
 async fn a_lease_that_waited_for_its_row_is_whole() {
     let place = Place::shared();
@@ -46,7 +46,7 @@ async fn a_lease_that_waited_for_its_row_is_whole() {
             match store.try_acquire(&a).await {
                 Ok(attempt) => break granted(attempt),
                 // It gave up waiting for a foreign transaction; nothing is stored.
-                Err(why) => assert!(why.is_transient(), "{why}"),
+                Err(error) => assert!(error.is_transient(), "{error}"),
             }
         };
         let left = left(&place).await;

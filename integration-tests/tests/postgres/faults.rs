@@ -44,8 +44,8 @@ async fn a_lost_reply_is_resolved_by_a_repeat() {
         if cut {
             proxy.reset_all();
         }
-        let why = asking.await.unwrap().unwrap_err();
-        assert!(why.is_transient(), "{why}");
+        let error = asking.await.unwrap().unwrap_err();
+        assert!(error.is_transient(), "{error}");
         proxy.faults().heal();
         let again = granted(store.try_acquire(&a).await.unwrap());
         assert_eq!(again.holds, 1);
@@ -58,7 +58,7 @@ async fn a_lost_reply_is_resolved_by_a_repeat() {
     }
 }
 
-/// The reply of a release is lost and somebody else acquires: the release again changes
+/// The reply of a release is lost and another owner acquires: the release again changes
 /// nothing.
 #[tokio::test]
 async fn a_release_again_leaves_the_next_owner_alone() {
@@ -91,8 +91,8 @@ async fn a_late_acquire_does_not_overtake_its_withdrawal() {
     for _ in 0..3 {
         let a = claim("k", 60_000);
         place.server.pause();
-        let why = store.try_acquire(&a).await.unwrap_err();
-        assert!(why.is_transient(), "{why}");
+        let error = store.try_acquire(&a).await.unwrap_err();
+        assert!(error.is_transient(), "{error}");
         let resume = async {
             tokio::time::sleep(millis(100)).await;
             place.server.resume();
@@ -110,7 +110,7 @@ async fn a_late_acquire_does_not_overtake_its_withdrawal() {
     }
 }
 
-/// Acquires dropped at any moment leave nothing behind, and nobody gets the answer to
+/// Acquires dropped at any moment leave nothing behind, and nobody gets the reply to
 /// another's request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_acquires_leave_nothing_behind() {
@@ -213,8 +213,8 @@ async fn restart_within_the_lease(kill: bool) {
     } else {
         server.stop();
     }
-    let why = one.store().inspect(guard.key()).await.unwrap_err();
-    assert_eq!(why.kind(), StoreErrorKind::Transient, "{why}");
+    let error = one.store().inspect(guard.key()).await.unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Transient, "{error}");
     tokio::time::sleep(secs(2)).await;
     server.launch();
     // Longer than the server takes silent waiters for alive after its start.
@@ -233,7 +233,7 @@ async fn restart_within_the_lease(kill: bool) {
     next.release().await.unwrap();
 }
 
-/// A server that does not answer: each call ends within its time-out, and all is well again
+/// A server that does not answer: each call ends within its timeout, and all is well again
 /// afterwards. A wrong address and a refused user fail at once.
 #[tokio::test]
 async fn no_call_hangs() {
@@ -273,8 +273,8 @@ async fn no_call_hangs() {
     assert!(begin.elapsed() < secs(5), "{:?}", begin.elapsed());
 }
 
-/// A commit that waits for a standby which is not there: the answer is unknown within the
-/// time-out; statement_timeout does not fire, our own does.
+/// A commit that waits for a standby which is not there: the reply is unknown within the
+/// timeout; statement_timeout does not fire, our own does.
 #[tokio::test]
 async fn a_commit_that_waits_for_a_standby_is_unknown() {
     let place = Place::on(Arc::new(PostgresServer::start()));
@@ -300,8 +300,8 @@ async fn a_commit_that_waits_for_a_standby_is_unknown() {
     tokio::time::sleep(millis(300)).await;
     let a = claim("k", 60_000);
     let begin = Instant::now();
-    let why = store.try_acquire(&a).await.unwrap_err();
-    assert!(why.is_transient(), "{why}");
+    let error = store.try_acquire(&a).await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
     assert!(begin.elapsed() < secs(10), "{:?}", begin.elapsed());
     let mut admin = server.admin().await;
     for sql in [
@@ -326,7 +326,7 @@ async fn a_commit_that_waits_for_a_standby_is_unknown() {
     store.release(&a).await.unwrap();
 }
 
-/// Time-outs that an administrator has set for everybody do no harm.
+/// Timeouts that an administrator has set for everybody do no harm.
 #[tokio::test]
 async fn time_outs_of_the_administrator() {
     let place = Place::on(Arc::new(PostgresServer::with(&[
@@ -361,9 +361,9 @@ async fn time_outs_of_the_administrator() {
         .unwrap();
     let asking = tokio::spawn(async move {
         loop {
-            let why = store.renew(&a).await.unwrap_err();
-            assert!(why.is_transient(), "{why}");
-            if why.to_string().contains("canceled") {
+            let error = store.renew(&a).await.unwrap_err();
+            assert!(error.is_transient(), "{error}");
+            if error.to_string().contains("canceled") {
                 break;
             }
         }
@@ -444,7 +444,7 @@ async fn a_closed_connection_fails_no_request() {
     store.release(&held).await.unwrap();
 }
 
-/// A release was carried out and its answer is lost with the connection: that is no lost lock.
+/// A release was carried out and its reply is lost with the connection: that is no lost lock.
 #[tokio::test]
 async fn a_release_that_was_done_before_is_not_reported_as_lost() {
     let place = Place::shared();
@@ -513,10 +513,10 @@ async fn a_release_does_not_wait_for_notifications_of_others() {
 /// Secrets stay out of errors.
 #[tokio::test]
 async fn a_password_is_in_no_error() {
-    let why = PostgresLock::connect("postgres://u:hunter2@127.0.0.1:1/d")
+    let error = PostgresLock::connect("postgres://u:hunter2@127.0.0.1:1/d")
         .await
         .unwrap_err();
-    assert!(!format!("{why} {why:?}").contains("hunter2"));
+    assert!(!format!("{error} {error:?}").contains("hunter2"));
 }
 
 /// A login takes several round trips, and so longer than one request may.

@@ -107,9 +107,9 @@ async fn a_role_without_ddl() {
         .sql(&format!("GRANT USAGE ON SCHEMA \"{schema}\" TO app"))
         .await;
     let store = place.builder_at(&url).connect().await.unwrap();
-    let why = store.try_acquire(&claim("k", 1_000)).await.unwrap_err();
-    assert_eq!(why.kind(), StoreErrorKind::Permanent, "{why}");
-    assert!(why.to_string().contains("lacks a permission"), "{why}");
+    let error = store.try_acquire(&claim("k", 1_000)).await.unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Permanent, "{error}");
+    assert!(error.to_string().contains("lacks a permission"), "{error}");
 
     server
         .sql(&format!(
@@ -145,9 +145,9 @@ async fn a_vanished_table_is_named() {
         .server
         .sql(&format!("DROP TABLE {}", place.table("lock")))
         .await;
-    let why = store.try_acquire(&claim("k", 1_000)).await.unwrap_err();
-    assert_eq!(why.kind(), StoreErrorKind::Permanent);
-    assert!(why.to_string().contains("distlock_lock"), "{why}");
+    let error = store.try_acquire(&claim("k", 1_000)).await.unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Permanent);
+    assert!(error.to_string().contains("distlock_lock"), "{error}");
     store.ensure_schema().await.unwrap();
     granted(store.try_acquire(&claim("k", 1_000)).await.unwrap());
 }
@@ -305,7 +305,7 @@ async fn an_older_schema_is_enough() {
     );
 }
 
-/// A function in `public` that fits better than the server's own is not called with the rights of
+/// A function in `public` that fits better than the server's own is not called with the permissions of
 /// the store's role, directly or behind a pooler.
 #[tokio::test]
 async fn functions_of_others_are_not_called() {

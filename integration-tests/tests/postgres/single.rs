@@ -49,10 +49,10 @@ async fn a_free_lock_is_acquired_and_released_without_the_function() {
         store.release(&other).await.map(drop),     // not the holder
     ];
     for (n, answer) in refused.into_iter().enumerate() {
-        let why = answer.unwrap_err();
+        let error = answer.unwrap_err();
         assert!(
-            why.to_string().contains("function was called"),
-            "{n}: {why}"
+            error.to_string().contains("function was called"),
+            "{n}: {error}"
         );
     }
     store.release(&holder).await.unwrap();

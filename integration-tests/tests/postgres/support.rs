@@ -68,7 +68,7 @@ pub(crate) fn queued(name: &str, ttl_ms: u64) -> Claim {
     with_ttl(claims::queuing(name), ttl_ms)
 }
 
-/// Asks until the answer is yes.
+/// Asks until the reply is yes.
 #[track_caller]
 pub(crate) fn until(
     limit: Duration,

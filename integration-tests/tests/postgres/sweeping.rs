@@ -404,7 +404,7 @@ async fn a_release_is_never_taken_for_a_loss() {
                         assert!(Instant::now() >= deadline, "{reason:?}");
                         slept_through += 1;
                     }
-                    Err(why) => panic!("{why}"),
+                    Err(error) => panic!("{error}"),
                 }
             }
             slept_through

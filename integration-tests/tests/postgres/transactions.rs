@@ -143,10 +143,10 @@ async fn a_counter_under_a_transactions_lock_is_exact() {
                 loop {
                     let mut transaction = pool.begin().await.unwrap();
                     if guard.is_none()
-                        && let Err(why) =
+                        && let Err(error) =
                             store.lock_in_transaction(&mut transaction, &key("k")).await
                     {
-                        assert!(matches!(why, Error::Busy { .. }), "{why}");
+                        assert!(matches!(error, Error::Busy { .. }), "{error}");
                         transaction.rollback().await.unwrap();
                         tokio::time::sleep(millis(20)).await;
                         continue;
@@ -182,7 +182,7 @@ async fn a_counter_under_a_transactions_lock_is_exact() {
     assert_eq!(n, 100);
 }
 
-/// A guard whose lease has gone to somebody else cannot commit; and while a verified transaction
+/// A guard whose lease has gone to another owner cannot commit; and while a verified transaction
 /// is open the lock does not change hands, even when the lease has run out.
 #[tokio::test]
 async fn verify_in_stops_a_stale_holder() {

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use crate::support::*;
 
 fn kind_and_text<T: std::fmt::Debug>(answer: Result<T, StoreError>) -> (StoreErrorKind, String) {
-    let why = answer.unwrap_err();
-    (why.kind(), why.to_string())
+    let error = answer.unwrap_err();
+    (error.kind(), error.to_string())
 }
 
 /// A forgotten script is sent again inside the same call.
@@ -106,9 +106,9 @@ async fn a_server_without_memory_still_releases_many_at_once() {
     for (attempt, release) in join_all(both).await {
         assert_eq!(release.unwrap(), Release::Released { holds: 0 });
         // The server lets a script go on that has freed something.
-        if let Err(why) = attempt {
-            assert_eq!(why.kind(), StoreErrorKind::Transient);
-            assert!(why.to_string().contains("OOM"), "{why}");
+        if let Err(error) = attempt {
+            assert_eq!(error.kind(), StoreErrorKind::Transient);
+            assert!(error.to_string().contains("OOM"), "{error}");
         }
     }
 }
@@ -174,7 +174,7 @@ async fn refusals_keep_their_kinds() {
     assert_eq!(texts.len(), replies.len(), "{texts:?}");
 }
 
-/// Wrong passwords and missing rights are permanent and come at once.
+/// Wrong passwords and missing permissions are permanent and come at once.
 #[tokio::test]
 async fn missing_rights_are_permanent() {
     let server = RedisServer::start();
@@ -201,31 +201,31 @@ async fn missing_rights_are_permanent() {
         assert!(text.contains(needle), "{text}");
         let client = lock_core::LockClient::new(std::sync::Arc::new(store));
         let begin = Instant::now();
-        let why = client
+        let error = client
             .lock("l")
             .wait(ms(20_000))
             .acquire()
             .await
             .unwrap_err();
         assert!(
-            matches!(&why, Error::Store { .. }) && !why.is_retryable(),
-            "{why}"
+            matches!(&error, Error::Store { .. }) && !error.is_retryable(),
+            "{error}"
         );
         assert!(begin.elapsed() < ms(10_000));
     }
     let url = format!("redis://:hunter2@{}", server.address());
-    let why = RedisLock::connect(&url).await.unwrap_err();
-    assert!(why.to_string().contains("or has none"), "{why}");
+    let error = RedisLock::connect(&url).await.unwrap_err();
+    assert!(error.to_string().contains("or has none"), "{error}");
     server.command(&["CONFIG", "SET", "requirepass", "right"]);
     for url in [
         server.url(),
         format!("redis://:hunter2@{}", server.address()),
     ] {
-        let why = RedisLock::connect(&url).await.unwrap_err();
-        let source = why.store_error().unwrap();
-        assert_eq!(source.kind(), StoreErrorKind::Permanent, "{why}");
-        assert!(why.to_string().contains("password"), "{why}");
-        assert!(!format!("{why} {why:?}").contains("hunter2"));
+        let error = RedisLock::connect(&url).await.unwrap_err();
+        let source = error.store_error().unwrap();
+        assert_eq!(source.kind(), StoreErrorKind::Permanent, "{error}");
+        assert!(error.to_string().contains("password"), "{error}");
+        assert!(!format!("{error} {error:?}").contains("hunter2"));
     }
 }
 
@@ -302,7 +302,7 @@ async fn one_bad_claim_does_not_fail_its_neighbours() {
     for (n, answer) in answers.into_iter().enumerate() {
         match (n, answer) {
             (1, Ok(Renewal::Gone { taken_over: false })) => {}
-            (2 | 3, Err(why)) => assert_eq!(why.kind(), StoreErrorKind::Permanent),
+            (2 | 3, Err(error)) => assert_eq!(error.kind(), StoreErrorKind::Permanent),
             (4, Ok(Renewal::Gone { taken_over: true })) => {}
             (0 | 5.., Ok(Renewal::Renewed { .. })) => {}
             (n, answer) => panic!("{n}: {answer:?}"),
@@ -325,32 +325,32 @@ async fn busy_timeout_and_unreachable_are_told_apart() {
                 (Some("first"), guard.token())
             );
         }
-        why => panic!("{why}"),
+        error => panic!("{error}"),
     }
     match other.lock("l").wait(ms(300)).acquire().await.unwrap_err() {
         Error::Timeout { waited, busy, .. } => {
             assert!(waited >= ms(300));
             assert_eq!(busy.unwrap().holder.unwrap().owner, guard.owner());
         }
-        why => panic!("{why}"),
+        error => panic!("{error}"),
     }
     server.kill();
     let begin = Instant::now();
-    let why = other.lock("m").wait(ms(500)).acquire().await.unwrap_err();
+    let error = other.lock("m").wait(ms(500)).acquire().await.unwrap_err();
     assert!(
-        matches!(&why, Error::Store { .. }) && why.is_retryable(),
-        "{why}"
+        matches!(&error, Error::Store { .. }) && error.is_retryable(),
+        "{error}"
     );
-    assert!(why.to_string().contains("cannot reach redis"), "{why}");
+    assert!(error.to_string().contains("cannot reach redis"), "{error}");
     assert!(begin.elapsed() < ms(10_000));
-    let why = other.inspect("m").await.unwrap_err();
+    let error = other.inspect("m").await.unwrap_err();
     assert!(
-        why.to_string().starts_with("cannot inspect lock m"),
-        "{why}"
+        error.to_string().starts_with("cannot inspect lock m"),
+        "{error}"
     );
 }
 
-/// Every verb in every state has one answer.
+/// Every operation in every state has one answer.
 #[tokio::test]
 async fn every_verb_has_one_answer_in_every_state() {
     let server = RedisServer::start();
@@ -378,7 +378,7 @@ async fn every_verb_has_one_answer_in_every_state() {
     );
     not_held(store.release(&mine).await.unwrap());
     assert!(!store.force_release(&mine.key, None).await.unwrap());
-    // Somebody else's.
+    // Another owner's.
     let theirs = claim("mine");
     let grant = granted(&*store, &theirs).await;
     assert_eq!(
@@ -444,8 +444,8 @@ async fn no_call_hangs() {
                 .operation_timeout(ms(700))
                 .connect()
                 .await
-                .map_err(|why| {
-                    let source = why.store_error().unwrap();
+                .map_err(|error| {
+                    let source = error.store_error().unwrap();
                     StoreError::new(source.kind(), source.to_string())
                 }),
         ),
@@ -479,10 +479,10 @@ async fn a_busy_server_frees_nothing() {
     .await;
     for database in [0, 2] {
         let url = format!("{}/{database}", server.url());
-        let why = RedisLock::connect(&url).await.unwrap_err();
+        let error = RedisLock::connect(&url).await.unwrap_err();
         assert!(
-            why.is_retryable() && why.to_string().contains("BUSY"),
-            "{why}"
+            error.is_retryable() && error.to_string().contains("BUSY"),
+            "{error}"
         );
     }
     let (kind, text) = kind_and_text(store.try_acquire(&claim("l")).await);
@@ -513,10 +513,10 @@ async fn a_busy_server_frees_nothing() {
 async fn a_server_that_takes_nobody_says_why() {
     let server = RedisServer::with(&["--maxclients", "1"]);
     let only = eventually_open(&server).await;
-    let why = RedisLock::connect(&server.url()).await.unwrap_err();
+    let error = RedisLock::connect(&server.url()).await.unwrap_err();
     assert!(
-        why.is_retryable() && why.to_string().contains("too many clients"),
-        "{why}"
+        error.is_retryable() && error.to_string().contains("too many clients"),
+        "{error}"
     );
     drop(only);
 
@@ -529,10 +529,10 @@ async fn a_server_that_takes_nobody_says_why() {
             let _ = stream.and_then(|mut stream| stream.write_all(refusal));
         }
     });
-    let why = RedisLock::connect(&url).await.unwrap_err();
+    let error = RedisLock::connect(&url).await.unwrap_err();
     assert!(
-        !why.is_retryable() && why.to_string().contains("protected mode"),
-        "{why}"
+        !error.is_retryable() && error.to_string().contains("protected mode"),
+        "{error}"
     );
 }
 
@@ -555,12 +555,15 @@ async fn eventually_open(server: &RedisServer) -> std::net::TcpStream {
 #[tokio::test]
 async fn a_sentinel_is_refused() {
     let sentinel = RedisServer::sentinel("");
-    let why = RedisLock::connect(&sentinel.url()).await.unwrap_err();
-    let why = why.to_string();
-    assert!(why.contains("Sentinel") && why.contains("master"), "{why}");
+    let error = RedisLock::connect(&sentinel.url()).await.unwrap_err();
+    let error = error.to_string();
+    assert!(
+        error.contains("Sentinel") && error.contains("master"),
+        "{error}"
+    );
 }
 
-/// The answer of a request that was given up is not read as that of another.
+/// The reply of a request that was given up is not read as that of another.
 #[tokio::test]
 async fn late_answers_go_to_nobody() {
     let server = RedisServer::start();

@@ -85,7 +85,7 @@ async fn a_wrong_clock_is_found() {
     }
 }
 
-/// A user with few rights: what cannot be known is said, and what it may not do.
+/// A user with few permissions: what cannot be known is said, and what it may not do.
 #[tokio::test]
 async fn missing_rights_are_found() {
     let server = RedisServer::start();

@@ -1,4 +1,4 @@
-//! The life of a lock through the client: acquisition, release, cancellation, re-entry.
+//! The life of a lock through the client: acquisition, release, cancellation, reentrancy.
 
 use integration_tests::{proxy::Proxy, servers::redis::RedisServer};
 use lock_core::Error;
@@ -6,7 +6,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::support::*;
 
-/// A runtime that ends with a lock held: no panic, and the lock is free by its ttl.
+/// A runtime that ends with a lock held: no panic, and the lock is free by its TTL.
 #[test]
 fn a_runtime_that_ends_leaves_nothing_for_long() {
     let server = RedisServer::start();
@@ -32,7 +32,7 @@ fn a_runtime_that_ends_leaves_nothing_for_long() {
     });
 }
 
-/// A runtime that ends while many requests gather on it keeps nobody else waiting.
+/// A runtime that ends while many requests gather on it keeps no other owner waiting.
 #[test]
 fn requests_of_another_runtime_go_on() {
     let server = RedisServer::start();
@@ -60,17 +60,17 @@ fn requests_of_another_runtime_go_on() {
 }
 
 /// A release that could not be sent can be sent again by the watchdog; until then the lock
-/// stays, and it is not renewed for ever.
+/// stays, and it is not renewed forever.
 #[tokio::test]
 async fn a_failed_release_is_not_forgotten() {
     let mut server = RedisServer::durable();
     let client = client(&server).await;
     let guard = client.lock("l").ttl(ms(60_000)).acquire().await.unwrap();
     server.kill();
-    let why = guard.release().await.unwrap_err();
+    let error = guard.release().await.unwrap_err();
     assert!(
-        matches!(&why, Error::Store { .. }) && why.is_retryable(),
-        "{why}"
+        matches!(&error, Error::Store { .. }) && error.is_retryable(),
+        "{error}"
     );
     server.launch();
     let begin = Instant::now();
@@ -78,7 +78,7 @@ async fn a_failed_release_is_not_forgotten() {
     assert!(begin.elapsed() < ms(25_000));
 }
 
-/// A release that was applied without an answer, and sent again, is not told as a loss.
+/// A release that was applied without a reply, and sent again, is not told as a loss.
 #[tokio::test]
 async fn a_repeated_release_is_no_loss() {
     let server = RedisServer::start();

@@ -187,8 +187,8 @@ async fn a_password_changes_while_a_lock_is_held() {
     sleep(ms(4000)).await; // longer than its lease
     assert!(guard.is_held());
     guard.release().await.unwrap();
-    let why = RedisLock::connect(&url).await.unwrap_err();
-    assert!(why.to_string().contains("password"), "{why}");
+    let error = RedisLock::connect(&url).await.unwrap_err();
+    assert!(error.to_string().contains("password"), "{error}");
 }
 
 /// Lua's `unpack` takes 8,000 values, a script of the application more.

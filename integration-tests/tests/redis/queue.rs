@@ -149,7 +149,7 @@ async fn an_empty_restart_is_noticed_and_waiters_go_on() {
     assert!(next.is_held());
 }
 
-/// Killed, timed-out and cancelled waiters do not block those behind them, whatever other clients
+/// Killed, timed-out and canceled waiters do not block those behind them, whatever other clients
 /// listen to, and a long wait keeps its place.
 #[tokio::test]
 async fn dead_waiters_cost_nothing() {
@@ -189,7 +189,7 @@ async fn dead_waiters_cost_nothing() {
     assert!(begin.elapsed() < ms(1500), "{:?}", begin.elapsed());
 }
 
-/// A holder that is killed frees its lock at its ttl, and twenty dead waiters ahead
+/// A holder that is killed frees its lock at its TTL, and twenty dead waiters ahead
 /// delay the next live one by 2.5 s at most.
 #[tokio::test]
 async fn a_dead_holder_and_twenty_dead_waiters_cost_little() {
@@ -213,7 +213,7 @@ async fn a_dead_holder_and_twenty_dead_waiters_cost_little() {
         (Instant::now(), guard)
     });
     queued(&*watcher, "l", 21).await;
-    // While it still renews: from now on its lease has at most the whole ttl.
+    // While it still renews: from now on its lease has at most the whole TTL.
     holder.process.kill();
     let begin = Instant::now();
     for taker in &mut dead {

@@ -6,7 +6,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::support::*;
 
-/// Each acquisition keeps its own ttl and cadence on a shared client.
+/// Each acquisition keeps its own TTL and cadence on a shared client.
 #[tokio::test]
 async fn each_acquisition_has_its_own_ttl() {
     let server = RedisServer::start();

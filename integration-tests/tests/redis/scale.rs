@@ -19,7 +19,7 @@ fn sent(server: &RedisServer) -> u64 {
             .sum::<u64>()
 }
 
-/// Clause 11: a thousand held locks with a ttl of 30 s cost at most 20
+/// Clause 11: a thousand held locks with a TTL of 30 s cost at most 20
 /// commands a second, a thousand waiters on one key at most 200, on two connections and the
 /// watchdog's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -93,7 +93,7 @@ async fn a_thousand_locks_are_listed_with_a_few_commands() {
     drop(held);
 }
 
-/// At most 5 commands a hand-over, for 16 waiters and
+/// At most 5 commands a handover, for 16 waiters and
 /// for 300.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hand_over_costs_at_most_five_commands() {

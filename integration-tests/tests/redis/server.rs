@@ -184,7 +184,7 @@ async fn a_reset_decides_none_of_a_thousand_requests() {
         match answer {
             Ok(lock_core::Attempt::Granted(grant)) => assert_eq!(grant.holds, 1),
             Ok(busy) => panic!("{busy:?}"),
-            Err(why) => assert!(why.is_transient(), "{why}"),
+            Err(error) => assert!(error.is_transient(), "{error}"),
         }
         // Unknown or not, once more is once.
         assert_eq!(granted(&store, claim).await.holds, 1);
@@ -196,7 +196,7 @@ async fn a_reset_decides_none_of_a_thousand_requests() {
     assert_eq!(server.keys("distlock:*:claim").len(), 0);
 }
 
-/// A half-open connection, without a reset: replaced within the operation time-out, and
+/// A half-open connection, without a reset: replaced within the operation timeout, and
 /// renewals get through before the deadline.
 #[tokio::test]
 async fn half_open_connections_are_replaced() {
@@ -236,10 +236,10 @@ async fn a_demoted_master_is_left() {
     new.command(&["REPLICAOF", "NO", "ONE"]);
     old.command(&["REPLICAOF", "127.0.0.1", &port(&new)]);
     // While nothing else is reachable the error says why.
-    let why = client.try_acquire("m").await.unwrap_err();
+    let error = client.try_acquire("m").await.unwrap_err();
     assert!(
-        why.is_retryable() && why.to_string().contains("READONLY"),
-        "{why}"
+        error.is_retryable() && error.to_string().contains("READONLY"),
+        "{error}"
     );
     assert!(
         RedisLock::connect(&url)
@@ -403,8 +403,11 @@ async fn servers_are_reached_in_every_way() {
         "redis://localhost/x",
         "nonsense",
     ] {
-        let why = RedisLock::connect(url).await.unwrap_err();
-        assert!(matches!(why, Error::InvalidConfig { .. }), "{url}: {why}");
+        let error = RedisLock::connect(url).await.unwrap_err();
+        assert!(
+            matches!(error, Error::InvalidConfig { .. }),
+            "{url}: {error}"
+        );
     }
 }
 
@@ -452,17 +455,17 @@ async fn servers_are_reached_over_tls() {
         "no",
     ]);
     let url = format!("rediss://127.0.0.1:{port}");
-    let why = RedisLock::connect(&url).await.unwrap_err();
-    assert!(why.to_string().contains("certificate"), "{why}");
-    assert!(!why.is_retryable());
+    let error = RedisLock::connect(&url).await.unwrap_err();
+    assert!(error.to_string().contains("certificate"), "{error}");
+    assert!(!error.is_retryable());
     let store = trusting(&url, &certificate).connect().await.unwrap();
     let held = claim("l");
     granted(&store, &held).await;
     busy(&store, &queuing("l")).await; // the subscription goes over TLS, too
     server.command(&["CONFIG", "SET", "tls-auth-clients", "yes"]);
-    let why = trusting(&url, &certificate).connect().await.unwrap_err();
-    assert!(!why.is_retryable(), "{why}");
-    assert!(why.to_string().contains("client certificate"), "{why}");
+    let error = trusting(&url, &certificate).connect().await.unwrap_err();
+    assert!(!error.is_retryable(), "{error}");
+    assert!(error.to_string().contains("client certificate"), "{error}");
     assert_eq!(
         server.command(&["PUBSUB", "CHANNELS", "*"]).lines().count(),
         1

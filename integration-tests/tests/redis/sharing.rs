@@ -19,7 +19,7 @@ const LIMIT: u32 = 60;
 /// Permits in use, and the largest token, of each lock.
 type Used = Mutex<HashMap<String, (u32, u64)>>;
 
-/// Readers and users of a few locks come and go at once. One of these locks is somebody else's value.
+/// Readers and users of a few locks come and go at once. One of these locks has a foreign value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_members_come_and_go_in_a_few_requests() {
     let server = RedisServer::start();

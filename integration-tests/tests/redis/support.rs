@@ -42,7 +42,7 @@ impl<T: Send + Sync + 'static> Subject for Common<T> {
     }
 }
 
-/// A client of its own, as another process would have.
+/// A separate client, as another process would have.
 pub(crate) async fn client(server: &RedisServer) -> LockClient {
     LockClient::new(store(server).await)
 }
@@ -68,7 +68,7 @@ pub(crate) fn scripts(server: &RedisServer) -> u64 {
     commands.map(|command| server.calls(command)).iter().sum()
 }
 
-/// A URL for a user with these rights, as ACL SETUSER takes them.
+/// A URL for a user with these permissions, as ACL SETUSER takes them.
 pub(crate) fn user(server: &RedisServer, rules: &[&str]) -> String {
     let answer =
         server.command(&[&["ACL", "SETUSER", "app", "reset", "on", ">pw"], rules].concat());

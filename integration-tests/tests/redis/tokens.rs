@@ -5,7 +5,7 @@ use lock_core::{DistributedLock, Release, StoreErrorKind};
 
 use crate::support::{again, claim, granted, store};
 
-/// Tokens are exact at and above 2^53, grow with every grant and not with re-entry.
+/// Tokens are exact at and above 2^53, grow with every grant and not with reentrancy.
 #[tokio::test]
 async fn tokens_are_exact_beyond_doubles() {
     let server = RedisServer::start();
@@ -36,8 +36,8 @@ async fn tokens_are_exact_beyond_doubles() {
     }
     // There is no larger one: an error, and not a repeated token.
     server.command(&["SET", "distlock:{seeded}:token", &u64::MAX.to_string()]);
-    let why = store.try_acquire(&claim("seeded")).await.unwrap_err();
-    assert_eq!(why.kind(), StoreErrorKind::Permanent, "{why}");
+    let error = store.try_acquire(&claim("seeded")).await.unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Permanent, "{error}");
     assert_eq!(server.command(&["GET", "distlock:{seeded}:claim"]), "(nil)");
 }
 

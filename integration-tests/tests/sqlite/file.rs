@@ -1,8 +1,10 @@
 //! The file: its connections, and what happens if it is locked, full, damaged or another program's.
 
-use std::process::Command;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::{
+    process::Command,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::join_all;
 use lock_core::{
@@ -190,7 +192,7 @@ async fn foreign_files_are_left_alone() {
     stranger.close().await.unwrap();
     assert!(refusal(&file).await.to_string().contains("version 2"));
 
-    // A folder, and a path in a missing folder.
+    // A directory, and a path in a missing directory.
     let file = File::new();
     std::fs::create_dir(file.path()).unwrap();
     refusal(&file).await;
@@ -369,7 +371,7 @@ fn a_read_only_file_is_an_error() {
     }
 }
 
-/// Without a path, the file is in the user's state folder, which is created for that user only.
+/// Without a path, the file is in the user's state directory, which is created for that user only.
 #[cfg(unix)]
 #[test]
 fn the_default_file_belongs_to_its_user() {

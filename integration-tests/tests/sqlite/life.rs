@@ -25,11 +25,11 @@ async fn the_life_of_a_lock() {
     assert_eq!((again.token, again.holds), (grant.token, 2));
 
     let other = claim("orders/42", 30_000);
-    let why = busy(&store, &other).await;
-    let holder = why.holder.expect("a holder");
+    let error = busy(&store, &other).await;
+    let holder = error.holder.expect("a holder");
     assert_eq!((holder.owner, holder.holds), (first.owner, 2));
-    assert_eq!((why.position, why.queued), (None, 0));
-    assert!(why.remaining > Duration::from_secs(20));
+    assert_eq!((error.position, error.queued), (None, 0));
+    assert!(error.remaining > Duration::from_secs(20));
 
     assert_eq!(
         store.renew(&first).await.unwrap(),
@@ -69,8 +69,8 @@ async fn waiters_are_served_in_order() {
     let second = queued("k", 30_000);
     granted(&store, &holder).await;
     assert_eq!(busy(&store, &first).await.position, Some(1));
-    let why = busy(&store, &second).await;
-    assert_eq!((why.position, why.queued), (Some(2), 2));
+    let error = busy(&store, &second).await;
+    assert_eq!((error.position, error.queued), (Some(2), 2));
     let (order, ()) = tokio::join!(
         async {
             let waits = [&second, &first].map(|claim| acquire(&store, claim));

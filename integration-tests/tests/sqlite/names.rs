@@ -44,8 +44,8 @@ async fn names_are_bytes() {
         tokens.push(granted(&store, &claim(name, 600_000)).await.token);
     }
     for (name, token) in names.iter().zip(tokens) {
-        let why = busy(&store, &claim(name, 1000)).await;
-        assert_eq!(why.holder.unwrap().token, token);
+        let error = busy(&store, &claim(name, 1000)).await;
+        assert_eq!(error.holder.unwrap().token, token);
         let listed = store.list(name, Page::default()).await.unwrap().locks;
         assert!(
             listed
@@ -59,7 +59,7 @@ async fn names_are_bytes() {
     busy(&store, &claim(&longest, 600_000)).await;
 }
 
-/// The ttl is sent in whole milliseconds, rounded up, without an overflow.
+/// The TTL is sent in whole milliseconds, rounded up, without an overflow.
 #[tokio::test]
 async fn every_ttl_is_granted_whole() {
     let file = File::new();

@@ -1,7 +1,9 @@
 //! Processes that share locks, and are killed, stopped or blocked.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use lock_core::{DistributedLock, Wait};
 use sqlx::Row;
@@ -22,7 +24,7 @@ async fn a_lock_is_free_when_a_program_has_dropped_its_guard() {
     }
 }
 
-/// A killed holder keeps the lock for its ttl, not less and not much longer.
+/// A killed holder keeps the lock for its TTL, not less and not much longer.
 #[tokio::test]
 async fn a_killed_holder_costs_its_ttl() {
     let file = File::new();
@@ -46,7 +48,7 @@ async fn a_killed_holder_costs_its_ttl() {
     assert!(guard.token().to_string() > held.replace("held ", ""));
 }
 
-/// Processes that are killed at any moment leave an intact file, and no lock for ever.
+/// Processes that are killed at any moment leave an intact file, and no lock forever.
 #[tokio::test]
 async fn a_process_may_be_killed_at_any_moment() {
     let file = File::new();

@@ -1,23 +1,25 @@
 //! Helpers for the tests: a file for each, and other processes that use it.
 
-use std::io::{BufRead, BufReader, Lines};
-use std::path::PathBuf;
-use std::process::{ChildStdout, Command, Stdio};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::{
+    io::{BufRead, BufReader, Lines},
+    path::PathBuf,
+    process::{ChildStdout, Command, Stdio},
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-pub(crate) use integration_tests::claims::{busy, granted};
 use integration_tests::{
     claims::{self, with_ttl},
     process::Process,
 };
 use lock_core::{Attempt, Claim, DistributedLock, Grant, LockClient, LockKey};
 use lock_sqlite::SqliteLock;
-use sqlx::sqlite::SqliteConnectOptions;
-use sqlx::{ConnectOptions, SqliteConnection};
+use sqlx::{ConnectOptions, SqliteConnection, sqlite::SqliteConnectOptions};
 use tempfile::TempDir;
 
-/// A file of its own for each test.
+pub(crate) use integration_tests::claims::{busy, granted};
+
+/// A dedicated file for each test.
 pub(crate) struct File(pub(crate) TempDir);
 
 impl File {

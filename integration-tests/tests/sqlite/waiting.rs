@@ -1,7 +1,9 @@
 //! Notifications, and the cost of waiting.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use lock_core::DistributedLock;
 use sqlx::Row;
@@ -42,8 +44,8 @@ async fn a_waiter_that_is_not_polled_delays_nobody() {
     granted(&store, &idle).await;
     granted(&store, &live).await;
     let idle_waiter = queued("idle", 600_000);
-    let why = busy(&store, &idle_waiter).await;
-    let mut not_polled = Box::pin(store.wait(&idle_waiter, &why));
+    let error = busy(&store, &idle_waiter).await;
+    let mut not_polled = Box::pin(store.wait(&idle_waiter, &error));
     let polled_once = tokio::time::timeout(Duration::from_millis(100), &mut not_polled).await;
     assert!(polled_once.is_err());
     let waiter = queued("live", 600_000);

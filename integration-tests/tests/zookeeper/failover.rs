@@ -99,7 +99,7 @@ async fn no_guard_outlives_its_session() {
     }
 }
 
-/// Its node is created when no caller waits for the answer any more.
+/// Its node is created when no caller waits for the reply any more.
 #[tokio::test]
 async fn a_claim_that_was_given_up_leaves_nothing() {
     let ensemble = ZooKeeper::of(3);
@@ -109,8 +109,8 @@ async fn a_claim_that_was_given_up_leaves_nothing() {
     let builder = ZooKeeperLock::builder(&ensemble.url_of(member)).unwrap();
     let builder = builder.operation_timeout(ms(700));
     let mut store = builder.clone().connect().await;
-    while let Err(why) = store {
-        assert!(why.is_retryable(), "{why}");
+    while let Err(error) = store {
+        assert!(error.is_retryable(), "{error}");
         store = builder.clone().connect().await;
     }
     let store = store.unwrap();
@@ -122,11 +122,11 @@ async fn a_claim_that_was_given_up_leaves_nothing() {
     .await;
     let given_up = claim("l");
     ensemble.pause(leader);
-    let why = store.try_acquire(&given_up).await.unwrap_err();
-    assert!(why.is_transient(), "{why}");
+    let error = store.try_acquire(&given_up).await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
     // It cannot know yet that there is nothing to release.
-    let why = store.release(&given_up).await.unwrap_err();
-    assert!(why.is_transient(), "{why}");
+    let error = store.release(&given_up).await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
     ensemble.resume(leader);
     eventually("it is released", async || {
         store.release(&given_up).await.is_ok()

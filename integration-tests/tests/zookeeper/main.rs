@@ -186,7 +186,7 @@ async fn a_release_request_reaches_the_next_holder() {
     granted(&*store, &next).await;
     let renewal = store.renew(&next).await.unwrap();
     let is_told =
-        matches!(&renewal, Renewal::Renewed { revocation: Some(why), .. } if &**why == "now");
+        matches!(&renewal, Renewal::Renewed { revocation: Some(error), .. } if &**error == "now");
     assert_eq!(is_told, asked.unwrap());
     store.release(&next).await.unwrap();
 }
@@ -206,10 +206,10 @@ async fn a_holder_that_is_killed_loses_its_locks() {
 #[tokio::test]
 async fn a_lease_is_no_longer_than_a_session() {
     let client = LockClient::new(Common::of(1).open().await);
-    let why = client.lock("l").ttl(ms(3_600_000)).try_acquire().await;
-    let why = why.unwrap_err().to_string();
-    assert!(why.contains("at most 3598s"), "{why}");
-    assert!(why.contains("maxSessionTimeout"), "{why}");
+    let error = client.lock("l").ttl(ms(3_600_000)).try_acquire().await;
+    let error = error.unwrap_err().to_string();
+    assert!(error.contains("at most 3598s"), "{error}");
+    assert!(error.contains("maxSessionTimeout"), "{error}");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Certificates, users and their rights.
+//! Certificates, users and their permissions.
 
 use std::{path::Path, process::Command};
 
@@ -63,10 +63,10 @@ async fn ensembles_are_reached_over_tls() {
     let url = server.tls_url();
 
     let refused = async |what: &str, builder: lock_zookeeper::ZooKeeperLockBuilder| {
-        let why = builder.operation_timeout(PATIENCE).connect().await;
-        let why = why.unwrap_err();
-        assert!(!why.is_retryable(), "{what}: {why}");
-        assert!(why.to_string().contains("certificate"), "{what}: {why}");
+        let error = builder.operation_timeout(PATIENCE).connect().await;
+        let error = error.unwrap_err();
+        assert!(!error.is_retryable(), "{what}: {error}");
+        assert!(error.to_string().contains("certificate"), "{what}: {error}");
     };
     let trusting = |url: &str| {
         let builder = ZooKeeperLock::builder(url).unwrap();
@@ -80,13 +80,13 @@ async fn ensembles_are_reached_over_tls() {
     )
     .await;
     let mixed = trusting(&url).identity(authority.read("client.pem"), authority.read("server.key"));
-    let why = mixed.unwrap().connect().await.unwrap_err();
-    assert!(matches!(why, Error::InvalidConfig { .. }), "{why}");
-    let why = trusting(&server.url().replace("zk:", "zks:"))
+    let error = mixed.unwrap().connect().await.unwrap_err();
+    assert!(matches!(error, Error::InvalidConfig { .. }), "{error}");
+    let error = trusting(&server.url().replace("zk:", "zks:"))
         .connect()
         .await;
-    let why = why.unwrap_err().to_string();
-    assert!(why.contains("port for TLS"), "{why}");
+    let error = error.unwrap_err().to_string();
+    assert!(error.contains("port for TLS"), "{error}");
 
     let settings = format!(
         "url = '{url}'\noperation_timeout = '31s'\n[tls]\nca = '{}'\ncertificate = '{}'\nkey = '{}'\n\
@@ -105,10 +105,10 @@ async fn ensembles_are_reached_over_tls() {
 
     // This server requires a login from clients without a certificate.
     let builder = ZooKeeperLock::builder(&server.url()).unwrap();
-    let why = builder.operation_timeout(PATIENCE).connect().await;
-    let why = why.unwrap_err();
-    assert!(why.to_string().contains("user"), "{why}");
-    assert!(!why.is_retryable(), "{why}");
+    let error = builder.operation_timeout(PATIENCE).connect().await;
+    let error = error.unwrap_err();
+    assert!(error.to_string().contains("user"), "{error}");
+    assert!(!error.is_retryable(), "{error}");
     let url = with_login(&server.url(), "me:right", "?auth=sasl");
     // The first login of a server takes long on a busy machine.
     let builder = ZooKeeperLock::builder(&url).unwrap();
@@ -153,13 +153,13 @@ async fn members_of_different_ensembles_are_refused() {
     let url = format!("zk://{}", addresses.join(","));
     eventually("it is refused", async || {
         // A member that is late to answer is not known to be of another ensemble.
-        let Err(why) = ZooKeeperLock::connect(&url).await else {
+        let Err(error) = ZooKeeperLock::connect(&url).await else {
             return false;
         };
-        assert!(!why.is_retryable(), "{why}");
+        assert!(!error.is_retryable(), "{error}");
         assert!(
-            addresses.iter().all(|it| why.to_string().contains(it)),
-            "{why}"
+            addresses.iter().all(|it| error.to_string().contains(it)),
+            "{error}"
         );
         true
     })
@@ -190,10 +190,13 @@ async fn the_locks_of_a_user_need_the_password() {
         let refusal = busy(&twin, &claim("l")).await;
         assert_eq!(refusal.holder.unwrap().owner, held.owner);
 
-        let why = open("me:hunter2", scheme).await.unwrap_err();
-        assert!(!why.is_retryable(), "{why}");
-        assert!(why.to_string().contains(said), "{why}");
-        assert!(!format!("{why} {why:?}").contains("hunter2"), "{why:?}");
+        let error = open("me:hunter2", scheme).await.unwrap_err();
+        assert!(!error.is_retryable(), "{error}");
+        assert!(error.to_string().contains(said), "{error}");
+        assert!(
+            !format!("{error} {error:?}").contains("hunter2"),
+            "{error:?}"
+        );
 
         // A client without a login can neither acquire, read nor end them.
         let stranger = open("", "").await.unwrap();
@@ -203,12 +206,12 @@ async fn the_locks_of_a_user_need_the_password() {
             stranger.force_release(&held.key, None).await.map(drop),
         ];
         for refused in refused {
-            let why = refused.unwrap_err();
-            assert!(why.to_string().contains("another user"), "{why}");
+            let error = refused.unwrap_err();
+            assert!(error.to_string().contains("another user"), "{error}");
         }
         let bare = Client::connect(&common.0.addresses()[0]).await.unwrap();
-        let why = bare.delete(&format!("/{prefix}/l"), None).await;
-        assert_eq!(why, Err(zookeeper_client::Error::NoAuth));
+        let error = bare.delete(&format!("/{prefix}/l"), None).await;
+        assert_eq!(error, Err(zookeeper_client::Error::NoAuth));
         owner.release(&held).await.unwrap();
         granted(&twin, &claim("l")).await;
     }

@@ -1,5 +1,6 @@
 //! The command line.
 
+pub(crate) mod commands;
 pub(crate) mod global;
 pub(crate) mod usage;
 
@@ -62,7 +63,7 @@ pub(crate) enum Command {
     ///
     /// By default, it is read-only and listens on loopback.
     #[cfg(feature = "serve")]
-    Serve(crate::commands::serve::Serve),
+    Serve(commands::Serve),
     /// Override a semaphore's limit for all clients
     ///
     /// Raising the limit admits waiters immediately. Lowering it revokes no permits.
@@ -111,7 +112,7 @@ pub(crate) enum Command {
     ///
     /// Run this once every process uses both stores, with their settings. It refuses while a lock is held only
     /// in the old store, or if the new store's tokens are too small. Repeating it is harmless.
-    Move(crate::commands::migration::Move),
+    Move(commands::Move),
     /// Show the store and its settings, with the source of each
     ///
     /// Does not connect to the store.
@@ -120,7 +121,7 @@ pub(crate) enum Command {
     ///
     /// Measures round-trip latency; checks version, persistence, eviction, replication, clock and
     /// permissions where possible; and acquires and releases a lock with a random key. Changes nothing else.
-    Doctor(crate::commands::doctor::Doctor),
+    Doctor(commands::Doctor),
     /// Benchmark stores against a baseline; see `distlock bench --help`
     #[cfg(feature = "bench")]
     #[command(disable_help_flag = true)]

@@ -18,9 +18,9 @@ use crate::{
 
 pub(crate) fn read() -> Result<Args, Error> {
     let args: Vec<_> = env::args_os().collect();
-    Args::try_parse_from(&args).or_else(|why| match why.kind() {
-        ErrorKind::MissingRequiredArgument => named_after_dashes(args).ok_or(why),
-        _ => Err(why),
+    Args::try_parse_from(&args).or_else(|error| match error.kind() {
+        ErrorKind::MissingRequiredArgument => named_after_dashes(args).ok_or(error),
+        _ => Err(error),
     })
 }
 
@@ -40,21 +40,21 @@ fn named_after_dashes(mut args: Vec<OsString>) -> Option<Args> {
 }
 
 /// Reports an error of clap with a better hint. Returns the exit code.
-pub(crate) fn refuse(mut why: Error) -> i32 {
+pub(crate) fn refuse(mut error: Error) -> i32 {
     let args: Vec<_> = env::args_os()
         .skip(1)
         .take_while(|arg| arg != "--")
         .collect();
-    improve(&mut why, &args);
+    improve(&mut error, &args);
     let json = args.iter().any(|arg| arg == "--json");
-    tell(&why, json, base_of_unreadable(&args))
+    tell(&error, json, base_of_unreadable(&args))
 }
 
 /// Reports an error of clap, or prints the help. Returns the exit code.
-pub(crate) fn tell(why: &Error, json: bool, base: u8) -> i32 {
-    if !why.use_stderr() {
+pub(crate) fn tell(error: &Error, json: bool, base: u8) -> i32 {
+    if !error.use_stderr() {
         // The user wants the help or the version.
-        return match output::written(why.print()) {
+        return match output::written(error.print()) {
             Ok(()) => 0,
             Err(failure) => {
                 failure.report(false, base);
@@ -62,7 +62,7 @@ pub(crate) fn tell(why: &Error, json: bool, base: u8) -> i32 {
             }
         };
     }
-    let text = why.render().to_string();
+    let text = error.render().to_string();
     let text = text.strip_prefix("error: ").unwrap_or(&text);
     if json {
         let lines = text.lines().take_while(|line| !line.starts_with("Usage:"));
@@ -75,13 +75,13 @@ pub(crate) fn tell(why: &Error, json: bool, base: u8) -> i32 {
 }
 
 /// Replaces suggestions that would lead to another error.
-fn improve(why: &mut Error, args: &[OsString]) {
+fn improve(error: &mut Error, args: &[OsString]) {
     const OPTIONAL: [&str; 3] = ["bench", "serve", "watch"];
-    if let Some(ContextValue::String(name)) = why.get(ContextKind::InvalidSubcommand)
+    if let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand)
         && OPTIONAL.contains(&name.as_str())
     {
         let tip = tip(format!("build distlock with `--features {name}` to get it"));
-        why.insert(ContextKind::Suggested, tip);
+        error.insert(ContextKind::Suggested, tip);
         return;
     }
     let mut program = Args::command();
@@ -95,10 +95,10 @@ fn improve(why: &mut Error, args: &[OsString]) {
     };
     // clap's own usage shows options as required that a variable has set.
     let usage = ContextValue::StyledStr(command.render_usage());
-    why.insert(ContextKind::Usage, usage);
+    error.insert(ContextKind::Usage, usage);
 
     if command.get_name() == "run" {
-        improve_run(why);
+        improve_run(error);
     }
 }
 
@@ -106,21 +106,21 @@ fn tip(text: String) -> ContextValue {
     ContextValue::StyledStrs(vec![text.into()])
 }
 
-fn improve_run(why: &mut Error) {
+fn improve_run(error: &mut Error) {
     let after_dashes = |command: &str| {
         tip(format!(
             "the command comes after `--`, as in `distlock run KEY -- {command}`"
         ))
     };
-    let tip = match (why.kind(), why.get(ContextKind::InvalidArg)) {
+    let tip = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         (ErrorKind::MissingRequiredArgument, _) => after_dashes("COMMAND"),
         (ErrorKind::UnknownArgument, Some(ContextValue::String(arg))) => {
             if let Some(hint) = instead_of_flock(arg) {
-                why.remove(ContextKind::SuggestedArg);
+                error.remove(ContextKind::SuggestedArg);
                 tip(hint.to_owned())
             } else if !arg.starts_with('-') {
                 after_dashes(arg)
-            } else if why.get(ContextKind::SuggestedArg).is_some() {
+            } else if error.get(ContextKind::SuggestedArg).is_some() {
                 ContextValue::None
             } else {
                 // With clap's suggestion, it would be the command.
@@ -131,7 +131,7 @@ fn improve_run(why: &mut Error) {
         }
         _ => return,
     };
-    why.insert(ContextKind::Suggested, tip);
+    error.insert(ContextKind::Suggested, tip);
 }
 
 /// What to write for an option of flock that distlock does not have.

@@ -17,7 +17,7 @@ pub(crate) const NAME: &str = "bench";
 
 /// Measure stores side by side: distlock, and the bare store on the same client library.
 ///
-/// Without a store, it measures the memory store, and an SQLite file in a temporary folder. Do not use a store
+/// Without a store, it measures the memory store, and an SQLite file in a temporary directory. Do not use a store
 /// that others depend on: the benchmark takes locks there as fast as possible. docs/benchmarks.md explains the
 /// figures.
 #[derive(Debug, Parser)]
@@ -37,7 +37,7 @@ pub(crate) fn main() -> i32 {
     let after_name = std::env::args_os().skip(1);
     let options = match Options::try_parse_from(after_name) {
         Ok(options) => options,
-        Err(why) => return usage::tell(&why, false, base),
+        Err(error) => return usage::tell(&error, false, base),
     };
     match run(&options.bench) {
         Ok(()) => 0,
@@ -57,12 +57,12 @@ fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-fn failure(why: Error) -> Failure {
-    let kind = match why {
+fn failure(error: Error) -> Failure {
+    let kind = match error {
         Error::Usage(_) | Error::Output { .. } => Kind::Usage,
         _ => Kind::StoreUnavailable,
     };
-    Failure::new(kind, why.to_string())
+    Failure::new(kind, error.to_string())
 }
 
 /// The error for options before the name of the command.

@@ -2,13 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use distlock::{Both, Error, Finding, LockClient, LockKey, OwnerId, Severity};
+use distlock::{Both, Error, Finding, LockClient, LockKey, Severity};
 use serde::Serialize;
 
 use crate::{
+    args::commands::Doctor,
     commands::migration,
     failure::{Failure, with_causes},
     output,
+    probe::own_key,
     store::Store,
 };
 
@@ -19,17 +21,6 @@ pub(crate) struct Report {
     /// The worst of the findings.
     pub(crate) result: Severity,
     pub(crate) findings: Vec<Finding>,
-}
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct Doctor {
-    /// Also exit with an error on warnings
-    #[arg(long)]
-    strict: bool,
-
-    /// Accept warnings about this subject, such as `persistence` (the report's second column)
-    #[arg(long, value_name = "SUBJECT", value_delimiter = ',')]
-    allow: Vec<String>,
 }
 
 /// Returns whether the store is fit.
@@ -62,10 +53,10 @@ async fn examine(client: &LockClient, both: Option<&Both>) -> Result<Report, Fai
         findings.extend(migration::obstacle(both).await);
     }
     let key = own_key()?;
-    findings.push(round_trip(client, &key).await.unwrap_or_else(|why| {
+    findings.push(round_trip(client, &key).await.unwrap_or_else(|error| {
         Finding::failure(
             "round trip",
-            with_causes(&why),
+            with_causes(&error),
             "locks in this store cannot currently be inspected",
         )
     }));
@@ -115,25 +106,6 @@ fn severity(severity: Severity) -> &'static str {
     }
 }
 
-/// A random name, so that the probe blocks no application.
-fn own_key() -> Result<LockKey, Error> {
-    Ok(LockKey::new(format!(
-        "distlock-doctor-{}",
-        OwnerId::random()
-    ))?)
-}
-
-/// Returns why the store currently grants no locks, if so. It tries an unused lock.
-pub(crate) async fn refusal(client: &LockClient) -> Option<String> {
-    let taken = async { client.try_acquire(own_key()?).await?.release().await };
-    let why = taken.await.err()?;
-    // Without the name of that lock.
-    Some(match why.store_error() {
-        Some(why) => why.to_string(),
-        None => why.to_string(),
-    })
-}
-
 /// Measures how long a request takes.
 async fn round_trip(client: &LockClient, key: &LockKey) -> Result<Finding, Error> {
     const REQUESTS: usize = 21;
@@ -179,9 +151,9 @@ async fn take_and_release(client: &LockClient, key: &LockKey) -> Finding {
                 sent.elapsed()
             ),
         ),
-        Err(why) => Finding::failure(
+        Err(error) => Finding::failure(
             "lock",
-            with_causes(&why),
+            with_causes(&error),
             "locks in this store cannot currently be used",
         ),
     }

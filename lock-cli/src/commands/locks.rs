@@ -56,10 +56,10 @@ async fn take(
     } else {
         output::taken(&taken)
     });
-    if let Err(why) = printed {
+    if let Err(error) = printed {
         // Without the token, the user could not release it.
         guard.release().await?;
-        return Err(why);
+        return Err(error);
     }
     guard.detach()?;
     Ok(())
@@ -130,8 +130,8 @@ pub(crate) async fn remove_member(
 ) -> Result<i32, Failure> {
     let client = store.connect().await?;
     if !client.remove_member(&key, owner).await? {
-        let why = Failure::new(Kind::NotHeld, format!("lock {key} is not held by {owner}"));
-        return Err(why.about(&key, None));
+        let error = Failure::new(Kind::NotHeld, format!("lock {key} is not held by {owner}"));
+        return Err(error.about(&key, None));
     }
     output::print(&if store.json {
         serde_json::json!({ "released": key, "member": owner }).to_string()
@@ -229,8 +229,8 @@ pub(crate) async fn request_release(
 ) -> Result<i32, Failure> {
     let client = store.connect().await?;
     if !client.request_release(&key, reason).await? {
-        let why = Failure::new(Kind::NotHeld, format!("lock {key} is not held"));
-        return Err(why.about(&key, None));
+        let error = Failure::new(Kind::NotHeld, format!("lock {key} is not held"));
+        return Err(error.about(&key, None));
     }
     output::print(&if store.json {
         serde_json::json!({ "asked": key }).to_string()

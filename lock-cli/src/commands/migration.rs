@@ -3,17 +3,11 @@
 use distlock::{Both, Error, Finding, LockInfo, SwitchError};
 
 use crate::{
+    args::commands::Move,
     failure::{Failure, Kind},
     output,
     store::Store,
 };
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct Move {
-    /// Only check whether the switch would be safe
-    #[arg(long)]
-    check: bool,
-}
 
 pub(crate) async fn switch(options: &Move, store: &Store) -> Result<i32, Failure> {
     let unset = || {

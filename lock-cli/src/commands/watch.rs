@@ -43,7 +43,9 @@ pub(crate) async fn watch(prefix: String, store: &Store) -> Result<i32, Failure>
     let mut terminal = ratatui::init();
     let ended = follow(&mut terminal, screen, observer).await;
     ratatui::restore();
-    ended.map_err(|why| Failure::new(Kind::Internal, format!("cannot use the terminal: {why}")))?;
+    ended.map_err(|error| {
+        Failure::new(Kind::Internal, format!("cannot use the terminal: {error}"))
+    })?;
     Ok(0)
 }
 
@@ -74,7 +76,7 @@ async fn follow(
             },
             answer = observer.read() => match answer {
                 Ok(view) => screen.update(view),
-                Err(why) => screen.trouble = Some(why.to_string()),
+                Err(error) => screen.trouble = Some(error.to_string()),
             },
         }
     }

@@ -34,7 +34,7 @@ pub(crate) struct Policy {
     grace: Duration,
     /// From SIGKILL to the local deadline.
     margin: Duration,
-    /// How often the keeper gets the end of the lease at least.
+    /// How often the supervisor gets the end of the lease at least.
     update_interval: Duration,
     max_hold: Option<Duration>,
     pub(crate) json: bool,
@@ -43,18 +43,18 @@ pub(crate) struct Policy {
 impl Policy {
     pub(crate) fn new(args: &Run, ttl: Duration, json: bool) -> Self {
         let span = args.max_hold.map_or(ttl, |max| max.min(ttl));
-        let most = span / 3;
-        if let Some(grace) = args.grace.filter(|grace| *grace > most) {
-            let (grace, most) = (rounded(grace), rounded(most));
+        let max = span / 3;
+        if let Some(grace) = args.grace.filter(|grace| *grace > max) {
+            let (grace, max) = (rounded(grace), rounded(max));
             warn(
                 json,
-                format!("--grace {grace} is reduced to {most}, a third of the lease"),
+                format!("--grace {grace} is reduced to {max}, a third of the lease"),
             );
         }
         Self {
             on_lost: args.on_lost,
             on_ask: args.on_ask,
-            grace: args.grace.unwrap_or(span / 10).min(most),
+            grace: args.grace.unwrap_or(span / 10).min(max),
             margin: (span / 20).min(Duration::from_secs(1)),
             update_interval: (span / 10).max(Duration::from_millis(10)),
             max_hold: args.max_hold,
@@ -114,11 +114,11 @@ pub(crate) struct Job<'a> {
     /// When to kill the group.
     kill_at: Option<Instant>,
     /// Whether the loss of the lock was handled.
-    is_settled: bool,
+    loss_handled: bool,
     /// Whether a release request was handled.
     is_asked: bool,
-    /// Whether the user was warned that the keeper is dead.
-    is_alone: bool,
+    /// Whether the user was warned that the supervisor is dead.
+    warned_supervisor_died: bool,
 }
 
 impl<'a> Job<'a> {
@@ -146,9 +146,9 @@ impl<'a> Job<'a> {
             is_stopping: false,
             lost: None,
             kill_at: None,
-            is_settled: false,
+            loss_handled: false,
             is_asked: false,
-            is_alone: false,
+            warned_supervisor_died: false,
         })
     }
 
@@ -171,7 +171,7 @@ impl<'a> Job<'a> {
                     self.is_stopping = true;
                     self.group.signal(Signal::TSTP);
                 },
-                lost = endangered(self.guard, &self.group, self.policy), if !self.is_settled => {
+                lost = lost_or_expiring(self.guard, &self.group, self.policy), if !self.loss_handled => {
                     self.end_for(lost);
                 }
                 reason = self.guard.release_request(), if !self.is_asked => self.on_release_request(reason),
@@ -182,8 +182,9 @@ impl<'a> Job<'a> {
             }
         };
         let was_in_foreground = self.take_terminal_back();
-        if !self.is_settled && self.policy.kills() && self.guard.valid_for() <= self.policy.margin {
-            // This process was stopped for too long, and the keeper has killed the command.
+        if !self.loss_handled && self.policy.kills() && self.guard.valid_for() <= self.policy.margin
+        {
+            // This process was stopped for too long, and the supervisor has killed the command.
             let lost = timeout(Duration::ZERO, self.guard.lost()).await.ok();
             self.end_for(lost);
         }
@@ -191,17 +192,17 @@ impl<'a> Job<'a> {
         let is_over = self.end_group(signals).await;
         Ended {
             code,
-            is_warned: self.is_settled && self.lost.is_none(),
+            is_warned: self.loss_handled && self.lost.is_none(),
             lost: self.lost,
             is_over,
             was_interrupted,
         }
     }
 
-    /// Warns once if the keeper has died, unless it was killed with its group.
+    /// Warns once if the supervisor has died, unless it was killed with its group.
     fn check_keeper(&mut self) {
-        let is_alone = !self.group.is_kept() && self.lost.is_none();
-        if is_alone && !mem::replace(&mut self.is_alone, true) {
+        let warned_supervisor_died = !self.group.is_kept() && self.lost.is_none();
+        if warned_supervisor_died && !mem::replace(&mut self.warned_supervisor_died, true) {
             let what = "the supervisor process was killed: if distlock is killed too, the \
                         command continues without its lock";
             warn(self.policy.json, what);
@@ -226,11 +227,11 @@ impl<'a> Job<'a> {
 
     /// Ends the command, or warns: the lock is lost, or will be soon since it cannot be renewed.
     fn end_for(&mut self, lost: Option<LostReason>) {
-        self.is_settled = true;
+        self.loss_handled = true;
         let key = self.guard.key();
         let left = self.guard.valid_for();
         let longest = self.policy.max_hold.filter(|max| self.is_held_for(*max));
-        let why = match (lost, longest) {
+        let error = match (lost, longest) {
             (Some(reason), _) => format!("lock {key} is lost: {reason}"),
             (None, Some(max)) => {
                 let max = rounded(max);
@@ -242,7 +243,7 @@ impl<'a> Job<'a> {
             }
         };
         if !self.policy.kills() {
-            return warn(self.policy.json, format!("{why}; the command continues"));
+            return warn(self.policy.json, format!("{error}; the command continues"));
         }
         self.group.signal(Signal::TERM);
         let grace = self.policy.grace;
@@ -255,7 +256,7 @@ impl<'a> Job<'a> {
             let end = SystemClock.now() + grace + self.policy.margin;
             self.group.keep_until(end);
         }
-        self.lost = Some(format!("{why}; the command was terminated"));
+        self.lost = Some(format!("{error}; the command was terminated"));
     }
 
     /// Whether the lock was held for this time, with some tolerance for the start of the command.
@@ -366,8 +367,8 @@ impl<'a> Job<'a> {
 }
 
 /// Returns when the lock is lost, with the reason, or `None` when it will soon be lost. Until then, it keeps
-/// the keeper informed of the end of the lease.
-async fn endangered(guard: &LockGuard, group: &Group, policy: Policy) -> Option<LostReason> {
+/// the supervisor informed of the end of the lease.
+async fn lost_or_expiring(guard: &LockGuard, group: &Group, policy: Policy) -> Option<LostReason> {
     loop {
         let left = guard.valid_for();
         let mut pause = policy.update_interval;

@@ -1,9 +1,9 @@
-//! The keeper: a small process that leads the command's group and kills the group when `distlock
+//! The supervisor: a small process that leads the command's group and kills the group when `distlock
 //! run` cannot.
 //!
 //! It reads deadlines from its stdin, the lifeline. When the last deadline has passed, or when the lifeline
 //! ends because `distlock run` is dead, it kills its own group with itself. So a command never runs without
-//! the lock after a SIGKILL or SIGSTOP to `distlock run`. While the keeper lives, the group's id cannot be
+//! the lock after a SIGKILL or SIGSTOP to `distlock run`. While the supervisor lives, the group's id cannot be
 //! reused, since it is the leader.
 //!
 //! It also reports to `distlock run` which signals the group gets from systemd, and whether it got SIGINT.
@@ -30,7 +30,7 @@ use crate::{
     },
 };
 
-/// With this first argument, the program is the keeper.
+/// With this first argument, the program is the supervisor.
 pub(crate) const NAME: &str = "__keeper";
 
 /// Returns an exit code after [`QUIT`], or if it cannot work.
@@ -43,10 +43,10 @@ pub(crate) fn main() -> i32 {
 }
 
 fn keep() -> io::Result<i32> {
-    // Signals to the group are not meant for the keeper.
+    // Signals to the group are not meant for the supervisor.
     SigSet::all().thread_block()?;
     rustix::io::write(io::stdout(), READY)?;
-    // Writing notes must not block the keeper.
+    // Writing notes must not block the supervisor.
     rustix::io::ioctl_fionbio(io::stdout(), true)?;
     let signals = BlockedSignals::new()?;
 
@@ -84,7 +84,7 @@ fn keep() -> io::Result<i32> {
             break;
         }
         if moment == QUIT {
-            // Without a signalfd, an interrupt is still pending and now kills the keeper.
+            // Without a signalfd, an interrupt is still pending and now kills the supervisor.
             SigSet::from(SIGINT).thread_unblock()?;
             return Ok(if was_interrupted { INTERRUPTED } else { 0 });
         }
@@ -94,13 +94,13 @@ fn keep() -> io::Result<i32> {
     Ok(0)
 }
 
-/// The message that makes the keeper exit and spare its group: with [`INTERRUPTED`] if it has received SIGINT.
+/// The message that makes the supervisor exit and spare its group: with [`INTERRUPTED`] if it has received SIGINT.
 pub(crate) const QUIT: [u8; size_of::<u64>()] = [0; size_of::<u64>()];
 
-/// The keeper writes this when signals no longer affect it.
+/// The supervisor writes this when signals no longer affect it.
 pub(crate) const READY: &[u8] = b"r";
 
-/// The message for the keeper: kill the group at `end`.
+/// The message for the supervisor: kill the group at `end`.
 pub(crate) fn message(end: Moment) -> [u8; size_of::<u64>()] {
     end.as_nanos().to_ne_bytes()
 }

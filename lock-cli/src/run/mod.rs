@@ -114,7 +114,7 @@ async fn acquire_and_run(
             }
         }
         Ok(Err(signal)) => Ok(128 + signal),
-        Err(why) => Err(why.into()),
+        Err(error) => Err(error.into()),
     };
     // Withdraws an unfinished attempt before this process ends.
     client.shutdown().await;
@@ -156,7 +156,7 @@ async fn connect(store: &Store, wait: Wait) -> Result<(LockClient, Wait), Failur
     loop {
         let connected = store.connect().await;
         let left = limit.saturating_sub(started.elapsed());
-        let why = match connected {
+        let error = match connected {
             Ok(client) => {
                 let wait = match wait {
                     // At least a moment, to take the lock if it is free.
@@ -165,13 +165,15 @@ async fn connect(store: &Store, wait: Wait) -> Result<(LockClient, Wait), Failur
                 };
                 return Ok((client, wait));
             }
-            Err(why) if why.kind() != Kind::StoreUnavailable || left.is_zero() => return Err(why),
-            Err(why) => why,
+            Err(error) if error.kind() != Kind::StoreUnavailable || left.is_zero() => {
+                return Err(error);
+            }
+            Err(error) => error,
         };
         if !mem::replace(&mut is_told, true) {
             warn(
                 store.json,
-                format!("{}; waiting for the store", why.message()),
+                format!("{}; waiting for the store", error.message()),
             );
         }
         sleep(pause.min(left)).await;
@@ -199,8 +201,8 @@ async fn run_under(
     let job = Job::start(guard, group, start, policy);
     Ok(match job {
         Ok(job) => job.run(signals).await,
-        Err(why) => Ended {
-            code: not_executed(&args.command[0], &why, policy.json),
+        Err(error) => Ended {
+            code: not_executed(&args.command[0], &error, policy.json),
             lost: None,
             is_warned: false,
             is_over: true,
@@ -226,16 +228,16 @@ async fn release(guard: LockGuard, ended: Ended, policy: Policy) -> Result<i32, 
             policy.json,
             format!("a process cannot be killed; lock {key} stays held until its lease expires"),
         ),
-        Err(why @ Error::Lost { .. }) if policy.kills() => return Err(why.into()),
+        Err(error @ Error::Lost { .. }) if policy.kills() => return Err(error.into()),
         Err(Error::Lost { .. }) if ended.is_warned => {}
-        Err(why) => warn(policy.json, with_causes(&why)),
+        Err(error) => warn(policy.json, with_causes(&error)),
     }
     Ok(ended.code)
 }
 
-fn cannot_start(why: io::Error) -> Failure {
+fn cannot_start(error: io::Error) -> Failure {
     Failure::new(
         Kind::Internal,
-        format!("cannot start a process group: {why}"),
+        format!("cannot start a process group: {error}"),
     )
 }

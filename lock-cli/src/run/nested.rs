@@ -23,10 +23,10 @@ pub(crate) struct OuterLocks {
 
 impl OuterLocks {
     pub(crate) fn from_env() -> Result<Self, Failure> {
-        let unusable = |name, why: &dyn std::fmt::Display| {
+        let unusable = |name, error: &dyn std::fmt::Display| {
             Failure::new(
                 Kind::Usage,
-                format!("the variable {name} cannot be used: {why}"),
+                format!("the variable {name} cannot be used: {error}"),
             )
         };
         let owner = var(OWNER).map(|id| id.parse()).transpose();
@@ -36,9 +36,9 @@ impl OuterLocks {
         Ok(Self {
             key: var(KEY),
             token: var(TOKEN).and_then(|token| token.parse().ok()),
-            owner: owner.map_err(|why| unusable(OWNER, &why))?,
+            owner: owner.map_err(|error| unusable(OWNER, &error))?,
             outer: outer
-                .map_err(|why| unusable(OUTER, &why))?
+                .map_err(|error| unusable(OUTER, &error))?
                 .unwrap_or_default(),
         })
     }

@@ -1,4 +1,4 @@
-//! The command's process group: its keeper, its signals, its end.
+//! The command's process group: its supervisor, its signals, its end.
 
 use std::{
     env, fs,
@@ -25,16 +25,16 @@ use tokio::{net::unix::pipe::Receiver, time::sleep};
 
 use crate::run::{keeper, keyboard::INTERRUPTED, systemd, terminal};
 
-/// A process group with a [keeper] as its leader. It is killed when this is dropped.
+/// A process group with a [supervisor] as its leader. It is killed when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Group {
     keeper: Child,
     id: Pid,
-    /// Whether the keeper runs.
+    /// Whether the supervisor runs.
     is_kept: bool,
     /// Whether the group has ended, so that its id may belong to another one.
     is_over: bool,
-    /// The keeper's notes about signals from systemd.
+    /// The supervisor's notes about signals from systemd.
     notes: Option<Receiver>,
 }
 
@@ -48,7 +48,7 @@ pub(crate) enum Change {
 }
 
 impl Group {
-    /// Starts the keeper, and with it the group.
+    /// Starts the supervisor, and with it the group.
     pub(crate) fn start() -> io::Result<Self> {
         // Orphans of the group become children of this process, which collects them. Process 1 might not,
         // and then a zombie would look like a living member.
@@ -66,7 +66,7 @@ impl Group {
             .spawn()?;
         let id = Pid::from_child(&keeper);
         if let Some(lifeline) = &keeper.stdin {
-            // A keeper that was stopped does not read; writing must not block then.
+            // A supervisor that was stopped does not read; writing must not block then.
             rustix::io::ioctl_fionbio(lifeline, true)?;
         }
         Ok(Self {
@@ -78,7 +78,7 @@ impl Group {
         })
     }
 
-    /// Returns when the keeper ignores signals to the group. Replaces a keeper that has died during the wait
+    /// Returns when the supervisor ignores signals to the group. Replaces a supervisor that has died during the wait
     /// for the lock.
     pub(crate) fn ready(&mut self) -> io::Result<()> {
         let is_ready = self.wait_for_keeper();
@@ -99,7 +99,7 @@ impl Group {
         Ok(())
     }
 
-    /// Whether the keeper runs.
+    /// Whether the supervisor runs.
     pub(crate) fn is_kept(&self) -> bool {
         self.is_kept
     }
@@ -126,7 +126,7 @@ impl Group {
         }
     }
 
-    /// The names of its processes without the keeper, such as `sleep (pid 123)`; empty without /proc.
+    /// The names of its processes without the supervisor, such as `sleep (pid 123)`; empty without /proc.
     pub(crate) fn members(&self) -> Vec<String> {
         let all = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = all.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
@@ -148,7 +148,7 @@ impl Group {
         let _ = kill_process_group(self.id, signal);
     }
 
-    /// Tells the keeper to kill the group at `end`.
+    /// Tells the supervisor to kill the group at `end`.
     pub(crate) fn keep_until(&self, end: Moment) {
         self.tell_keeper(&keeper::message(end));
     }
@@ -159,9 +159,9 @@ impl Group {
         }
     }
 
-    /// Makes the keeper exit, and returns whether the group has received SIGINT.
+    /// Makes the supervisor exit, and returns whether the group has received SIGINT.
     pub(crate) async fn was_interrupted(&mut self) -> bool {
-        // A stopped keeper does not answer.
+        // A stopped supervisor does not answer.
         let give_up_at = Instant::now() + Duration::from_secs(1);
         self.tell_keeper(&keeper::QUIT);
         while self.is_kept && Instant::now() < give_up_at {
@@ -191,7 +191,7 @@ impl Group {
         last
     }
 
-    /// Ends the keeper, so that only the command's processes are left in the group.
+    /// Ends the supervisor, so that only the command's processes are left in the group.
     pub(crate) fn dismiss_keeper(&mut self) {
         if mem::take(&mut self.is_kept) {
             let _ = self.keeper.kill();
@@ -199,7 +199,7 @@ impl Group {
         }
     }
 
-    /// Whether every process of the group has ended. Call this only after the keeper was dismissed.
+    /// Whether every process of the group has ended. Call this only after the supervisor was dismissed.
     pub(crate) fn is_over(&mut self) -> bool {
         self.is_over = self.is_over || test_kill_process_group(self.id) == Err(Errno::SRCH);
         self.is_over

@@ -13,9 +13,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::sleep;
 
 use crate::{
-    commands::doctor::refusal,
     failure::{note, warn, with_causes},
     output::rounded,
+    probe::refusal,
 };
 
 /// Without a terminal, a short wait is silent, so that cron sends no mail.
@@ -81,8 +81,8 @@ enum Reason {
 async fn reason(client: &LockClient, key: &LockKey, owner: OwnerId) -> Reason {
     let info = match client.inspect(key).await {
         Ok(info) => info,
-        Err(why) => {
-            return Reason::Refused(format!("waiting for lock {key}: {}", with_causes(&why)));
+        Err(error) => {
+            return Reason::Refused(format!("waiting for lock {key}: {}", with_causes(&error)));
         }
     };
     let waiters = info.iter().flat_map(|info| &info.waiters);
@@ -95,8 +95,8 @@ async fn reason(client: &LockClient, key: &LockKey, owner: OwnerId) -> Reason {
         refusal(client).await
     };
     match refusal {
-        Some(why) => Reason::Refused(format!(
-            "waiting for lock {key}: the store is not granting locks: {why}"
+        Some(error) => Reason::Refused(format!(
+            "waiting for lock {key}: the store is not granting locks: {error}"
         )),
         None => Reason::Busy(describe(key, owner, info)),
     }

@@ -54,7 +54,7 @@ impl Start<'_> {
             command.args(&self.command[1..]);
             match group.spawn(command.envs(self.environment.clone())) {
                 // A script without a `#!` line: `exec` runs it with a shell.
-                Err(why) if why.raw_os_error() == Some(Errno::NOEXEC.raw_os_error()) => {}
+                Err(error) if error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error()) => {}
                 started => return started,
             }
         }
@@ -87,6 +87,6 @@ pub(crate) fn main(mut args: impl Iterator<Item = OsString>) -> i32 {
     if has(TAKES_TERMINAL) {
         terminal::take();
     }
-    let why = terminal::with_callers_mask(|| command.exec());
-    not_executed(&name, &why, has(JSON))
+    let error = terminal::with_callers_mask(|| command.exec());
+    not_executed(&name, &error, has(JSON))
 }

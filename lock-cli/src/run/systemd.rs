@@ -1,10 +1,10 @@
-//! Recognises signals that systemd sends to the whole group.
+//! Recognizes signals that systemd sends to the whole group.
 //!
 //! systemd signals every process of a unit, both `distlock run` and the command (`KillMode=` in
 //! `systemd.kill(5)`). `distlock run` must not forward such a signal: the command would get it twice, and for
-//! many programs a second SIGTERM means "end now". A signal from systemd to the keeper also reaches the
-//! command, so the keeper reports it to `distlock run`. Signals from other senders prove nothing:
-//! `pkill -f distlock` finds the keeper, but not the command.
+//! many programs a second SIGTERM means "end now". A signal from systemd to the supervisor also reaches the
+//! command, so the supervisor reports it to `distlock run`. Signals from other senders prove nothing:
+//! `pkill -f distlock` finds the supervisor, but not the command.
 
 use std::{env, io, os::fd::BorrowedFd, time::Duration};
 
@@ -16,7 +16,7 @@ use tokio::{
 
 const NOTE: usize = 1 + size_of::<u64>();
 
-/// A note of the keeper: the number of a signal, and when it came.
+/// A note of the supervisor: the number of a signal, and when it came.
 pub(crate) fn note(signal: u8, at: Moment) -> [u8; NOTE] {
     let mut note = [signal; NOTE];
     note[1..].copy_from_slice(&at.as_nanos().to_ne_bytes());
@@ -24,13 +24,13 @@ pub(crate) fn note(signal: u8, at: Moment) -> [u8; NOTE] {
 }
 
 /// The largest time between signals to the processes of a unit. That is less than a millisecond, but on a
-/// busy machine the keeper needs time to run.
+/// busy machine the supervisor needs time to run.
 const APART: Duration = Duration::from_millis(200);
 
 /// systemd sets this variable for every process of a unit (`systemd.exec(5)`).
 const OF_UNIT: &str = "INVOCATION_ID";
 
-/// Whether systemd is sending `signal` to the whole group, by the notes of the keeper.
+/// Whether systemd is sending `signal` to the whole group, by the notes of the supervisor.
 pub(crate) async fn is_sent_to_all(notes: &mut (impl AsyncRead + Unpin), signal: i32) -> bool {
     if env::var_os(OF_UNIT).is_none() {
         return false;

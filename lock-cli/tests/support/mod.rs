@@ -17,7 +17,7 @@ use tempfile::TempDir;
 /// How long a test waits for something that must happen; long, since machines can be slow.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A folder with a store in it.
+/// A directory with a store in it.
 pub struct Place(TempDir, &'static str);
 
 impl Place {
@@ -38,7 +38,7 @@ impl Place {
         format!("sqlite://{}{}", self.path("locks.db").display(), self.1)
     }
 
-    /// `distlock` with these arguments, split at white space, and with the store of this folder.
+    /// `distlock` with these arguments, split at white space, and with the store of this directory.
     pub fn distlock(&self, args: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_distlock"));
         command.args(args.split_whitespace());
@@ -50,7 +50,7 @@ impl Place {
         command
     }
 
-    /// `distlock run ARGS -- sh -c SCRIPT`, in the folder.
+    /// `distlock run ARGS -- sh -c SCRIPT`, in the directory.
     pub fn run_script(&self, args: &str, script: &str) -> Command {
         let mut command = self.distlock(&format!("run {args} --"));
         command.args(["sh", "-c", script]);

@@ -68,7 +68,7 @@ impl AcquireAll {
         if let Ok(keys) = &mut self.keys {
             match key.try_into() {
                 Ok(key) => drop(keys.entry(key).or_insert(Mode::READ)),
-                Err(why) => self.keys = Err(why.into()),
+                Err(error) => self.keys = Err(error.into()),
             }
         }
         self

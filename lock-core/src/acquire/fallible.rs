@@ -211,10 +211,10 @@ fn flatten<T, E: From<Error>>(done: Result<Result<T, E>, RunError<Result<T, E>>>
     match done {
         Ok(result) => result,
         Err(RunError::Lost {
-            finished: Some(Err(why)),
+            finished: Some(Err(error)),
             ..
-        }) => Err(why),
-        Err(why) => Err(Error::from(why).into()),
+        }) => Err(error),
+        Err(error) => Err(Error::from(error).into()),
     }
 }
 
@@ -232,8 +232,8 @@ mod tests {
     }
 
     impl From<Error> for Failure {
-        fn from(why: Error) -> Self {
-            Self::Lock(why)
+        fn from(error: Error) -> Self {
+            Self::Lock(error)
         }
     }
 

@@ -91,9 +91,9 @@ fn outcome<T>(done: Result<T, RunError<T>>, started: Instant) -> Result<Outcome<
             tracing::info!(%key, "job skipped, since another owner has the lock");
             Ok(Outcome::Skipped(busy))
         }
-        Err(why) => {
-            tracing::warn!(%why, took = ?started.elapsed(), "job did not run, or lost its lock");
-            Err(why)
+        Err(error) => {
+            tracing::warn!(%error, took = ?started.elapsed(), "job did not run, or lost its lock");
+            Err(error)
         }
     }
 }

@@ -94,9 +94,9 @@ impl<'a> Pending<'a> {
             Ok(SharedAttempt::Admitted(_)) => self.state = State::Known,
             Ok(SharedAttempt::Busy(_)) if self.claim.queue => self.state = State::Known,
             Ok(SharedAttempt::Busy(_)) => self.state = State::Over,
-            Err(why) if why.is_transient() => self.attempt_in_flight = true,
+            Err(error) if error.is_transient() => self.attempt_in_flight = true,
             // The store may have failed after it applied the attempt, for example while replicating it.
-            Err(why) if why.kind() == StoreErrorKind::Permanent => self.state = State::Known,
+            Err(error) if error.kind() == StoreErrorKind::Permanent => self.state = State::Known,
             Err(_) => self.state = before,
         }
         answer

@@ -211,7 +211,7 @@ impl<'a> Acquisition<'a> {
         self.inner
             .watchdog
             .start()
-            .map_err(|why| self.failed(why))?;
+            .map_err(|error| self.failed(error))?;
         if pass.is_none() {
             pass = self.arrive(is_holder)?;
         }
@@ -269,12 +269,12 @@ impl<'a> Acquisition<'a> {
                     Ok(guard.ok_or_else(|| Err(late())))
                 }
                 Ok(SharedAttempt::Busy(busy)) => Ok(Err(Ok(busy))),
-                Err(why) if why.requires_new_hold() => {
+                Err(error) if error.requires_new_hold() => {
                     pending.start_over();
-                    Ok(Err(Err(why)))
+                    Ok(Err(Err(error)))
                 }
-                Err(why) if why.is_transient() => Ok(Err(Err(why))),
-                Err(why) => Err(self.failed(why)),
+                Err(error) if error.is_transient() => Ok(Err(Err(error))),
+                Err(error) => Err(self.failed(error)),
             };
         }
     }
@@ -303,11 +303,11 @@ impl<'a> Acquisition<'a> {
             }
             // The deadline has cut the attempt off, which says nothing about the store.
             Err(_) if self.was_cut_off(pending, now()) => return Ok(false),
-            Err(why) => {
+            Err(error) => {
                 retry.failures += 1;
-                tracing::debug!(key = %self.key, %why, failures = retry.failures, "attempt failed");
+                tracing::debug!(key = %self.key, %error, failures = retry.failures, "attempt failed");
                 if let Some(pass) = pending.pass() {
-                    pass.failed(why);
+                    pass.failed(error);
                 }
                 // An idle connection may have died unnoticed, and is replaced only after a
                 // request on it has failed.
@@ -498,12 +498,12 @@ impl<'a> Acquisition<'a> {
                     busy: Some(Box::new(busy)),
                 }
             }
-            Err(why) => self.failed(why),
+            Err(error) => self.failed(error),
         }
     }
 
-    fn failed(&self, why: StoreError) -> Error {
-        Error::store("acquire", &self.key, why)
+    fn failed(&self, error: StoreError) -> Error {
+        Error::store("acquire", &self.key, error)
     }
 }
 
@@ -543,13 +543,10 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Asserts that many pauses are between `least` and `most`, and not all the same.
-    fn assert_between(least: Duration, most: Duration, pause: impl Fn() -> Duration) {
+    /// Asserts that many pauses are between `min` and `max`, and not all the same.
+    fn assert_between(min: Duration, max: Duration, pause: impl Fn() -> Duration) {
         let pauses: Vec<_> = (0..100).map(|_| pause()).collect();
-        assert!(
-            pauses.iter().all(|p| (least..most).contains(p)),
-            "{pauses:?}"
-        );
+        assert!(pauses.iter().all(|p| (min..max).contains(p)), "{pauses:?}");
         assert!(pauses.iter().any(|pause| *pause != pauses[0]));
     }
 

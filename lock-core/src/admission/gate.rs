@@ -14,7 +14,7 @@ use crate::{Busy, Mode, Moment, OwnerId, StoreError, backend::jitter};
 /// Up to this length of the store's queue, waiters join it without pacing.
 const BURST: usize = 64;
 
-/// While a first attempt has been unanswered for longer, further waiters wait for the answer. Many clients
+/// While a first attempt has been unanswered for longer, further waiters wait for the reply. Many clients
 /// that each sent a full burst would swamp the store before any of them learned of the others.
 const PROMPT: Duration = Duration::from_millis(5);
 
@@ -225,7 +225,7 @@ impl Gate {
         self.overload.withdraw(now);
         let is_swamped = now.since(self.entering_since) >= SWAMPED;
         if self.stop_entering(id, now) && is_swamped {
-            // Without an answer, assume more clients each time.
+            // Without a reply, assume more clients each time.
             self.others = self.others.max(SHORT_QUEUE);
             self.clients = self.clients.max(FEW_CLIENTS).saturating_mul(2);
         }

@@ -205,8 +205,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Waits until the store has answered any call for the lock, or this one is admitted without such an answer.
-    /// Returns whether there is an answer.
+    /// Waits until the store has answered any call for the lock, or this one is admitted without such a reply.
+    /// Returns whether there is a reply.
     pub(crate) async fn first_answer(&mut self) -> bool {
         let unanswered = self.admission.with_gate(&self.key, |gate| {
             let is_unanswered = gate.last_refusal.is_none();

@@ -32,7 +32,7 @@ pub trait Transport: Send + Sync + Sized + 'static {
     type Request: Clone + Send;
     /// The reply to one request, whether batched or not.
     type Answer: Send;
-    /// Why there is no answer.
+    /// Why there is no reply.
     type Error: From<StoreError> + Send;
 
     /// The number of requests in flight, or in the last batch, at which further ones are queued.
@@ -56,10 +56,10 @@ pub trait Transport: Send + Sync + Sized + 'static {
     /// Sends a batch, which is not empty, and answers each of its requests.
     fn send_batch(&self, batch: Vec<QueuedRequest<Self>>) -> impl Future<Output = ()> + Send;
 
-    /// Marks the answer to a request that may have been applied before.
+    /// Marks the reply to a request that may have been applied before.
     fn mark_repeated(answer: &mut Self::Answer);
 
-    /// How long a request waits for the answer of its batch.
+    /// How long a request waits for the reply of its batch.
     fn operation_timeout(&self) -> Duration;
 
     /// The error when that time has passed.
@@ -335,7 +335,7 @@ mod tests {
 
     /// A batch cannot decide it.
     const UNDECIDED: u32 = 100;
-    /// A batch with it gets no answer.
+    /// A batch with it gets no reply.
     const SILENT: u32 = 101;
     /// Numbers from this one on may wait.
     const PATIENT: u32 = 1000;
@@ -402,7 +402,7 @@ mod tests {
             Ok((number * 2, false))
         };
         let sent = batcher.send(&number, alone).await;
-        sent.map_err(|why| why.to_string())
+        sent.map_err(|error| error.to_string())
     }
 
     #[tokio::test]

@@ -173,8 +173,8 @@ impl Group {
         ttl: Ttl,
         now: Moment,
     ) -> Option<Membership> {
-        let is_it = |part: &GroupMember| part.owner == claim.owner && part.has(claim.hold, mode);
-        let place = self.members.iter().position(is_it)?;
+        let is_match = |part: &GroupMember| part.owner == claim.owner && part.has(claim.hold, mode);
+        let place = self.members.iter().position(is_match)?;
         Some(self.grant(place, claim.hold, mode, ttl, now))
     }
 

@@ -40,7 +40,7 @@ where
     A: Send + 'static,
 {
     /// Sends a request in the next batch of its key. `serve` gets the requests in their order of arrival and
-    /// returns an answer for each. It must be the same for all callers with this key.
+    /// returns a reply for each. It must be the same for all callers with this key.
     ///
     /// # Errors
     ///
@@ -100,7 +100,7 @@ impl<K: Eq + Hash, R, A> Task<K, R, A> {
                 () = all_closed(&mut replies) => Ok(Vec::new()),
                 answers = served => answers,
             };
-            // Before the replies: a caller may never run this runtime again once it has its answer.
+            // Before the replies: a caller may never run this runtime again once it has its reply.
             self.end_if_idle();
             match answers {
                 Ok(answers) => {

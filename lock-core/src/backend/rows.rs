@@ -225,8 +225,8 @@ async fn apply<R: Rows>(
             }
         }
     }
-    let why = "other sessions keep locking or changing the row of the lock";
-    Err(StoreError::transient(why))
+    let message = "other sessions keep locking or changing the row of the lock";
+    Err(StoreError::transient(message))
 }
 
 /// The pause after a conflict. A change that has lost several times retries at once, so that it does not fall

@@ -274,7 +274,7 @@ impl LockState {
         changed.unwrap_or_else(|| self.refusal(change))
     }
 
-    /// The answer to a change that cannot be made.
+    /// The reply to a change that cannot be made.
     pub fn refusal(&self, change: &Change) -> Outcome {
         match change {
             Change::Enter(claim, mode, _) => Outcome::Busy {

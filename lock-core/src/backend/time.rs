@@ -1,4 +1,4 @@
-//! Time-outs and pauses.
+//! Timeouts and pauses.
 
 use std::{
     pin::pin,
@@ -29,11 +29,11 @@ pub async fn timeout<F: Future>(limit: Duration, work: F) -> Result<F::Output, E
     }
 }
 
-/// The pause after the n-th failure in a row: it doubles from `first` on, up to `most`, with jitter, so
+/// The pause after the n-th failure in a row: it doubles from `first` on, up to `max`, with jitter, so
 /// that clients which failed together do not return together.
-pub fn backoff(failures: u32, first: Duration, most: Duration) -> Duration {
+pub fn backoff(failures: u32, first: Duration, max: Duration) -> Duration {
     let doubled = first.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1)));
-    doubled.min(most).mul_f64(0.5 + fastrand::f64() / 2.0)
+    doubled.min(max).mul_f64(0.5 + fastrand::f64() / 2.0)
 }
 
 /// A random time between a tenth of `max` and `max`.

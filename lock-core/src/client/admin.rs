@@ -43,7 +43,7 @@ impl LockClient {
     {
         let key = key.try_into()?;
         let answer = self.inner.send(self.inner.store.inspect(&key)).await;
-        answer.map_err(|why| Error::store("inspect", &key, why))
+        answer.map_err(|error| Error::store("inspect", &key, error))
     }
 
     /// Returns one page of the locks whose keys start with `prefix`.
@@ -127,7 +127,7 @@ impl LockClient {
             .inner
             .send(self.inner.store.force_release(&key, token))
             .await;
-        answer.map_err(|why| Error::store("release", &key, why))
+        answer.map_err(|error| Error::store("release", &key, error))
     }
 
     /// Asks the holder of `key` to release it, and returns whether the lock is held.
@@ -152,14 +152,14 @@ impl LockClient {
         Error: From<K::Error>,
     {
         let key = key.try_into()?;
-        check_text(reason).map_err(|why| Error::InvalidConfig {
-            what: format!("the reason cannot be used: {why}"),
+        check_text(reason).map_err(|error| Error::InvalidConfig {
+            what: format!("the reason cannot be used: {error}"),
         })?;
         let answer = self
             .inner
             .send(self.inner.store.request_release(&key, None, reason))
             .await;
-        answer.map_err(|why| Error::store("request the release of", &key, why))
+        answer.map_err(|error| Error::store("request the release of", &key, error))
     }
 
     /// Overrides the limit of every request for the semaphore `key`. `None` removes the override.
@@ -209,7 +209,7 @@ impl LockClient {
             limit => limit.flatten(),
         };
         let answer = self.inner.send(self.inner.store.set_limit(&key, limit));
-        let failed = |why| Error::store("set the limit of", &key, why);
+        let failed = |error| Error::store("set the limit of", &key, error);
         answer.await.map_err(failed)
     }
 
@@ -231,7 +231,7 @@ impl LockClient {
     {
         let key = key.try_into()?;
         let answer = self.inner.send(self.inner.store.inspect_group(&key));
-        let failed = |why| Error::store("inspect", &key, why);
+        let failed = |error| Error::store("inspect", &key, error);
         answer.await.map_err(failed)
     }
 
@@ -254,7 +254,7 @@ impl LockClient {
     {
         let key = key.try_into()?;
         let answer = self.inner.send(self.inner.store.remove_member(&key, owner));
-        let failed = |why| Error::store("release", &key, why);
+        let failed = |error| Error::store("release", &key, error);
         answer.await.map_err(failed)
     }
 

@@ -44,7 +44,7 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
-    /// Refuses a ttl that is too long for the store.
+    /// Refuses a TTL that is too long for the store.
     pub(crate) fn check_ttl(&self, ttl: Ttl) -> Result<()> {
         if ttl <= self.max_ttl {
             return Ok(());
@@ -90,7 +90,7 @@ impl Inner {
         self.clock.sleep_until(self.clock.now() + duration).await;
     }
 
-    /// Sends one request to the store, and waits for the operation time-out at most.
+    /// Sends one request to the store, and waits for the operation timeout at most.
     pub(crate) async fn send<T>(
         &self,
         request: impl Future<Output = Result<T, StoreError>>,

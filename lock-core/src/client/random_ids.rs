@@ -18,7 +18,7 @@ impl RandomIds {
         let bytes = left.pop().unwrap_or_else(|| {
             let mut fetched = [[0; 16]; 64];
             getrandom::fill(fetched.as_flattened_mut())
-                .unwrap_or_else(|why| panic!("the system has no random numbers: {why}"));
+                .unwrap_or_else(|error| panic!("the system has no random numbers: {error}"));
             left.extend(fetched);
             left.pop()
                 .unwrap_or_else(|| unreachable!("there are some now"))

@@ -238,8 +238,8 @@ async fn release_all(inner: &Inner, locks: Vec<Closed>, end: Moment, report: &mu
     let release = |(held, deadline): Closed| async move {
         let key = held.claim.key.clone();
         let answer = if has_failed.load(SeqCst) && inner.clock.now() >= end {
-            let why = StoreError::transient("the store does not answer");
-            Err(Error::store("release", &key, why))
+            let error = StoreError::transient("the store does not answer");
+            Err(Error::store("release", &key, error))
         } else {
             release_one(inner, &held, deadline).await
         };
@@ -250,9 +250,9 @@ async fn release_all(inner: &Inner, locks: Vec<Closed>, end: Moment, report: &mu
         match answer {
             Ok(()) => report.released += 1,
             Err(Error::Lost { reason, .. }) => drop(report.lost.insert(key, reason)),
-            Err(why) => {
+            Err(error) => {
                 has_failed.store(true, SeqCst);
-                report.failed.insert(key, why);
+                report.failed.insert(key, error);
             }
         }
     }
@@ -265,7 +265,7 @@ async fn release_one(inner: &Inner, held: &Held, deadline: Moment) -> Result<()>
     }
     let key = &held.claim.key;
     let answer = inner.release(held).await;
-    if let Release::Released { .. } = answer.map_err(|why| Error::store("release", key, why))? {
+    if let Release::Released { .. } = answer.map_err(|error| Error::store("release", key, error))? {
         return Ok(());
     }
     let now = inner.clock.now();

@@ -1,4 +1,4 @@
-//! The actors of a behaviour: each is a claim, and the handle through which it goes.
+//! The actors of a behavior: each is a claim, and the handle through which it goes.
 
 use std::{
     future::Future,
@@ -20,16 +20,16 @@ use crate::{
     SharedRenewal, StoreError, Ttl, store::dispatch,
 };
 
-/// Longer than any behaviour takes, so that nothing expires by accident.
+/// Longer than any behavior takes, so that nothing expires by accident.
 pub(super) const LONG: Duration = Duration::from_secs(900);
 
 /// Short enough to wait for its end; the store may grant more.
 pub(super) const SHORT: Duration = Duration::from_millis(300);
 
-/// Long enough to be renewed in time while many behaviours share a busy machine.
+/// Long enough to be renewed in time while many behaviors share a busy machine.
 pub(super) const WATCHED: Duration = Duration::from_secs(4);
 
-/// A key that no other test uses, with the name of the behaviour.
+/// A key that no other test uses, with the name of the behavior.
 pub(super) fn key(name: &str) -> LockKey {
     LockKey::new(format!("conformance/{name}/{}", HoldId::random())).expect("a valid key")
 }
@@ -223,7 +223,7 @@ impl Actor {
         }
     }
 
-    /// One renewal, which must succeed; the granted ttl.
+    /// One renewal, which must succeed; the granted TTL.
     pub(super) async fn renews(&self) -> Ttl {
         match self.renew().await {
             Renewal::Renewed { ttl, .. } => ttl,

@@ -1,6 +1,6 @@
 //! The test suite that every store must pass.
 //!
-//! Each behaviour is one public async function, named after what it checks; its documentation names the clause of
+//! Each behavior is one public async function, named after what it checks; its documentation names the clause of
 //! the contract. A store runs all of them with one line in a separate test file:
 //!
 //! ```no_run
@@ -27,18 +27,18 @@
 //! # fn main() {}
 //! ```
 //!
-//! The macro makes a module `conformance` with one `#[test]` for each behaviour, every one on its own runtime with
+//! The macro makes a module `conformance` with one `#[test]` for each behavior, every one on its own runtime with
 //! two worker threads. All of them may run at the same time on one server: their keys end in random digits. They
 //! mostly wait for leases to end, so `cargo test -- --test-threads 16` is much faster than one after another. No
 //! test depends on the speed of the machine: what must never happen is asserted exactly, what must happen in the
-//! end may take up to [`PATIENCE`], and all times derive from the ttl that the store granted.
+//! end may take up to [`PATIENCE`], and all times derive from the TTL that the store granted.
 //!
 //! # The clauses
 //!
 //! | clause | what it says | modules |
 //! | --- | --- | --- |
 //! | 1 | exclusion | [`exclusion`] |
-//! | 2, 3 | idempotence, re-entry | [`holds`], [`reentry`] |
+//! | 2, 3 | idempotence, reentrancy | [`holds`], [`reentry`] |
 //! | 4 | tokens grow | [`tokens`] |
 //! | 5 | the store's clock ends a lease | [`lease`] |
 //! | 6 | the client's monotonic clock ends trust | [`guard`] |
@@ -77,9 +77,9 @@ pub trait Subject: Send + Sync + 'static {
     async fn open(&self) -> Arc<dyn DistributedLock>;
 }
 
-/// Passes the list of all behaviours, as `group::behaviour`, to another macro.
+/// Passes the list of all behaviors, as `group::behaviour`, to another macro.
 ///
-/// This is the only list: every store is tested for each behaviour in it.
+/// This is the only list: every store is tested for each behavior in it.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __with_behaviours {
@@ -279,7 +279,7 @@ macro_rules! __with_behaviours {
     };
 }
 
-/// Makes a module `conformance` with a test for each behaviour of the suite.
+/// Makes a module `conformance` with a test for each behavior of the suite.
 ///
 /// The argument is an expression that gives the [`Subject`](crate::conformance::Subject); it is
 /// evaluated inside each test's runtime and may `.await`.
@@ -329,17 +329,17 @@ macro_rules! __behaviours {
     };
 }
 
-/// The names of all behaviours, in the order of the clauses.
+/// The names of all behaviors, in the order of the clauses.
 pub const BEHAVIOURS: &[&str] = crate::__with_behaviours!(__behaviour_names);
 
-/// The name of a behaviour and the behaviour, to run it without
+/// The name of a behavior and the behavior, to run it without
 /// [`conformance_tests!`](crate::conformance_tests); [`run`] gives it a runtime.
 pub type Behaviour = (
     &'static str,
     for<'a> fn(&'a dyn Subject) -> LocalBoxFuture<'a, ()>,
 );
 
-/// All behaviours, in the order of the clauses.
+/// All behaviors, in the order of the clauses.
 pub const ALL: &[Behaviour] = crate::__with_behaviours!(__behaviours);
 
 /// Runs one behavior to completion on a new runtime, for tests that call a behavior directly.

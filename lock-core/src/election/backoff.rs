@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::backend::backoff;
 
-const FIRST: Duration = Duration::from_millis(100);
-const LONGEST: Duration = Duration::from_secs(5);
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// The backoff of [`Acquire::lead`](crate::Acquire::lead), shared with `distlock run --restart`.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ impl TermBackoff {
             self.short_terms = 0;
         }
         self.short_terms = self.short_terms.saturating_add(1);
-        backoff(self.short_terms, FIRST, LONGEST)
+        backoff(self.short_terms, MIN_PAUSE, MAX_PAUSE)
     }
 }
 
@@ -47,6 +47,6 @@ mod tests {
             let longest = Duration::from_millis(longest);
             assert!((longest / 2..=longest).contains(&backoff.after(ttl)));
         }
-        assert!(backoff.after(ttl + FIRST) <= FIRST);
+        assert!(backoff.after(ttl + MIN_PAUSE) <= MIN_PAUSE);
     }
 }

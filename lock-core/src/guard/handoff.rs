@@ -83,7 +83,7 @@ impl LockClient {
         let inner = &self.inner;
         inner.check_open(Phase::Draining)?;
         let claim = &handoff.claim;
-        let failed = |why| Error::store("attach", &claim.key, why);
+        let failed = |error| Error::store("attach", &claim.key, error);
         inner.watchdog.start().map_err(failed)?;
 
         let started = inner.clock.now();

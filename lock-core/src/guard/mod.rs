@@ -358,7 +358,7 @@ impl LockGuard {
         let failure = self.inner.renew(&self.held, ttl).await.err();
         match (self.lost_reason(), failure) {
             (Some(reason), _) => Err(self.lost_error(reason)),
-            (None, Some(why)) => Err(Error::store("renew", self.key(), why)),
+            (None, Some(error)) => Err(Error::store("renew", self.key(), error)),
             (None, None) => Ok(()),
         }
     }
@@ -440,23 +440,23 @@ impl LockGuard {
     pub async fn release(mut self) -> Result<()> {
         let now = self.inner.clock.now();
         let lost = self.lost_by(now);
-        let leaving = self.leave(now);
+        let pending = self.leave(now);
         if let Some(reason) = lost {
-            return Err(self.lost_error(reason)); // `leaving` releases what the store may still have
+            return Err(self.lost_error(reason)); // `pending` releases what the store may still have
         }
-        let Some(leaving) = leaving else {
+        let Some(pending) = pending else {
             return Ok(()); // another guard of the same owner keeps the lock
         };
-        if leaving.min_hold_end.is_some() {
+        if pending.min_hold_end.is_some() {
             return Ok(());
         }
         let now = || self.inner.clock.now();
-        match leaving.release().await {
+        match pending.release().await {
             Ok(Release::Released { .. }) => Ok(()),
             Ok(_) => Err(self.lost_error(self.held.gone(false, now()))),
-            Err(why) => Err(match self.held.check_lost(now()) {
+            Err(error) => Err(match self.held.check_lost(now()) {
                 Some(reason) => self.lost_error(reason),
-                None => Error::store("release", self.key(), why),
+                None => Error::store("release", self.key(), error),
             }),
         }
     }
@@ -483,8 +483,8 @@ impl LockGuard {
                 ),
             });
         }
-        if let Some(mut leaving) = self.leave(self.inner.clock.now()) {
-            leaving.sends = false;
+        if let Some(mut pending) = self.leave(self.inner.clock.now()) {
+            pending.needs_release = false;
         }
         Ok(Handoff {
             claim: self.held.claim(),
@@ -495,7 +495,7 @@ impl LockGuard {
     }
 
     /// Gives up this guard's hold, once; `Some` if it was the owner's last guard here.
-    fn leave(&mut self, now: Moment) -> Option<Leaving> {
+    fn leave(&mut self, now: Moment) -> Option<PendingRelease> {
         if self.left || self.inner.is_forked() {
             return None;
         }
@@ -505,8 +505,8 @@ impl LockGuard {
         }
         self.inner.watchdog.forget(self.held.id);
         self.held.holding.ended(now);
-        Some(Leaving {
-            sends: self.held.take_release(),
+        Some(PendingRelease {
+            needs_release: self.held.take_release(),
             min_hold_end: Some(self.held.min_hold_end)
                 .filter(|until| self.keeps_min_hold && *until > now),
             inner: self.inner.clone(),
@@ -536,33 +536,33 @@ impl fmt::Debug for LockGuard {
 
 /// A lock whose last guard in this process is gone. When this is dropped, the watchdog sends the
 /// release if that is still to do.
-struct Leaving {
+struct PendingRelease {
     inner: Arc<Inner>,
     held: Arc<Held>,
     /// Whether a release still has to be sent.
-    sends: bool,
+    needs_release: bool,
     /// When to send it, if not now.
     min_hold_end: Option<Moment>,
 }
 
-impl Leaving {
+impl PendingRelease {
     /// Releases the lock. A renewal in flight does no harm: it never re-creates a hold.
     async fn release(mut self) -> Result<Release, StoreError> {
-        if !self.sends {
+        if !self.needs_release {
             return Ok(Release::NotHeld);
         }
         let (inner, held) = (&self.inner, &self.held);
         let answer = inner.release(held).await;
-        self.sends = answer.as_ref().is_err_and(StoreError::is_transient);
+        self.needs_release = answer.as_ref().is_err_and(StoreError::is_transient);
         tracing::debug!(key = %held.claim.key, token = %held.token(), owner = %held.claim.owner, ?answer, "lock released");
         answer
     }
 }
 
-impl Drop for Leaving {
+impl Drop for PendingRelease {
     fn drop(&mut self) {
         let (inner, held) = (&self.inner, &self.held);
-        if !held.attempt_in_flight && !self.sends {
+        if !held.attempt_in_flight && !self.needs_release {
             return;
         }
         let now = inner.clock.now();

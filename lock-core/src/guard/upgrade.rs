@@ -101,8 +101,8 @@ impl LockGuard {
         }
         (exclusive.wait, exclusive.shared) = (this.wait, this.mode());
         let shared = mem::replace(this, exclusive);
-        if let Err(why) = shared.release().await {
-            tracing::debug!(key = %this.key(), %why, "the watchdog releases the shared hold");
+        if let Err(error) = shared.release().await {
+            tracing::debug!(key = %this.key(), %error, "the watchdog releases the shared hold");
         }
         upgrade.is_done = true;
         Ok(())

@@ -1,4 +1,4 @@
-//! Acquiring a lock: one store grants it or queues the request, and the others confirm its answer.
+//! Acquiring a lock: one store grants it or queues the request, and the others confirm its reply.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -163,7 +163,7 @@ impl Majority {
         }
     }
 
-    /// The answer of the store that keeps the queue, or of `start`, and its index.
+    /// The reply of the store that keeps the queue, or of `start`, and its index.
     async fn first_answer(
         &self,
         claim: &Claim,

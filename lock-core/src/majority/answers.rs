@@ -1,8 +1,8 @@
-//! The answers of several stores to one request, and what a majority of them says.
+//! The replies of several stores to one request, and what a majority of them says.
 
 use crate::{Membership, StoreError, StoreErrorKind};
 
-/// The answers of the stores, in their order.
+/// The replies of the stores, in their order.
 pub(super) struct Answers<T> {
     pub(super) by_store: Vec<Result<T, StoreError>>,
     /// How many stores are more than half.
@@ -25,7 +25,7 @@ impl<T> Answers<T> {
         self.by_store.iter().flatten()
     }
 
-    /// The answers, if a majority of the stores has answered.
+    /// The replies, if a majority of the stores has answered.
     pub(super) fn require_majority(self) -> Result<Self, StoreError> {
         if self.given().count() < self.majority {
             return Err(self.failure());
@@ -69,11 +69,11 @@ impl<T> Answers<T> {
             return StoreError::transient("the stores do not agree on one grant");
         }
         // A permanent error is reported first.
-        let worst = failed.iter().find(|why| !why.is_transient());
+        let worst = failed.iter().find(|error| !error.is_transient());
         let kind = worst.map_or(StoreErrorKind::Transient, StoreError::kind);
-        let why = worst.or(failed.first()).map(|why| format!(": {why}"));
-        let why = why.unwrap_or_default();
-        let what = format!("{count} of {all} stores answered, but {majority} are needed{why}");
+        let error = worst.or(failed.first()).map(|error| format!(": {error}"));
+        let error = error.unwrap_or_default();
+        let what = format!("{count} of {all} stores answered, but {majority} are needed{error}");
         StoreError::new(kind, what)
     }
 }

@@ -62,7 +62,7 @@ impl Majority {
         results.collect()
     }
 
-    /// Renews many holds at every store; the answers for each hold.
+    /// Renews many holds at every store; the replies for each hold.
     async fn renew_each<'a, T: Clone, F>(
         &'a self,
         count: usize,

@@ -172,8 +172,8 @@ impl Lock {
 
     /// Ends the grant; with a token, only that one. Returns whether there was one.
     pub(super) fn end(&mut self, token: Option<FencingToken>, now: Moment) -> bool {
-        let is_it = |group: &mut Group| token.is_none_or(|token| token == group.token);
-        let ended = self.group.take_if(is_it).is_some();
+        let is_match = |group: &mut Group| token.is_none_or(|token| token == group.token);
+        let ended = self.group.take_if(is_match).is_some();
         if ended {
             self.hand_over(now);
         }

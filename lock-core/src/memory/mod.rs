@@ -362,7 +362,7 @@ mod tests {
         (store, std::array::from_fn(claim))
     }
 
-    /// The answer to an attempt; this store has it at once.
+    /// The reply to an attempt; this store has it at once.
     fn attempt(store: &MemoryLock, claim: &Claim) -> Attempt {
         store.try_acquire(claim).now_or_never().unwrap().unwrap()
     }

@@ -67,8 +67,8 @@ impl Asker {
     pub fn new(label: Option<String>, host: String, pid: u32) -> Result<Self, Error> {
         for (name, text) in [("label", label.as_ref()), ("host name", Some(&host))] {
             if let Some(text) = text {
-                check_text(text).map_err(|why| Error::InvalidConfig {
-                    what: format!("the {name} cannot be used: {why}"),
+                check_text(text).map_err(|error| Error::InvalidConfig {
+                    what: format!("the {name} cannot be used: {error}"),
                 })?;
             }
         }

@@ -1,4 +1,4 @@
-//! Durations as whole milliseconds in serialised form.
+//! Durations as whole milliseconds in serialized form.
 
 use std::time::Duration;
 

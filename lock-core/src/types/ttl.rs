@@ -54,10 +54,10 @@ impl Ttl {
 #[error("a TTL must be between 1 ms and 366 days")]
 pub struct InvalidTtl;
 
-/// Checks the ttl that an application has set; the error names it.
+/// Checks the TTL that an application has set; the error names it.
 pub(crate) fn checked(ttl: Duration) -> crate::Result<Ttl> {
-    Ttl::new(ttl).map_err(|why| crate::Error::InvalidConfig {
-        what: format!("ttl is {ttl:?}; {why}"),
+    Ttl::new(ttl).map_err(|error| crate::Error::InvalidConfig {
+        what: format!("ttl is {ttl:?}; {error}"),
     })
 }
 

@@ -67,7 +67,7 @@ pub(crate) struct Withdrawal {
 }
 
 /// How long a store may be out of reach, so that the waiters that have given up meanwhile still leave its queue.
-const LONGEST_OUTAGE: Duration = Duration::from_secs(600);
+const MAX_OUTAGE: Duration = Duration::from_secs(600);
 
 impl Withdrawal {
     /// No attempt is in flight: one release is enough, and is repeated only if it fails.
@@ -124,7 +124,7 @@ impl Withdrawal {
     /// The same for a claim that may be in the queue.
     pub(crate) fn of_waiter(self) -> Self {
         Self {
-            queued_until: Some(self.at + LONGEST_OUTAGE),
+            queued_until: Some(self.at + MAX_OUTAGE),
             ..self
         }
     }
@@ -160,7 +160,7 @@ impl Withdrawal {
     }
 
     /// Gives it up soon.
-    fn hurry(&mut self, now: Moment) {
+    fn shorten_deadline(&mut self, now: Moment) {
         self.give_up = self.give_up.min(now + Duration::from_secs(2));
         self.queued_until = None;
     }
@@ -186,7 +186,7 @@ pub(crate) struct Round {
 }
 
 /// tokio's timers stop while the machine is suspended; waking up every second notices that.
-const LONGEST_SLEEP: Duration = Duration::from_secs(1);
+const MAX_SLEEP: Duration = Duration::from_secs(1);
 
 impl Agenda {
     /// Adds a lock; `true` if the watchdog must be woken for it.
@@ -197,7 +197,7 @@ impl Agenda {
         }
         if !self.connected && self.watched() == 0 && !held.manual {
             // Connecting takes several round trips, which must not delay the first renewal. Most
-            // locks are released before that, unless their ttl is short.
+            // locks are released before that, unless their TTL is short.
             let wait = granted.ttl.as_duration() / 10;
             let soon = granted.sent + wait.saturating_sub(Duration::from_millis(100));
             self.connect_at = Some(soon);
@@ -297,7 +297,7 @@ impl Agenda {
         self.closing = true;
         self.withdrawals.retain(|_, w| !w.delayed || w.at <= now);
         for withdrawal in self.withdrawals.values_mut() {
-            withdrawal.hurry(now);
+            withdrawal.shorten_deadline(now);
         }
     }
 
@@ -336,7 +336,7 @@ impl Agenda {
         let next = self
             .due
             .first()
-            .map(|(at, _)| (*at).min(now + LONGEST_SLEEP))
+            .map(|(at, _)| (*at).min(now + MAX_SLEEP))
             .into_iter()
             .chain(next_withdrawal)
             .chain(self.connect_at)
@@ -384,7 +384,7 @@ impl Agenda {
 
     /// Adds renewals that are nearly due to a batch that goes out anyway.
     fn take_early(&mut self, now: Moment, renew: &mut Vec<Arc<Held>>) {
-        let soon = (now, 0)..=(now + Watched::MOST_EARLY, u64::MAX);
+        let soon = (now, 0)..=(now + Watched::MAX_ADVANCE, u64::MAX);
         let early: Vec<u64> = self
             .due
             .range(soon)
@@ -399,7 +399,7 @@ impl Agenda {
         }
     }
 
-    /// The answer to a renewal that was sent at `sent`; it may come after a later one was sent.
+    /// The reply to a renewal that was sent at `sent`; it may come after a later one was sent.
     pub(crate) fn answered(
         &mut self,
         id: u64,
@@ -425,18 +425,18 @@ impl Agenda {
             Ok(Renewal::Gone { taken_over }) => {
                 held.gone(taken_over, now);
             }
-            Err(why) => {
+            Err(error) => {
                 held.failing.store(true, Ordering::Relaxed);
                 watched.failures += 1;
                 let left = held.lease.valid_for(now);
                 watched.renew_at = now + retry_delay(left, watched.failures);
-                tracing::debug!(key = %held.claim.key, token = %held.token(), owner = %held.claim.owner, %why, failures = watched.failures, ?left, "renewal failed");
+                tracing::debug!(key = %held.claim.key, token = %held.token(), owner = %held.claim.owner, %error, failures = watched.failures, ?left, "renewal failed");
             }
         }
         watched.index(id, &mut self.due);
     }
 
-    /// The answer to a withdrawal.
+    /// The reply to a withdrawal.
     pub(crate) fn withdrawn(
         &mut self,
         mut withdrawal: Withdrawal,
@@ -446,7 +446,7 @@ impl Agenda {
         self.withdrawing -= 1;
         let done = match &answer {
             Ok(_) => !withdrawal.uncertain,
-            Err(why) => !why.is_transient(),
+            Err(error) => !error.is_transient(),
         };
         let key = withdrawal.claim.key.clone();
         tracing::debug!(%key, ?answer, uncertain = withdrawal.uncertain, "canceled a lock request");
@@ -454,19 +454,19 @@ impl Agenda {
         withdrawal.confirmed |= answer.is_ok();
         withdrawal.at = now + withdrawal.pause();
         if self.closing {
-            withdrawal.hurry(now);
+            withdrawal.shorten_deadline(now);
         }
         if !done && withdrawal.at <= withdrawal.end() {
             self.withdraw(withdrawal);
-        } else if let Err(why) = answer {
-            tracing::warn!(%key, %why, "cannot cancel a lock request; its lease will expire");
+        } else if let Err(error) = answer {
+            tracing::warn!(%key, %error, "cannot cancel a lock request; its lease will expire");
         }
     }
 }
 
 impl Watched {
     /// How early a renewal may join a batch at most.
-    const MOST_EARLY: Duration = Duration::from_millis(250);
+    const MAX_ADVANCE: Duration = Duration::from_millis(250);
 
     /// Plans the next renewal at a random time in its range, so that locks that were acquired together
     /// spread.
@@ -478,14 +478,14 @@ impl Watched {
         }
     }
 
-    /// Its renewal is sent now; the next one is planned when the answer comes.
+    /// Its renewal is sent now; the next one is planned when the reply comes.
     fn send(&mut self) -> Arc<Held> {
         self.renew_at = Moment::NEVER;
         self.held.clone()
     }
 
     fn is_nearly_due(&self, now: Moment) -> bool {
-        let early = (self.held.ttl() / 30).min(Self::MOST_EARLY);
+        let early = (self.held.ttl() / 30).min(Self::MAX_ADVANCE);
         self.renew_at <= now + early
     }
 

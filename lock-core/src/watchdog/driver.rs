@@ -37,7 +37,7 @@ pub(super) fn spawn(shared: Arc<Shared>) -> io::Result<()> {
             report.send(Ok(())).ok();
             runtime.block_on(rounds(&shared));
         }
-        Err(why) => drop(report.send(Err(why))),
+        Err(error) => drop(report.send(Err(error))),
     };
     let thread = thread::Builder::new().name("distlock-watchdog".into());
     thread.spawn(run)?;
@@ -45,8 +45,8 @@ pub(super) fn spawn(shared: Arc<Shared>) -> io::Result<()> {
 }
 
 /// How many locks are renewed at once. With more than a store can answer in time, all requests would time out
-/// and be repeated, for ever.
-const MOST_IN_FLIGHT: usize = 2_500;
+/// and be repeated, forever.
+const MAX_IN_FLIGHT: usize = 2_500;
 
 /// How many waiters are withdrawn at once. Renewals and releases must not queue behind thousands of them.
 const MAX_WITHDRAWING: usize = 256;
@@ -61,7 +61,7 @@ pub(super) async fn rounds(shared: &Shared) {
         if let Some(held) = round.connect {
             jobs.push(renew(shared, &handle, vec![held]).boxed());
         }
-        // Large batches, but not all locks in one: an answer may be lost.
+        // Large batches, but not all locks in one: a reply may be lost.
         for batch in round.renew.chunks(500) {
             jobs.push(renew(shared, &handle, batch.to_vec()).boxed());
         }
@@ -96,9 +96,9 @@ pub(super) async fn rounds(shared: &Shared) {
     }
     drop(jobs);
     if let Some(store) = handle.store.into_inner()
-        && let Err(why) = store.close().await
+        && let Err(error) = store.close().await
     {
-        tracing::debug!(%why, "the watchdog's handle could not be closed");
+        tracing::debug!(%error, "the watchdog's handle could not be closed");
     }
 }
 
@@ -132,7 +132,7 @@ impl Default for Handle {
             store: Mutex::default(),
             attempts: Mutex::default(),
             failures: AtomicU32::new(0),
-            in_flight: Semaphore::new(MOST_IN_FLIGHT),
+            in_flight: Semaphore::new(MAX_IN_FLIGHT),
             withdrawing: Semaphore::new(MAX_WITHDRAWING),
         }
     }
@@ -244,9 +244,9 @@ async fn renew(shared: &Shared, handle: &Handle, mut batch: Vec<Arc<Held>>) {
     let sent = shared.clock.now();
     let store = match store {
         Ok(store) => store,
-        Err(why) => {
+        Err(error) => {
             handle.record(route, false);
-            return answered(shared, &batch, sent, vec![Err(why); batch.len()]);
+            return answered(shared, &batch, sent, vec![Err(error); batch.len()]);
         }
     };
     let limit = limit(shared, &batch);
@@ -281,9 +281,9 @@ fn is_reply<T>(answer: &Result<T, StoreError>) -> bool {
     !answer.as_ref().is_err_and(StoreError::is_transient)
 }
 
-/// Passes on the answers to renewals that were sent at `sent`.
+/// Passes on the replies to renewals that were sent at `sent`.
 fn answered(shared: &Shared, batch: &[Arc<Held>], sent: Moment, mut answers: Answers) {
-    // Answers may be missing, all of them after a time-out.
+    // Answers may be missing, all of them after a timeout.
     answers.resize_with(batch.len(), || {
         Err(StoreError::transient("no answer in time"))
     });
@@ -295,7 +295,7 @@ fn answered(shared: &Shared, batch: &[Arc<Held>], sent: Moment, mut answers: Ans
     }
 }
 
-/// How long to wait for an answer before another try: short enough for several tries before the most
+/// How long to wait for a reply before another try: short enough for several tries before the most
 /// urgent lock is lost.
 fn limit(shared: &Shared, batch: &[Arc<Held>]) -> Duration {
     let now = shared.clock.now();

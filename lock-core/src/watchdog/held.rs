@@ -46,7 +46,7 @@ pub(crate) struct Held {
     /// When `min_hold` is over: the lock is not released before.
     pub(crate) min_hold_end: Moment,
     /// The longest allowed hold. `expiring` returns a third of it before the local deadline, or a third
-    /// of the ttl if that is shorter.
+    /// of the TTL if that is shorter.
     max_hold: Duration,
     pub(crate) manual: bool,
     renew_every: Option<Duration>,
@@ -72,7 +72,7 @@ pub(crate) struct GrantInfo {
     pub(crate) founder: OwnerId,
 }
 
-/// When a request was sent, and the ttl that was granted to it.
+/// When a request was sent, and the TTL that was granted to it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaseStart {
     pub(crate) sent: Moment,
@@ -81,7 +81,7 @@ pub(crate) struct LeaseStart {
 
 impl LeaseStart {
     /// The local deadline, which is before the end of the lease in the store: counted from before
-    /// the request was sent, minus 1 % of the ttl for clocks of different speed, and 2 ms for the
+    /// the request was sent, minus 1 % of the TTL for clocks of different speed, and 2 ms for the
     /// store's rounding (the margin of the Redlock description).
     pub(crate) fn deadline(self) -> Moment {
         let ttl = self.ttl.as_duration();
@@ -139,7 +139,7 @@ impl Held {
         }
     }
 
-    /// The claim with the ttl that the next renewal asks for.
+    /// The claim with the TTL that the next renewal asks for.
     pub(crate) fn claim(&self) -> Claim {
         let mut claim = self.claim.clone();
         if let Ok(ttl) = Ttl::from_millis(self.next_ttl.load(Ordering::Relaxed)) {
@@ -165,7 +165,7 @@ impl Held {
         self.grant_info.lock().mode = mode;
     }
 
-    /// Takes the ticket from the answer to a shared renewal: an upgrade by the same owner changes it.
+    /// Takes the ticket from the reply to a shared renewal: an upgrade by the same owner changes it.
     pub(crate) fn update_ticket(
         &self,
         answer: Result<SharedRenewal, StoreError>,
@@ -184,7 +184,7 @@ impl Held {
         })
     }
 
-    /// The ttl that the store granted last.
+    /// The TTL that the store granted last.
     pub(crate) fn ttl(&self) -> Duration {
         Duration::from_millis(self.granted_ttl.load(Ordering::Relaxed))
     }
@@ -199,7 +199,7 @@ impl Held {
         self.next_ttl.store(ttl.as_millis(), Ordering::Relaxed);
     }
 
-    /// The store has renewed the lock; `false` if the answer came after the local deadline.
+    /// The store has renewed the lock; `false` if the reply came after the local deadline.
     pub(crate) fn renewed(&self, now: Moment, granted: LeaseStart) -> bool {
         let in_time = self
             .lease

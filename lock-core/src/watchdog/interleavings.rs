@@ -2,7 +2,7 @@
 //!
 //! [`shuttle`] takes the place of the threads: between any two steps another thread may go on, in
 //! orders drawn at random. Time stands still, so that only a notification can wake a thread; one
-//! that sleeps for ever is found as a deadlock.
+//! that sleeps forever is found as a deadlock.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -95,8 +95,8 @@ impl Watchdog {
         }
         let _starting = self.starting.lock();
         if !self.started.load(Ordering::Acquire) {
-            driver::spawn(self.shared.clone()).map_err(|why| {
-                StoreError::transient("the renewal thread cannot be started").with_source(why)
+            driver::spawn(self.shared.clone()).map_err(|error| {
+                StoreError::transient("the renewal thread cannot be started").with_source(error)
             })?;
             self.started.store(true, Ordering::Release);
         }

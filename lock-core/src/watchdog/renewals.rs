@@ -22,7 +22,7 @@ pub(crate) async fn renew(
     unless_downgraded(held, mode, answer)
 }
 
-/// Renews many locks in as few requests as the store can; the answers are in their order.
+/// Renews many locks in as few requests as the store can; the replies are in their order.
 pub(crate) async fn renew_all(
     store: &dyn DistributedLock,
     locks: &[Arc<Held>],

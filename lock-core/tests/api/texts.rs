@@ -28,16 +28,16 @@ fn an_error_names_the_lock_and_the_reason() {
     assert_eq!(texts.len(), reasons.len());
     assert!(texts.contains("lock k is lost: its lease expired"));
 
-    let why = StoreError::transient("no answer").with_source(io::Error::other("reset by peer"));
-    assert_eq!(why.source().unwrap().to_string(), "reset by peer");
-    let debug = format!("{why:?}");
+    let error = StoreError::transient("no answer").with_source(io::Error::other("reset by peer"));
+    assert_eq!(error.source().unwrap().to_string(), "reset by peer");
+    let debug = format!("{error:?}");
     for part in ["Transient", "no answer", "reset by peer"] {
         assert!(debug.contains(part), "{debug}");
     }
     let failed = Error::Store {
         operation: "renew",
         key: Some(key),
-        source: why,
+        source: error,
     };
     assert_eq!(failed.to_string(), "cannot renew lock k: no answer");
 }

@@ -1,4 +1,4 @@
-//! Properties of the serialised types: valid values survive serialisation, invalid ones are refused
+//! Properties of the serialized types: valid values survive serialization, invalid ones are refused
 //! when they are read.
 use std::{sync::Arc, time::Duration};
 
@@ -83,7 +83,7 @@ proptest! {
         }
     }
 
-    /// A number of milliseconds is a ttl exactly if it is in the range.
+    /// A number of milliseconds is a TTL exactly if it is in the range.
     #[test]
     fn a_ttl_is_in_range_or_refused(millis in prop_oneof![any::<u64>(), 0..100_u64, Ttl::MAX.as_millis() - 5..Ttl::MAX.as_millis() + 5]) {
         let valid = (1..=366 * 24 * 3600 * 1000).contains(&millis);
@@ -99,7 +99,7 @@ proptest! {
         }
     }
 
-    /// A ttl is rounded up to the next millisecond, never down, never to zero.
+    /// A TTL is rounded up to the next millisecond, never down, never to zero.
     #[test]
     fn a_ttl_is_rounded_up(seconds in prop_oneof![any::<u64>(), 0..40_000_000_u64], nanos in 0..1_000_000_000_u32) {
         let asked = Duration::new(seconds, nanos);
@@ -112,7 +112,7 @@ proptest! {
         }
     }
 
-    /// Negative numbers, fractions and texts are not ttls.
+    /// Negative numbers, fractions and texts are not TTLs.
     #[test]
     fn a_ttl_is_a_whole_number(negative in i64::MIN..0, fraction in 0.001..0.999_f64) {
         for form in [json!(negative), json!(fraction), json!(negative.to_string()), Value::Null] {
@@ -120,7 +120,7 @@ proptest! {
         }
     }
 
-    /// A claim that was serialised and read again is the same claim.
+    /// A claim that was serialized and read again is the same claim.
     #[test]
     fn a_claim_survives_serialisation(claim in claim()) {
         let form = serde_json::to_string(&claim).unwrap();

@@ -38,8 +38,8 @@ async fn a_guard_moves_between_tasks_and_threads() {
     assert!(is_free(&store, "k").await);
 }
 
-/// Work that is stopped by a time-out, a lost race or an abort frees its lock at once, although the
-/// ttl is long.
+/// Work that is stopped by a timeout, a lost race or an abort frees its lock at once, although the
+/// TTL is long.
 #[tokio::test]
 async fn cancelled_work_frees_its_lock() {
     let store = MemoryLock::new();
@@ -154,7 +154,7 @@ async fn the_wait_is_the_wait() {
     let store = MemoryLock::new();
     let client = client(&store);
     let held = client.lock("k").ttl(2000 * MS).acquire().await.unwrap();
-    // Longer than several ttls of both clients, and then granted.
+    // Longer than several TTLs of both clients, and then granted.
     let patient = {
         let client = client.clone();
         tokio::spawn(async move {
@@ -211,7 +211,7 @@ async fn the_shortest_wait_makes_one_attempt() {
         .unwrap();
 }
 
-/// Two tasks that acquire two locks in opposite order get time-outs, and leave nothing behind.
+/// Two tasks that acquire two locks in opposite order get timeouts, and leave nothing behind.
 #[tokio::test]
 async fn locks_nested_in_opposite_order_time_out() {
     let store = MemoryLock::new();
@@ -299,8 +299,8 @@ async fn a_lock_that_is_entered_twice_stays() {
     let owner = client(&MemoryLock::new()).owner();
     let outer = owner.lock("k").acquire().await.unwrap();
     let inner = owner.lock("k").acquire().await.unwrap();
-    let why = inner.detach().unwrap_err();
-    assert!(matches!(why, Error::InvalidConfig { .. }), "{why}");
+    let error = inner.detach().unwrap_err();
+    assert!(matches!(error, Error::InvalidConfig { .. }), "{error}");
     assert!(outer.is_held());
     outer.detach().unwrap();
 }
@@ -379,7 +379,7 @@ async fn a_fenced_resource_refuses_a_late_writer() {
     assert!(database.write("row", next.token(), next.owner()));
 }
 
-/// Time-outs around a wait use tokio's clock, so the wait uses it as well.
+/// Timeouts around a wait use tokio's clock, so the wait uses it as well.
 #[tokio::test(start_paused = true)]
 async fn a_wait_ends_in_paused_time_as_it_does_in_real_time() {
     let locks = LockClient::new(Arc::new(MemoryLock::new()));

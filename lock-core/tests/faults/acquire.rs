@@ -12,8 +12,8 @@ use crate::{
     rival, setup, store_error, store_holder,
 };
 
-/// The request is applied, and its answer lost: the error names the store, and the lock is free within a
-/// second although its ttl is long.
+/// The request is applied, and its reply lost: the error names the store, and the lock is free within a
+/// second although its TTL is long.
 #[tokio::test]
 async fn acquire_whose_reply_is_lost_leaves_nothing() {
     let (store, faulty, client) = setup();
@@ -76,7 +76,7 @@ async fn a_request_that_is_applied_late_is_undone() {
     eventually("its grant is undone", async || is_free(&store, "k").await).await;
 }
 
-/// The answer comes after the lease has ended: there is no guard.
+/// The reply comes after the lease has ended: there is no guard.
 #[tokio::test]
 async fn an_answer_after_the_ttl_is_not_a_grant() {
     let (store, faulty, client) = setup();
@@ -127,7 +127,7 @@ async fn an_acquisition_without_a_wait_survives_a_single_failure() {
     assert_eq!(faulty.faults.acquire.calls(), before + 2);
 }
 
-/// A hand-over may grant a short lease. One more request gets the full lease before there is a guard; if
+/// A handover may grant a short lease. One more request gets the full lease before there is a guard; if
 /// the store grants no more, the short one counts.
 #[tokio::test]
 async fn a_short_grant_is_asked_for_in_full() {

@@ -14,7 +14,7 @@ use crate::{
     rival, setup, store_error, store_holder,
 };
 
-/// The answer to a release is lost; the repetitions do not touch the next holder.
+/// The reply to a release is lost; the repetitions do not touch the next holder.
 #[tokio::test]
 async fn release_whose_reply_is_lost_is_repeated_harmlessly() {
     let (store, faulty, client) = setup();
@@ -33,7 +33,7 @@ async fn release_whose_reply_is_lost_is_repeated_harmlessly() {
     assert_eq!(store_holder(&store).await.unwrap().token, theirs.token());
 }
 
-/// Nobody is notified, and the answers to releases take long: a client knows which of its waiters is next.
+/// Nobody is notified, and the replies to releases take long: a client knows which of its waiters is next.
 #[tokio::test(start_paused = true)]
 async fn the_next_waiter_of_a_client_follows_its_release() {
     let store = MemoryLock::new();
@@ -133,7 +133,7 @@ async fn no_renewal_outlives_its_guard() {
                     reason: LostReason::Expired,
                     ..
                 }) => {}
-                Err(why) => panic!("{why}"),
+                Err(error) => panic!("{error}"),
             }
         } else {
             drop(guard);
@@ -162,7 +162,7 @@ async fn the_last_drop_of_a_client_waits_for_its_releases() {
         }
         assert!(is_free(&store, "k").await);
     }
-    // But not for ever.
+    // But not forever.
     let faulty = Faulty::new(&store);
     let client = LockClient::new(faulty.store());
     drop(client.acquire("k").await.unwrap());

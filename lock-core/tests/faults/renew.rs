@@ -14,7 +14,7 @@ use crate::{
 async fn a_call_past_the_deadline_says_how_the_lock_was_lost() {
     let store = MemoryLock::new();
     let faulty = Faulty::new(&store);
-    // Its operation time-out is longer than the leases.
+    // Its operation timeout is longer than the leases.
     let client = LockClient::new(faulty.store());
     let acquire = async |ttl| {
         let lock = client.lock("k").ttl(ttl).manual_renewal();
@@ -75,7 +75,7 @@ async fn answers_to_renewals_count_however_late_they_are() {
     }
 }
 
-/// Renewals get no answer: the deadline stays, `lost` returns by the local clock, and the late release does
+/// Renewals get no reply: the deadline stays, `lost` returns by the local clock, and the late release does
 /// not touch the next holder.
 #[tokio::test]
 async fn unanswered_renewals_end_in_unreachable() {
@@ -215,11 +215,11 @@ async fn a_panic_leaves_the_rest_of_its_batch_alone() {
     assert!(poisoned.valid_for() < 20_000 * MS);
 }
 
-/// The watchdog's handle hangs for ever: it is replaced before the lease ends.
+/// The watchdog's handle hangs forever: it is replaced before the lease ends.
 #[tokio::test]
 async fn a_dead_handle_is_replaced_in_time() {
     let (_store, faulty, _) = setup();
-    // Its operation time-out is longer than the lease.
+    // Its operation timeout is longer than the lease.
     let client = LockClient::new(faulty.store());
     let guard = client.lock("k").ttl(1500 * MS).acquire().await.unwrap();
     eventually("it renews", async || faulty.faults.renew.calls() > 0).await;
@@ -233,7 +233,7 @@ async fn a_dead_handle_is_replaced_in_time() {
     assert!(guard.is_held());
 }
 
-/// Nothing else wakes the watchdog after the second time-out: it still waits for both late answers.
+/// Nothing else wakes the watchdog after the second timeout: it still waits for both late answers.
 #[tokio::test]
 async fn a_renewal_that_timed_out_is_repeated_in_time() {
     let (_store, faulty, _) = setup();

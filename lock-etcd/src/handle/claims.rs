@@ -16,7 +16,7 @@ pub(crate) type LocalClaim = (State, Entry);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
-    /// An attempt is in flight, or its answer was lost.
+    /// An attempt is in flight, or its reply was lost.
     Trying,
     /// It is in the queue; with its lease if that was certainly alive when the key was read.
     Queued(Option<Lease>),

@@ -52,7 +52,7 @@ pub(crate) struct Handle {
     /// Claims on shared locks, which enter in batches.
     pub(crate) joining: KeyBatcher<LockKey, (Claim, Mode), Answer>,
     upkeep: Mutex<Option<(oneshot::Sender<()>, JoinHandle<()>)>>,
-    /// The ttls of leases that `list` has asked for.
+    /// The TTLs of leases that `list` has asked for.
     lengths: Mutex<HashMap<i64, Duration>>,
     /// The last lease that was logged as overdue.
     last_overdue: AtomicI64,
@@ -98,7 +98,7 @@ impl Handle {
         Ok(Self::assemble(connection, self.shared.clone(), Some(main)))
     }
 
-    /// A lease of this ttl for a request that puts a key: an unused one if there is one.
+    /// A lease of this TTL for a request that puts a key: an unused one if there is one.
     pub(crate) async fn lease(&self, ttl: Ttl) -> Result<Lease, Failure> {
         self.connection.check_open()?;
         self.start_upkeep();
@@ -136,10 +136,10 @@ impl Handle {
         revoke(&self.connection, lease).await
     }
 
-    /// How much of the ttl of a lease is left at most.
+    /// How much of the TTL of a lease is left at most.
     ///
     /// etcd reports one lease at a time, which is slow for a list of a thousand locks. So with
-    /// `approximate`, it asks once for each lease, and answers with the whole ttl from then on.
+    /// `approximate`, it asks once for each lease, and answers with the whole TTL from then on.
     pub(crate) async fn remaining(&self, lease: i64, approximate: bool) -> Duration {
         const MOST: usize = 100_000;
         let ours = self.shared.leases.find(lease);
@@ -213,8 +213,8 @@ async fn keep(
             let now = SystemClock.now();
             let is_alive = |lease| shared.leases.find(lease).is_some();
             let due = shared.leases.due(now, &shared.claims.queued(now, is_alive));
-            if let Err(why) = keep_alive(&connection, &shared.leases, &due).await {
-                tracing::debug!(why = %why.error, "some leases could not be kept alive");
+            if let Err(error) = keep_alive(&connection, &shared.leases, &due).await {
+                tracing::debug!(error = %error.error, "some leases could not be kept alive");
             }
             sleep(pause).await;
         }

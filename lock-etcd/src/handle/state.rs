@@ -28,7 +28,7 @@ impl StoreState {
         }
     }
 
-    /// The ttl to grant for a requested one: in whole seconds, and at least the server's minimum.
+    /// The TTL to grant for a requested one: in whole seconds, and at least the server's minimum.
     pub(crate) fn granted(&self, ttl: Ttl) -> Ttl {
         let seconds = ttl.as_millis().div_ceil(1000);
         let whole = Ttl::from_millis(seconds * 1000).unwrap_or(Ttl::MAX);

@@ -8,7 +8,7 @@ use std::{collections::HashMap, time::Duration};
 use lock_core::{Clock, Moment, SystemClock};
 use parking_lot::Mutex;
 
-/// The length of a lease at the server, for a ttl in whole seconds.
+/// The length of a lease at the server, for a TTL in whole seconds.
 ///
 /// From ten seconds on, it has one second more: within a second after a keep-alive, a lock can then be
 /// granted on the lease without another one. Shorter leases get a keep-alive at each grant, concurrently
@@ -17,7 +17,7 @@ pub(crate) fn length_for(seconds: u64) -> u64 {
     if seconds < 10 { seconds } else { seconds + 1 }
 }
 
-/// The ttl for which a lease of this length is used; the inverse of [`length_for`].
+/// The TTL for which a lease of this length is used; the inverse of [`length_for`].
 pub(crate) fn ttl_of(length: u64) -> u64 {
     if length < 11 { length } else { length - 1 }
 }
@@ -55,7 +55,7 @@ impl Lease {
         Duration::from_secs(ttl_of(self.seconds))
     }
 
-    /// How much of its ttl is left, as far as this process knows.
+    /// How much of its TTL is left, as far as this process knows.
     pub(crate) fn remaining(&self, now: Moment) -> Duration {
         self.end().since(now).min(self.ttl())
     }
@@ -74,7 +74,7 @@ impl Lease {
 #[derive(Debug)]
 pub(crate) struct Leases {
     state: Mutex<State>,
-    most_unused: usize,
+    max_idle: usize,
 }
 
 #[derive(Debug, Default)]
@@ -97,10 +97,10 @@ impl State {
 }
 
 impl Leases {
-    pub(crate) fn new(most_unused: usize) -> Self {
+    pub(crate) fn new(max_idle: usize) -> Self {
         Self {
             state: Mutex::default(),
-            most_unused,
+            max_idle,
         }
     }
 
@@ -171,7 +171,7 @@ impl Leases {
     /// attach it to a key.
     pub(crate) fn put_back(&self, id: i64) {
         let mut state = self.state.lock();
-        let has_room = !state.closed && state.unused.len() < self.most_unused;
+        let has_room = !state.closed && state.unused.len() < self.max_idle;
         match state.used.remove(&id) {
             Some(lease) if has_room && lease.unanswered == 0 => {
                 state.unused.push((lease, SystemClock.now()));

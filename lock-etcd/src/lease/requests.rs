@@ -85,7 +85,7 @@ async fn renew(link: Arc<Link>, ids: Vec<i64>, sent: Moment) -> Result<Vec<Optio
             // The client library hides the first answer, so the first lease is sent again.
             Ok(opened) => stream = Some(opened),
             Err(Error::LeaseKeepAliveError(_)) => kept.push(None),
-            Err(why) => return Err(why),
+            Err(error) => return Err(error),
         }
     }
     let Some((mut keeper, mut answers)) = stream else {
@@ -110,7 +110,7 @@ async fn renew(link: Arc<Link>, ids: Vec<i64>, sent: Moment) -> Result<Vec<Optio
     Ok(kept)
 }
 
-/// Reads an answer; a faulty server may report any ttl.
+/// Reads a reply; a faulty server may report any TTL.
 fn lease(renewed: Moment, id: i64, seconds: i64, term: u64) -> Option<Lease> {
     let seconds = u64::try_from(seconds).ok().filter(|seconds| *seconds > 0)?;
     let seconds = seconds.min(Ttl::MAX.as_millis() / 1000 + 1);
@@ -133,8 +133,8 @@ pub(crate) async fn revoke_all(connection: &Connection, leases: Vec<i64>) {
     let revokes = stream::iter(leases).map(|lease| revoke(connection, lease));
     let mut revokes = revokes.buffer_unordered(32);
     while let Some(revoked) = revokes.next().await {
-        if let Err(why) = revoked {
-            tracing::debug!(%why, "a lease was not revoked; it will expire");
+        if let Err(error) = revoked {
+            tracing::debug!(%error, "a lease was not revoked; it will expire");
         }
     }
 }

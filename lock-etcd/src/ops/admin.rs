@@ -87,7 +87,7 @@ impl Handle {
             if changes.is_empty() {
                 return Ok(true);
             }
-            for some in changes.chunks(self.connection.cluster().most_ops()) {
+            for some in changes.chunks(self.connection.cluster().max_txn_ops()) {
                 let done = self.txn(Txn::new().and_then(some)).await?;
                 // An earlier copy of the request, which was not answered, may have changed them.
                 is_done |= done.repeated

@@ -65,12 +65,12 @@ impl Transport for Transactions {
         queue: &mut VecDeque<QueuedRequest<Self>>,
         _in_flight: usize,
     ) -> Vec<QueuedRequest<Self>> {
-        let (mut joined, mut taken, most) = (HashSet::new(), 0, self.0.cluster().most_ops());
+        let (mut joined, mut taken, max) = (HashSet::new(), 0, self.0.cluster().max_txn_ops());
         let (batch, rest) = mem::take(queue)
             .into_iter()
             .partition::<Vec<_>, _>(|queued| {
                 let joins = queued.request.joins.as_ref();
-                let fits = taken < most && joins.is_none_or(|lock| joined.insert(lock.clone()));
+                let fits = taken < max && joins.is_none_or(|lock| joined.insert(lock.clone()));
                 taken += usize::from(fits);
                 fits
             });
@@ -90,8 +90,8 @@ impl Transport for Transactions {
         };
         let sent = txn(&self.0, &all).await;
         let is_one = batch.len() == 1;
-        if let Err(why) = &sent
-            && why.recovery == Recovery::Split
+        if let Err(error) = &sent
+            && error.recovery == Recovery::Split
         {
             self.0.cluster().refused(batch.len());
         }
@@ -102,7 +102,9 @@ impl Transport for Transactions {
                     Some(TxnOpResponse::Txn(part)) => Ok(all.part(part)),
                     _ => Err(unexpected_reply().into()),
                 }),
-                Err(why) if is_one || why.is_connection_error() => queued.answer(Err(why.clone())),
+                Err(error) if is_one || error.is_connection_error() => {
+                    queued.answer(Err(error.clone()))
+                }
                 // Perhaps because of another change in the batch.
                 Err(_) => queued.send_alone(false),
             }

@@ -49,10 +49,10 @@ impl Handle {
                 lost => match self.put(claim, &name, ttl, began, lost.as_ref()).await {
                     Ok(Some(view)) => view,
                     Ok(None) => continue,
-                    Err(why) if why.recovery == Recovery::FreeSpace => {
-                        self.read_without_space(claim, &name, why).await?
+                    Err(error) if error.recovery == Recovery::FreeSpace => {
+                        self.read_without_space(claim, &name, error).await?
                     }
-                    Err(why) => return Err(why.error),
+                    Err(error) => return Err(error.error),
                 },
             };
             let needs_group = |first: &Entry| {
@@ -79,7 +79,7 @@ impl Handle {
                 Some((State::Queued(lease), _)) if view.term == 0 => lease,
                 _ => leases.find(first.lease).filter(|_| view.term > 0),
             };
-            let secured = self.secure(claim, ttl, began, first, lease, view.term);
+            let secured = self.confirm_hold(claim, ttl, began, first, lease, view.term);
             let Some(entry) = secured.await? else {
                 claims.forget(&name.id);
                 continue;
@@ -101,13 +101,13 @@ impl Handle {
         &self,
         claim: &Claim,
         name: &Name,
-        why: Failure,
+        error: Failure,
     ) -> Result<View, StoreError> {
         let own = self.shared.claims.find(&name.id).map(|(_, own)| own);
         let view = self.read_view(name, own.as_ref()).await?;
         let is_answer = view.own.is_some() || view.is_of(claim) || !claim.queue;
         if view.first.is_none() || !is_answer {
-            return Err(why.error);
+            return Err(error.error);
         }
         Ok(view)
     }
@@ -167,10 +167,10 @@ impl Handle {
         let (sent, ()) = join(self.send(claim, name, &own, lost.is_some()), extended).await;
         let (view, repeated) = match sent {
             Ok(sent) => sent,
-            Err(why) => {
-                self.refused(name, &why);
-                let may_try_again = why.recovery == Recovery::NewLease;
-                return if may_try_again { Ok(None) } else { Err(why) };
+            Err(error) => {
+                self.refused(name, &error);
+                let may_try_again = error.recovery == Recovery::NewLease;
+                return if may_try_again { Ok(None) } else { Err(error) };
             }
         };
         if !repeated {
@@ -275,13 +275,13 @@ impl Handle {
     }
 
     /// Forgets a claim whose key was refused for good, perhaps because its lease had ended.
-    pub(crate) fn refused(&self, name: &Name, why: &Failure) {
-        let has_ended = why.recovery == Recovery::NewLease;
+    pub(crate) fn refused(&self, name: &Name, error: &Failure) {
+        let has_ended = error.recovery == Recovery::NewLease;
         if has_ended {
             // It was in the pool, and the others there may have ended as well.
             self.shared.leases.end_unused();
         }
-        if has_ended || !why.error.is_transient() {
+        if has_ended || !error.error.is_transient() {
             self.forget(name);
         }
     }

@@ -13,7 +13,7 @@ use crate::{
 /// What to do next for a hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// The claim has the lock for its ttl.
+    /// The claim has the lock for its TTL.
     Held,
     /// It has the lock, and needs a lease of another length.
     Replace,
@@ -23,7 +23,7 @@ pub(crate) enum Next {
     Gone,
 }
 
-/// Decides whether a claim holds its lock for a ttl from `from` on.
+/// Decides whether a claim holds its lock for a TTL from `from` on.
 ///
 /// `entry` is the first key of the lock and `term` the raft term of the member that it was read from.
 /// `lease` is its lease as known before that read.
@@ -59,10 +59,10 @@ pub(crate) fn is_oversized(entry: &Entry, lease: Lease, ttl: Ttl) -> bool {
 }
 
 impl Handle {
-    /// Makes sure that a hold lasts for its ttl from `from` on; `None` when it is gone.
+    /// Makes sure that a hold lasts for its TTL from `from` on; `None` when it is gone.
     ///
     /// The other arguments are those of [`next`].
-    pub(crate) async fn secure(
+    pub(crate) async fn confirm_hold(
         &self,
         claim: &Claim,
         ttl: Ttl,
@@ -153,7 +153,7 @@ mod tests {
             let renewed = from - Duration::from_millis(age);
             Some(Lease::new(id, seconds, renewed, term))
         };
-        // The key, its lease, the term of the read, and the decision for a ttl of 30 s.
+        // The key, its lease, the term of the read, and the decision for a TTL of 30 s.
         let cases = [
             (None, lease(7, 30, 5, 0), 5, Next::Gone),
             (Some(&stranger), lease(7, 30, 5, 0), 5, Next::Gone),

@@ -50,11 +50,11 @@ impl Handle {
     /// report, it reads fewer at once from now on.
     pub(crate) async fn read_all(&self, keys: &[&str]) -> Result<Vec<Read>, StoreError> {
         loop {
-            let most = self.connection.cluster().most_ops();
-            let reads = keys.chunks(most).map(|keys| self.read_some(keys));
+            let max = self.connection.cluster().max_txn_ops();
+            let reads = keys.chunks(max).map(|keys| self.read_some(keys));
             match try_join_all(reads).await {
-                Err(why) if why.recovery == Recovery::Split && most > 1 => {
-                    self.connection.cluster().refused(most.min(keys.len()));
+                Err(error) if error.recovery == Recovery::Split && max > 1 => {
+                    self.connection.cluster().refused(max.min(keys.len()));
                 }
                 read => return Ok(read?.into_iter().flatten().collect()),
             }

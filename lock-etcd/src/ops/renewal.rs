@@ -11,7 +11,7 @@ use lock_core::{
 };
 
 use crate::{
-    connection::MOST_OPS,
+    connection::MAX_TXN_OPS,
     error::{contended, unexpected_reply},
     handle::{Handle, claims::State},
     lease::{pool::Lease, requests::keep_alive},
@@ -28,7 +28,9 @@ type SharedAnswer = Result<SharedRenewal, StoreError>;
 
 impl Handle {
     pub(crate) async fn renew_all(&self, claims: &[Claim]) -> Vec<Answer> {
-        let batches = claims.chunks(MOST_OPS).map(|batch| self.renew_batch(batch));
+        let batches = claims
+            .chunks(MAX_TXN_OPS)
+            .map(|batch| self.renew_batch(batch));
         join_all(batches).await.into_iter().flatten().collect()
     }
 
@@ -71,7 +73,7 @@ impl Handle {
                         revocation: entry.value.revocation,
                     }))
                 }
-                Err(why) => Some(Err(why.clone())),
+                Err(error) => Some(Err(error.clone())),
             });
             async move {
                 match answer {
@@ -136,7 +138,7 @@ impl Handle {
         };
         let (kept, lock) = match read.await {
             Ok(read) => read,
-            Err(why) => return vec![Err(why); members.len()],
+            Err(error) => return vec![Err(error); members.len()],
         };
         // The usual case: the key is there in the same mode, and its lease was just kept alive.
         let confirm = |claim: &Claim, mode| {
@@ -168,14 +170,14 @@ impl Handle {
         (state == State::Held).then_some(entry)
     }
 
-    /// Whether the ttl has passed, as far as this process knows.
+    /// Whether the TTL has passed, as far as this process knows.
     fn is_over(&self, held: &Entry, ttl: Ttl) -> bool {
         let lease = self.shared.leases.find(held.lease);
         let end = lease.map(|lease| lease.renewed + lease.ttl().max(ttl.as_duration()));
         end.is_some_and(|end| end <= SystemClock.now())
     }
 
-    /// Ends a hold whose ttl has passed, as far as this process knows. Returns whether it did.
+    /// Ends a hold whose TTL has passed, as far as this process knows. Returns whether it did.
     pub(crate) async fn end_overdue(&self, name: &Name, ttl: Ttl) -> Result<bool, StoreError> {
         let Some(held) = self.held(name).filter(|held| self.is_over(held, ttl)) else {
             return Ok(false);
@@ -214,7 +216,7 @@ impl Handle {
             match lock.next(claim, mode) {
                 Step::Entered(entry) => {
                     let lease = self.oversized_lease(&entry, ttl);
-                    let secured = self.secure(claim, ttl, began, entry, lease, lock.term);
+                    let secured = self.confirm_hold(claim, ttl, began, entry, lease, lock.term);
                     if let Some(entry) = secured.await? {
                         self.shared.claims.set(&name.id, State::Held, entry);
                         return Ok(SharedRenewal::Renewed(lock.membership(claim, ttl)?));

@@ -65,7 +65,7 @@ impl Handle {
         let name = self.shared.names.of(claim);
         let mut lock = match claims.find(&name.id) {
             None if mode.is_exclusive() => self.read_lock(&claim.key).await?,
-            // A new claim tries to put its key at once; if that fails, the answer shows the lock.
+            // A new claim tries to put its key at once; if that fails, the reply shows the lock.
             None => Snapshot::default(),
             Some((state, own)) => {
                 let lock = self.read_lock(&claim.key).await?;
@@ -127,7 +127,7 @@ impl Handle {
                 }
             };
             let lease = self.shared.leases.find(entry.lease);
-            let entered = self.secure(claim, ttl, began, entry, lease, lock.term);
+            let entered = self.confirm_hold(claim, ttl, began, entry, lease, lock.term);
             let Some(mut entry) = entered.await? else {
                 claims.forget(&name.id);
                 *lock = self.read_lock(&claim.key).await?;
@@ -223,11 +223,11 @@ impl Handle {
             .or_else(Snapshot::reads(names, key));
         let done = match self.txn(join).await {
             Ok(done) => done,
-            Err(why) => {
+            Err(error) => {
                 // All of them: it is unknown whose lease has ended.
-                own.iter().for_each(|(name, _)| self.refused(name, &why));
-                if why.recovery != Recovery::NewLease {
-                    return Err(why.error);
+                own.iter().for_each(|(name, _)| self.refused(name, &error));
+                if error.recovery != Recovery::NewLease {
+                    return Err(error.error);
                 }
                 *lock = self.read_lock(key).await?;
                 return Ok(false);
@@ -259,7 +259,7 @@ impl Handle {
         Ok(true)
     }
 
-    /// New keys, with leases that last for the ttls of their claims from `began` on.
+    /// New keys, with leases that last for the TTLs of their claims from `began` on.
     async fn new_keys(
         &self,
         joining: &[Joining<'_>],
@@ -327,10 +327,10 @@ impl Handle {
     /// The first claims that can join a lock, all together.
     fn joining<'a>(&self, lock: &Snapshot, attempts: &'a [(Claim, Mode)]) -> Vec<Joining<'a>> {
         // Each has its own condition, and there are three for the lock.
-        let most = self.connection.cluster().most_ops().saturating_sub(3);
+        let max = self.connection.cluster().max_txn_ops().saturating_sub(3);
         let (shared, mut after) = (&self.shared, lock.clone());
         let mut joining = Vec::new();
-        for (claim, mode) in attempts.iter().take(most) {
+        for (claim, mode) in attempts.iter().take(max) {
             let name = shared.names.of(claim);
             match after.next(claim, *mode) {
                 Step::Join(value)

@@ -22,7 +22,7 @@ use crate::{
 /// For a group that does not exist yet: its real token is the revision at which its first key is put.
 const NO_TOKEN: FencingToken = FencingToken::new(1).expect("it is not 0");
 
-/// The answer to a claim that wants to enter.
+/// The reply to a claim that wants to enter.
 pub(crate) type Answer = Result<SharedAttempt, StoreError>;
 
 /// The keys of a lock at one revision.
@@ -52,7 +52,7 @@ pub(crate) enum Step {
     Wait,
 }
 
-/// Reads the answer to a read of the key with the limit.
+/// Reads the reply to a read of the key with the limit.
 pub(crate) fn read_limit(limit: &GetResponse) -> Option<NonZeroU32> {
     limit.kvs().first()?.value_str().ok()?.parse().ok()
 }
@@ -91,7 +91,7 @@ impl Snapshot {
         ]
     }
 
-    /// Reads the answer to a transaction that ends with [`Snapshot::reads`].
+    /// Reads the reply to a transaction that ends with [`Snapshot::reads`].
     pub(crate) fn read(names: &Names, done: &Done) -> Result<Self, StoreError> {
         let [TxnOpResponse::Get(keys), TxnOpResponse::Get(limit)] = done.responses.as_slice()
         else {
@@ -257,14 +257,14 @@ impl Snapshot {
 
     /// Updates it after a key was written.
     pub(crate) fn update(&mut self, entry: &Entry) {
-        let is_it = |other: &&mut Entry| other.key == entry.key;
-        match self.entries.iter_mut().find(is_it) {
+        let is_match = |other: &&mut Entry| other.key == entry.key;
+        match self.entries.iter_mut().find(is_match) {
             Some(other) => *other = entry.clone(),
             None => self.entries.push(entry.clone()),
         }
     }
 
-    /// The answer for a claim that has entered.
+    /// The reply for a claim that has entered.
     pub(crate) fn membership(&self, claim: &Claim, ttl: Ttl) -> Result<Membership, StoreError> {
         let (token, founder) = self.ticket().ok_or_else(unexpected_reply)?;
         let own = self.members().filter(|entry| entry.is_of(claim));

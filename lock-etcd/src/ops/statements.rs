@@ -1,4 +1,4 @@
-//! The transactions and reads that are sent to a member, and how their answers are read.
+//! The transactions and reads that are sent to a member, and how their replies are read.
 
 use etcd_client::{
     Compare, CompareOp, GetOptions, GetResponse, KvClient, PutOptions, ResponseHeader, SortOrder,
@@ -46,7 +46,7 @@ impl View {
         reads
     }
 
-    /// Reads the answer to a transaction that ends with [`View::reads`].
+    /// Reads the reply to a transaction that ends with [`View::reads`].
     pub(crate) fn read(names: &Names, done: &Done) -> Result<Self, StoreError> {
         let mut reads = done.responses.iter().filter_map(|response| match response {
             TxnOpResponse::Get(get) => Some(get),
@@ -160,7 +160,7 @@ pub(crate) fn put(entry: &Entry, lease: Option<i64>) -> TxnOp {
     TxnOp::put(entry.key.as_str(), entry.value.to_bytes(), Some(options))
 }
 
-/// Reads the key in the answer to a [`change`] that did not succeed; `None` when it is gone.
+/// Reads the key in the reply to a [`change`] that did not succeed; `None` when it is gone.
 pub(crate) fn found(names: &Names, done: &Done) -> Result<Option<Entry>, StoreError> {
     match done.responses.as_slice() {
         [TxnOpResponse::Get(get)] => only(names, get),
@@ -176,12 +176,12 @@ pub(crate) fn term(header: Option<&ResponseHeader>) -> u64 {
     header.map_or(0, ResponseHeader::raft_term)
 }
 
-/// The answer to a transaction.
+/// The reply to a transaction.
 #[derive(Clone, Debug)]
 pub(crate) struct Done {
     /// Whether its conditions were met.
     pub(crate) succeeded: bool,
-    /// The answers to its operations.
+    /// The replies to its operations.
     pub(crate) responses: Vec<TxnOpResponse>,
     pub(crate) revision: i64,
     /// The raft term of the member that answered.
@@ -191,7 +191,7 @@ pub(crate) struct Done {
 }
 
 impl Done {
-    /// The answer to a transaction inside this one.
+    /// The reply to a transaction inside this one.
     pub(crate) fn part(&self, response: &TxnResponse) -> Self {
         Self {
             succeeded: response.succeeded(),
@@ -201,7 +201,7 @@ impl Done {
     }
 }
 
-/// A client without its default limit of 4 MiB for an answer.
+/// A client without its default limit of 4 MiB for a reply.
 fn kv(link: &Link) -> KvClient {
     let kv = link.client.kv_client();
     kv.max_decoding_message_size(usize::MAX)

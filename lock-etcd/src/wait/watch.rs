@@ -243,7 +243,7 @@ impl Listener {
         let mut failures = 0_u32;
         loop {
             let began = Instant::now();
-            let Err(why) = self.watch(&connection).await else {
+            let Err(error) = self.watch(&connection).await else {
                 return;
             };
             if connection.is_closed() {
@@ -251,7 +251,7 @@ impl Listener {
             }
             let was_long = began.elapsed() > HEARTBEAT * (MAX_MISSING + 2);
             failures = if was_long { 1 } else { failures + 1 };
-            tracing::debug!(why = %why.error, failures, "the stream of watches broke");
+            tracing::debug!(error = %error.error, failures, "the stream of watches broke");
             self.reset();
             sleep(backoff(failures)).await;
         }
@@ -290,7 +290,7 @@ impl Listener {
                     let response = response?.ok_or_else(Failure::silent)?;
                     let state = self.state.lock();
                     let watched = state.find(response.watch_id());
-                    // The answer to a refused watch does not have its number.
+                    // The reply to a refused watch does not have its number.
                     if response.canceled() && (response.created() || watched.is_some()) {
                         return Err(Error::WatchError(response.cancel_reason().to_owned()).into());
                     }
@@ -353,8 +353,8 @@ async fn open(mut client: WatchClient, key: String) -> Result<WatchStream, Error
     match stream.message().await? {
         Some(first) if !first.canceled() => Ok(stream),
         refused => {
-            let why = refused.map(|first| first.cancel_reason().to_owned());
-            Err(Error::WatchError(why.unwrap_or_default()))
+            let error = refused.map(|first| first.cancel_reason().to_owned());
+            Err(Error::WatchError(error.unwrap_or_default()))
         }
     }
 }

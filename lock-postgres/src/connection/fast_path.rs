@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::{connection::request::Request, schema::Names};
 
-pub(crate) struct Single {
+pub(crate) struct FastPath {
     acquire: Arc<str>,
     release: Arc<str>,
     /// How many requests could have used them on this connection.
@@ -35,7 +35,7 @@ const RELEASE: &str = "
     label = NULL, host = NULL, pid = NULL, revocation = NULL
     WHERE l.owner = $5[1] AND l.holds = $6 AND l.expires > clock_timestamp() AND l.waiters = 0";
 
-impl Single {
+impl FastPath {
     /// `run` calls the function for batches.
     pub(crate) fn new(names: &Names, run: &str) -> Self {
         // The row is looked up from its newest version backwards, as in the function. If another session has just
@@ -65,7 +65,7 @@ impl Single {
         }
     }
 
-    /// The statement for this request, if there is one. It has the parameters and the answer of the function.
+    /// The statement for this request, if there is one. It has the parameters and the reply of the function.
     pub(crate) fn statement(&mut self, request: &Request) -> Option<Arc<str>> {
         let statement = match request {
             Request::Acquire(_) => &self.acquire,

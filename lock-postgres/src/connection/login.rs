@@ -2,7 +2,7 @@
 
 use super::{Connector, DIRECT, POOLED, ServerFacts, Session, facts::Probe};
 use crate::{
-    connection::fast_path::Single,
+    connection::fast_path::FastPath,
     error::{sqlstate, store_error},
     schema::{self},
 };
@@ -65,17 +65,18 @@ impl Connector {
                         return self.session(connection, probe, false);
                     }
                 }
-                Err(why) => match sqlstate(&why).as_deref() {
+                Err(error) => match sqlstate(&error).as_deref() {
                     Some("08P01" | "0A000") => {}
                     // One of the settings is newer than the server.
                     Some("42704") => {
-                        let what = format!("Postgres 14 or newer is needed: {}", store_error(why));
+                        let what =
+                            format!("Postgres 14 or newer is needed: {}", store_error(error));
                         return Err(LoginError::Unfit(StoreError::permanent(what)));
                     }
                     // Supavisor uses `options=reference=TENANT` itself, and finds no tenant if more settings
                     // follow.
                     Some(_) if has_options_for_a_proxy(host) => {}
-                    _ => return Err(why.into()),
+                    _ => return Err(error.into()),
                 },
             }
             if mode == DIRECT {
@@ -142,7 +143,7 @@ impl Connector {
         Ok(Session {
             connection,
             pooled,
-            single: (!pooled).then(|| Single::new(&self.names, &run)),
+            fast_path: (!pooled).then(|| FastPath::new(&self.names, &run)),
             run: self.names.sql(&run),
             begin: if pooled {
                 self.begin(&facts, probe.server_version)
@@ -188,9 +189,9 @@ impl Connector {
 }
 
 /// The error for a host without a connection.
-fn refused(host: &PgConnectOptions, why: sqlx::Error) -> StoreError {
+fn refused(host: &PgConnectOptions, cause: sqlx::Error) -> StoreError {
     let is_socket = host.get_socket().is_some() || host.get_host().starts_with('/');
-    match &why {
+    match &cause {
         // For a TCP address, these are the only files that the driver opens.
         sqlx::Error::Io(error) if error.kind() == io::ErrorKind::NotFound && !is_socket => {
             StoreError::permanent(format!(
@@ -200,7 +201,7 @@ fn refused(host: &PgConnectOptions, why: sqlx::Error) -> StoreError {
         sqlx::Error::Protocol(what) if what.starts_with("unsupported") => {
             StoreError::permanent(format!("cannot log in: {what}"))
         }
-        _ => store_error(why),
+        _ => store_error(cause),
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) use self::{
 };
 use crate::{
     builder::{Pooler, PostgresLockBuilder},
-    connection::primary::{Log, Primary},
+    connection::primary::{Primary, Timeline},
     schema::{self, LOCK_TIMEOUT, Names},
 };
 
@@ -154,7 +154,7 @@ impl Connector {
                 }
                 opened => match opened.and_then(|(it, log)| self.adopt(*number, it, log)) {
                     Ok(session) => return Ok(session),
-                    Err(why) => refusals.push((primary::name(host), why)),
+                    Err(error) => refusals.push((primary::name(host), error)),
                 },
             }
             let rest = self.request_timeout.saturating_sub(begin.elapsed());
@@ -167,12 +167,15 @@ impl Connector {
         }
     }
 
-    async fn open_at(&self, host: &PgConnectOptions) -> Result<(Session, Option<Log>), StoreError> {
+    async fn open_at(
+        &self,
+        host: &PgConnectOptions,
+    ) -> Result<(Session, Option<Timeline>), StoreError> {
         let host = with_defaults(host.clone());
         let session = self.log_in(&host).await;
         let mut session = session.map_err(|error| error.at(&host))?;
         let log = if self.primary.can_move() {
-            Log::read(&mut session.connection).await
+            Timeline::read(&mut session.connection).await
         } else {
             None
         };
@@ -184,7 +187,7 @@ impl Connector {
         &self,
         host: usize,
         mut session: Session,
-        log: Option<Log>,
+        log: Option<Timeline>,
     ) -> Result<Session, StoreError> {
         session.changes = self.primary.found(host, &session.facts.started, log)?;
         Ok(session)

@@ -59,7 +59,7 @@ pub(crate) struct Found {
     first: usize,
     /// When it was started, which identifies it.
     started: Option<String>,
-    log: Option<Log>,
+    log: Option<Timeline>,
     /// How often the server has changed.
     changes: u64,
 }
@@ -73,12 +73,12 @@ impl Found {
 /// Identifies the history of a database: copies have the same system identifier, and each promotion starts a
 /// new timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Log {
+pub(crate) struct Timeline {
     pub(crate) system: i64,
     pub(crate) timeline: u32,
 }
 
-impl Log {
+impl Timeline {
     /// Asks a primary; `None` if the service or the role does not allow it.
     pub(crate) async fn read(connection: &mut PgConnection) -> Option<Self> {
         // A pooler may send a query that begins with SELECT to a replica.
@@ -176,7 +176,7 @@ impl Primary {
     }
 
     /// The database that was last found, and the hosts that were not tried before it, with their indices.
-    pub(crate) fn untried(&self) -> Option<(Log, Vec<(usize, PgConnectOptions)>)> {
+    pub(crate) fn untried(&self) -> Option<(Timeline, Vec<(usize, PgConnectOptions)>)> {
         let found = self.found.borrow();
         let hosts = self.server.hosts().into_owned().into_iter().enumerate();
         Some((found.log?, hosts.skip(found.host + 1).collect()))
@@ -192,14 +192,14 @@ impl Primary {
         &self,
         host: usize,
         started: &str,
-        log: Option<Log>,
+        log: Option<Timeline>,
     ) -> Result<u64, StoreError> {
         let mut answer = Ok(0);
         self.found.send_if_modified(|found| {
             if let (Some(log), Some(latest)) = (log, found.log)
-                && let Err(why) = log.check_successor_of(latest, host == found.host)
+                && let Err(error) = log.check_successor_of(latest, host == found.host)
             {
-                answer = Err(why);
+                answer = Err(error);
                 return false;
             }
             let is_change = found.started.is_some() && !found.is(started);
@@ -243,25 +243,27 @@ impl Primary {
 /// Combines the errors of all hosts; with a single host, returns its error.
 pub(crate) fn none_of(mut refusals: Vec<(String, StoreError)>) -> StoreError {
     if refusals.len() == 1
-        && let Some((_, why)) = refusals.pop()
+        && let Some((_, error)) = refusals.pop()
     {
-        return why;
+        return error;
     }
-    let kind = if refusals.iter().any(|(_, why)| why.is_transient()) {
+    let kind = if refusals.iter().any(|(_, error)| error.is_transient()) {
         StoreErrorKind::Transient
     } else {
         StoreErrorKind::Permanent
     };
     // Names each reason once.
     let mut reasons: Vec<(String, String)> = Vec::new();
-    for (host, why) in refusals {
-        let why = why.to_string();
-        match reasons.iter_mut().find(|(_, known)| *known == why) {
+    for (host, error) in refusals {
+        let error = error.to_string();
+        match reasons.iter_mut().find(|(_, known)| *known == error) {
             Some((hosts, _)) => *hosts += &format!(", {host}"),
-            None => reasons.push((host, why)),
+            None => reasons.push((host, error)),
         }
     }
-    let reasons = reasons.iter().map(|(hosts, why)| format!("{hosts}: {why}"));
+    let reasons = reasons
+        .iter()
+        .map(|(hosts, error)| format!("{hosts}: {error}"));
     let reasons: Vec<_> = reasons.collect();
     StoreError::new(kind, format!("no host can be used; {}", reasons.join("; ")))
 }
@@ -275,8 +277,8 @@ mod tests {
         Primary::new(Server::At(crate::url::parse(url).unwrap().hosts))
     }
 
-    fn log(system: i64, timeline: u32) -> Option<Log> {
-        Some(Log { system, timeline })
+    fn log(system: i64, timeline: u32) -> Option<Timeline> {
+        Some(Timeline { system, timeline })
     }
 
     #[test]
@@ -297,10 +299,10 @@ mod tests {
         let primary = primary();
         assert_eq!(primary.found(0, "a", log(1, 1)).unwrap(), 0);
         assert_eq!(primary.found(1, "b", log(1, 2)).unwrap(), 1);
-        let why = primary.found(0, "a", log(1, 1)).unwrap_err();
+        let error = primary.found(0, "a", log(1, 1)).unwrap_err();
         assert!(
-            why.is_transient() && why.to_string().contains("former"),
-            "{why}"
+            error.is_transient() && error.to_string().contains("former"),
+            "{error}"
         );
         assert!(primary.is_latest(1) && !primary.is_latest(0));
         // Servers with an unknown history are accepted.
@@ -312,10 +314,10 @@ mod tests {
     fn another_database_is_accepted_only_where_it_has_replaced_the_latest() {
         let primary = primary();
         primary.found(0, "a", log(1, 2)).unwrap();
-        let why = primary.found(1, "b", log(2, 3)).unwrap_err();
+        let error = primary.found(1, "b", log(2, 3)).unwrap_err();
         assert!(
-            why.is_transient() && why.to_string().contains("not a copy"),
-            "{why}"
+            error.is_transient() && error.to_string().contains("not a copy"),
+            "{error}"
         );
         assert_eq!(primary.found(0, "c", log(2, 1)).unwrap(), 1);
         assert_eq!(primary.found(1, "b", log(2, 3)).unwrap(), 2);
@@ -324,11 +326,12 @@ mod tests {
     #[test]
     fn every_reason_is_reported_once() {
         let refusals = [("a", "down"), ("b", "standby"), ("c", "down")];
-        let refusals = refusals.map(|(host, why)| (host.to_owned(), StoreError::permanent(why)));
-        let why = none_of(refusals.into());
-        assert!(!why.is_transient());
+        let refusals =
+            refusals.map(|(host, error)| (host.to_owned(), StoreError::permanent(error)));
+        let error = none_of(refusals.into());
+        assert!(!error.is_transient());
         assert_eq!(
-            why.to_string(),
+            error.to_string(),
             "no host can be used; a, c: down; b: standby"
         );
     }

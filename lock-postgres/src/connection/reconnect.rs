@@ -17,7 +17,7 @@ use crate::{
 /// How often a request is sent if its connection breaks.
 const TRIES: u32 = 4;
 
-/// After so long without an answer, a connection may be dead: firewalls drop idle ones, usually after
+/// After so long without a reply, a connection may be dead: firewalls drop idle ones, usually after
 /// minutes, some after seconds.
 const QUIET: Duration = Duration::from_secs(5);
 
@@ -45,7 +45,7 @@ pub(crate) struct Tries {
 }
 
 pub(crate) enum Failure {
-    /// There is no connection, or no answer.
+    /// There is no connection, or no reply.
     Connection(StoreError),
     /// The server refused the statement.
     Statement(sqlx::Error),
@@ -54,8 +54,8 @@ pub(crate) enum Failure {
 impl From<Failure> for StoreError {
     fn from(failure: Failure) -> Self {
         match failure {
-            Failure::Connection(why) => why,
-            Failure::Statement(why) => store_error(why),
+            Failure::Connection(error) => error,
+            Failure::Statement(error) => store_error(error),
         }
     }
 }
@@ -70,7 +70,7 @@ impl Reconnecting {
         }
     }
 
-    /// Returns a connection for the next attempt, and the time limit for its answer.
+    /// Returns a connection for the next attempt, and the time limit for its reply.
     pub(crate) async fn session(
         &mut self,
         tries: &mut Tries,
@@ -96,7 +96,7 @@ impl Reconnecting {
         Ok((self.session.insert(session), limit))
     }
 
-    /// Evaluates the answer to an attempt. `None` means: try again, the connection was replaced.
+    /// Evaluates the reply to an attempt. `None` means: try again, the connection was replaced.
     pub(crate) async fn finish<T>(
         &mut self,
         tries: &mut Tries,
@@ -111,22 +111,22 @@ impl Reconnecting {
                 tries.may_be_applied = true;
                 return Ok(None);
             }
-            let why = no_answer(self.connector.request_timeout);
-            return Err(Failure::Connection(why));
+            let error = no_answer(self.connector.request_timeout);
+            return Err(Failure::Connection(error));
         };
         self.answered = Instant::now();
-        let why = match answer {
-            Err(why) if breaks_connection(&why) => why,
+        let error = match answer {
+            Err(error) if breaks_connection(&error) => error,
             answer => return answer.map(Some).map_err(Failure::Statement),
         };
         self.abandon();
         tries.closed += 1;
         // A read-only server has changed nothing. One more attempt finds its successor, if there is one.
-        let is_read_only = sqlstate(&why).as_deref() == Some("25006");
+        let is_read_only = sqlstate(&error).as_deref() == Some("25006");
         tries.may_be_applied |= !is_read_only;
-        let why = store_error(why);
-        if tries.closed >= if is_read_only { 2 } else { TRIES } || !why.is_transient() {
-            return Err(Failure::Connection(why));
+        let error = store_error(error);
+        if tries.closed >= if is_read_only { 2 } else { TRIES } || !error.is_transient() {
+            return Err(Failure::Connection(error));
         }
         sleep(jitter(Duration::from_millis(5) * tries.closed)).await;
         Ok(None)
@@ -137,8 +137,8 @@ impl Reconnecting {
         if let Some(backend) = &self.abandoned {
             let ended = timeout(Duration::from_secs(2), session.terminate(backend)).await;
             if !matches!(ended, Ok(Ok(()))) {
-                let why = "an abandoned statement is still running";
-                return Err(StoreError::transient(why));
+                let message = "an abandoned statement is still running";
+                return Err(StoreError::transient(message));
             }
             self.abandoned = None;
         }

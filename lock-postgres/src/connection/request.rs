@@ -1,4 +1,4 @@
-//! The requests in a batch and their answers, in the format of the function `distlock_run`.
+//! The requests in a batch and their replies, in the format of the function `distlock_run`.
 
 use std::sync::Arc;
 
@@ -120,7 +120,7 @@ impl<'a> Columns<'a> {
     }
 }
 
-/// An answer, and the waiters of this process to wake.
+/// A reply, and the waiters of this process to wake.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) answer: Answer,
@@ -138,7 +138,7 @@ pub(crate) enum Answer {
     Requested,
     /// Nothing was done, since another session has locked the row.
     Locked,
-    /// The answer to a heartbeat: how many waiters of this process are in the queue.
+    /// The reply to a heartbeat: how many waiters of this process are in the queue.
     Alive {
         waiting: usize,
     },

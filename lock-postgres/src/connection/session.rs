@@ -9,7 +9,7 @@ use sqlx::{AssertSqlSafe, Connection, PgConnection, Row, postgres::PgRow};
 use super::{Connector, ServerFacts};
 use crate::{
     connection::{
-        fast_path::Single,
+        fast_path::FastPath,
         request::{Columns, Reply, Request},
     },
     error::store_error,
@@ -22,7 +22,7 @@ pub(crate) struct Session {
     pub(super) pooled: bool,
     pub(super) run: Arc<str>,
     /// `None` behind a pooler, where planning its longer statements would take more time than they save.
-    pub(super) single: Option<Single>,
+    pub(super) fast_path: Option<FastPath>,
     pub(crate) begin: Arc<str>,
     pub(crate) backend: Backend,
     pub(crate) facts: ServerFacts,
@@ -57,11 +57,11 @@ impl Session {
         for request in requests {
             columns.push(request, connector.min_ttl);
         }
-        let single = match (requests, &mut self.single) {
-            ([request], Some(single)) if simple => single.statement(request),
+        let fast_path = match (requests, &mut self.fast_path) {
+            ([request], Some(fast_path)) if simple => fast_path.statement(request),
             _ => None,
         };
-        let statement = single.unwrap_or_else(|| self.run.clone());
+        let statement = fast_path.unwrap_or_else(|| self.run.clone());
         let query = sqlx::query(AssertSqlSafe(statement))
             .persistent(!self.pooled)
             .bind(connector.process)

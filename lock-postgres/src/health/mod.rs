@@ -84,7 +84,7 @@ impl ServerFacts {
     }
 }
 
-/// What weakens the guarantees after a crash or a fail-over.
+/// What weakens the guarantees after a crash or a failover.
 fn durability(facts: &ServerFacts) -> Vec<Finding> {
     let mut findings = Vec::new();
     if !facts.unlogged.is_empty() {
@@ -188,7 +188,7 @@ async fn clock(session: &mut Session) -> Result<Finding, StoreError> {
     ))
 }
 
-/// Reports whether the role has the rights that the functions need: they run with its rights.
+/// Reports whether the role has the permissions that the functions need: they run with its permissions.
 async fn rights(connector: &Connector, session: &mut Session) -> Result<Finding, StoreError> {
     // An older version of the schema has no limits of shared locks.
     let sql = connector.names.sql(

@@ -1,4 +1,4 @@
-//! Reports the servers, and what a fail-over between them would lose.
+//! Reports the servers, and what a failover between them would lose.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use sqlx::{ConnectOptions, Connection, Row, postgres::PgConnectOptions};
 use crate::{
     connection::{
         Connector, Session, no_answer, one,
-        primary::{Log, name},
+        primary::{Timeline, name},
         with_defaults,
     },
     error::store_error,
@@ -18,7 +18,7 @@ use crate::{
 /// What a host turned out to be.
 enum Seen {
     /// With the time of its start, and its history.
-    Primary(String, Option<Log>),
+    Primary(String, Option<Timeline>),
     /// A primary that is set to read-only, with a URL that skips those.
     ReadOnly,
     Standby,
@@ -84,9 +84,9 @@ pub(crate) async fn hosts(connector: &Connector) -> Vec<Finding> {
             }
             Seen::ReadOnly => read_only.push(host),
             Seen::Standby => standbys.push(host),
-            Seen::Nothing(why) => findings.push(Finding::warning(
+            Seen::Nothing(error) => findings.push(Finding::warning(
                 "hosts",
-                format!("{host} cannot be used: {why}"),
+                format!("{host} cannot be used: {error}"),
                 "after a failover to it, no lock could be granted or renewed",
             )),
         }
@@ -133,7 +133,7 @@ async fn examine(connector: &Connector, host: &PgConnectOptions) -> Result<Seen,
     let seen = match role.map_err(store_error)? {
         (None, _) => Seen::Standby,
         (Some(_), true) if connector.primary.skips_read_only() => Seen::ReadOnly,
-        (Some(started), _) => Seen::Primary(started, Log::read(&mut connection).await),
+        (Some(started), _) => Seen::Primary(started, Timeline::read(&mut connection).await),
     };
     drop(connection.close().await);
     Ok(seen)

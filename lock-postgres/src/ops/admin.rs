@@ -175,7 +175,7 @@ impl Statement for View {
     }
 }
 
-/// The answer to [`View::Pinned`].
+/// The reply to [`View::Pinned`].
 pub(crate) struct Pinned {
     /// Whether the transaction is in the store's database.
     pub(crate) is_here: bool,
@@ -202,7 +202,7 @@ pub(crate) fn infos(rows: &[PgRow]) -> Result<Vec<LockInfo>, StoreError> {
 
 fn info(row: &PgRow) -> Result<LockInfo, sqlx::Error> {
     let key: String = row.try_get("key")?;
-    let key = LockKey::new(key).map_err(|why| sqlx::Error::Decode(why.into()))?;
+    let key = LockKey::new(key).map_err(|error| sqlx::Error::Decode(error.into()))?;
     let holder = match (
         row.try_get("live")?,
         row.try_get::<Option<Uuid>, _>("owner")?,

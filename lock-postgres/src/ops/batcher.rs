@@ -49,7 +49,7 @@ impl Job {
     }
 }
 
-/// The answer to a [`Statement`].
+/// The reply to a [`Statement`].
 pub(crate) struct Rows {
     pub(crate) rows: Vec<PgRow>,
     /// Whether it was sent before on a connection that broke, and may have run then.
@@ -244,10 +244,10 @@ impl Batcher {
                     Box::pin(self.serve_batch(Vec::new(), beat)).await;
                 }
             }
-            Err(why) => {
-                let why = StoreError::from(why);
+            Err(error) => {
+                let error = StoreError::from(error);
                 for queued in batch {
-                    let _ = queued.reply.send(Err(why.clone()));
+                    let _ = queued.reply.send(Err(error.clone()));
                 }
             }
         }
@@ -264,7 +264,7 @@ impl Batcher {
             let (session, limit) = self.connection.session(&mut tries).await?;
             let answer = session.send(&self.connector, requests, may_notify, simple);
             let answer = timeout(limit, answer).await;
-            let why = match self.connection.finish(&mut tries, answer).await {
+            let error = match self.connection.finish(&mut tries, answer).await {
                 Ok(None) => continue,
                 Ok(Some(mut replies)) => {
                     for reply in &mut replies {
@@ -272,10 +272,10 @@ impl Batcher {
                     }
                     return Ok(replies);
                 }
-                Err(Failure::Statement(why)) => why,
-                Err(why) => return Err(why),
+                Err(Failure::Statement(error)) => error,
+                Err(error) => return Err(error),
             };
-            match sqlstate(&why).as_deref() {
+            match sqlstate(&error).as_deref() {
                 Some("40001" | "40P01") if conflicts < 10 => {
                     conflicts += 1;
                     metrics::repeated();
@@ -283,8 +283,8 @@ impl Batcher {
                 }
                 // The server's queue of notifications is full. Without them, waiters poll.
                 Some("54000") if may_notify => may_notify = false,
-                _ if may_notify && is_stuck_commit(&why) => may_notify = false,
-                _ => return Err(Failure::Statement(why)),
+                _ if may_notify && is_stuck_commit(&error) => may_notify = false,
+                _ => return Err(Failure::Statement(error)),
             }
         }
     }
@@ -302,8 +302,8 @@ impl Batcher {
                     self.delayed.push(queued);
                     return;
                 }
-                let why = "another session has locked the row of the lock";
-                Err(StoreError::transient(why))
+                let message = "another session has locked the row of the lock";
+                Err(StoreError::transient(message))
             }
             // The first request may have released it.
             Answer::Release(Release::NotHeld) if reply.repeated => Err(StoreError::transient(
@@ -384,11 +384,11 @@ impl Batcher {
                 let swept = timeout(limit, sweeper.step(session, &self.connector.names)).await;
                 self.connection.finish(&mut tries, swept).await
             }
-            Err(why) => Err(why),
+            Err(error) => Err(error),
         };
         *at = Instant::now() + sweeper.pause();
-        let stuck = swept.unwrap_or_else(|why| {
-            tracing::debug!(why = %StoreError::from(why), "cannot sweep");
+        let stuck = swept.unwrap_or_else(|error| {
+            tracing::debug!(error = %StoreError::from(error), "cannot sweep");
             None
         });
         for request in stuck.unwrap_or_default() {

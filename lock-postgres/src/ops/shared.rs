@@ -120,7 +120,7 @@ async fn write_all(
                 wake.into_iter().for_each(|hold| task.waiters.notify(hold));
                 Ok((written, found.repeated))
             })),
-            Err(why) => answers.extend(vec![Err(why); count]),
+            Err(error) => answers.extend(vec![Err(error); count]),
         }
     }
     Ok(answers)

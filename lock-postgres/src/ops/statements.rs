@@ -106,7 +106,7 @@ impl Statement for WriteAll {
         let sent = self.send_once(session, names, true).await;
         match &sent {
             // The server's queue of notifications is full. Without them, waiters poll.
-            Err(why) if sqlstate(why).as_deref() == Some("54000") => {
+            Err(error) if sqlstate(error).as_deref() == Some("54000") => {
                 self.send_once(session, names, false).await
             }
             _ => sent,
@@ -124,7 +124,7 @@ impl WriteAll {
         let writes = self.writes.iter().enumerate();
         let writes = writes.map(|(n, write)| write.to_json(n));
         let writes: Result<serde_json::Value, _> = writes.collect();
-        let writes = writes.map_err(|why| sqlx::Error::Encode(why.into()))?;
+        let writes = writes.map_err(|error| sqlx::Error::Encode(error.into()))?;
         let query = sqlx::query(AssertSqlSafe(names.sql(WRITE)))
             .bind(self.process)
             .bind(may_notify)

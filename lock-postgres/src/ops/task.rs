@@ -127,8 +127,8 @@ impl ConnectionTask {
         let (reply, answer) = oneshot::channel();
         self.submit(job(reply))?;
         answer.await.unwrap_or_else(|_| {
-            let why = "the runtime with the connection has ended";
-            Err(StoreError::transient(why))
+            let message = "the runtime with the connection has ended";
+            Err(StoreError::transient(message))
         })
     }
 

@@ -100,7 +100,7 @@ impl PostgresLock {
         if let Some(info) = pinned.map_err(failed)? {
             return Err(busy(info));
         }
-        ended.map(drop).map_err(|why| failed(store_error(why)))
+        ended.map(drop).map_err(|error| failed(store_error(error)))
     }
 
     /// Verifies that `guard` still holds its lock, and pins the lock until `transaction` ends.

@@ -97,7 +97,7 @@ impl Heartbeat {
         true
     }
 
-    /// Handles the answer: the number of waiters of this process in the server's queues.
+    /// Handles the reply: the number of waiters of this process in the server's queues.
     pub(crate) fn answered(&mut self, queued: usize) {
         if self.missing.are_lost(queued, self.waiters.waiting()) {
             self.waiters.notify_all();

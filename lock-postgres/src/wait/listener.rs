@@ -39,7 +39,7 @@ pub(crate) struct Waiters {
     /// Whether notifications may have been missed, since the listening connection was replaced.
     missed: AtomicBool,
     listening: AtomicBool,
-    /// The listening connection was lost, which may be the first sign of a fail-over.
+    /// The listening connection was lost, which may be the first sign of a failover.
     lost: Notify,
 }
 
@@ -64,7 +64,7 @@ impl Waiter {
 const MAX_POLLING: u32 = 8;
 
 impl Waiters {
-    /// Adds a waiter. Call this before its request, since a notification may overtake the answer.
+    /// Adds a waiter. Call this before its request, since a notification may overtake the reply.
     pub(crate) fn register(&self, hold: HoldId) {
         self.waiters.lock().entry(hold).or_default();
     }
@@ -229,13 +229,13 @@ pub(crate) async fn listen(
                             }
                         }
                         Ok(None) => break None,
-                        Err(why) => break Some(why),
+                        Err(error) => break Some(error),
                     }
                 };
                 waiters.set_listening(false);
                 lost
             }
-            Err(why) => Some(why),
+            Err(error) => Some(error),
         };
         tracing::debug!(
             ?lost,
@@ -250,7 +250,7 @@ pub(crate) async fn listen(
 
 /// Whether a notification from `session` arrives at one of `hosts`: the address to listen on may belong to a
 /// pooler, or lead to another database.
-pub(crate) async fn arrives(hosts: &[PgConnectOptions], session: &mut Session) -> bool {
+pub(crate) async fn probe_notifications(hosts: &[PgConnectOptions], session: &mut Session) -> bool {
     const LIMIT: Duration = Duration::from_secs(2);
     let channel = format!("distlock_{}", Uuid::new_v4().simple());
     for host in hosts {

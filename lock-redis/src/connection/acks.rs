@@ -99,7 +99,7 @@ fn count(reply: Value) -> Result<u32, RedisError> {
     Ok(count.and_then(|it| u32::try_from(it).ok()).unwrap_or(0))
 }
 
-/// Waits for replicas for at least a millisecond: zero would mean for ever.
+/// Waits for replicas for at least a millisecond: zero would mean forever.
 fn wait(acks: u32, limit: Duration) -> Cmd {
     let mut wait = redis::cmd("WAIT");
     wait.arg(acks).arg(limit.as_millis().max(1) as u64);

@@ -41,7 +41,7 @@ pub(crate) fn with_host(address: &ConnectionAddr, host: &str, port: u16) -> Conn
     address
 }
 
-/// Without the time-outs of the client library: this crate has its own.
+/// Without the timeouts of the client library: this crate has its own.
 pub(crate) fn without_timeouts() -> AsyncConnectionConfig {
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
@@ -60,12 +60,12 @@ pub(crate) async fn read_refusal(address: &ConnectionAddr) -> Option<RedisError>
     let mut line = Vec::new();
     let mut reply = BufReader::new(stream).take(1000);
     reply.read_until(b'\n', &mut line).await.ok()?;
-    let why = redis::parse_redis_value(&line)
+    let error = redis::parse_redis_value(&line)
         .ok()?
         .extract_error()
         .err()?;
-    let failure = Failure::from(why.clone());
-    failure.is(Refusal::Rejected).then_some(why)
+    let failure = Failure::from(error.clone());
+    failure.is(Refusal::Rejected).then_some(error)
 }
 
 /// Awaits an exchange with the server at `address`, for `limit` at most.
@@ -76,8 +76,8 @@ pub(crate) async fn reach<T>(
 ) -> Result<T, StoreError> {
     match timeout(limit, attempt).await {
         Ok(Ok(reached)) => Ok(reached),
-        Ok(Err(why)) if why.is_io_error() => {
-            let text = format!("cannot reach redis at {address}: {why}");
+        Ok(Err(error)) if error.is_io_error() => {
+            let text = format!("cannot reach redis at {address}: {error}");
             // A missing or untrusted certificate is a permanent error; TLS has no error kind for it.
             Err(if text.contains("CertificateRequired") {
                 StoreError::permanent(format!("{text}; the server requires a client certificate"))
@@ -90,7 +90,7 @@ pub(crate) async fn reach<T>(
                 StoreError::transient(text)
             })
         }
-        Ok(Err(why)) => Err(store_error(&why)),
+        Ok(Err(error)) => Err(store_error(&error)),
         Err(_) => Err(no_answer(address, limit)),
     }
 }

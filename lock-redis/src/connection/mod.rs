@@ -46,7 +46,7 @@ pub(crate) struct Connection {
     /// The number of the latest connection.
     opened: watch::Sender<u64>,
     /// Whether EVALSHA_RO cannot be used: by an older server, or by a user without the right to it.
-    is_older: AtomicBool,
+    lacks_eval_ro: AtomicBool,
     /// When the connection was opened or last carried a reply.
     active: Mutex<Instant>,
     closed: AtomicBool,
@@ -82,7 +82,7 @@ impl Connection {
             current: Mutex::new(None),
             connecting: tokio::sync::Mutex::default(),
             opened: watch::Sender::default(),
-            is_older: AtomicBool::new(false),
+            lacks_eval_ro: AtomicBool::new(false),
             active: Mutex::new(Instant::now()),
             closed: AtomicBool::new(false),
         }
@@ -142,16 +142,16 @@ impl Connection {
         fill: impl Fn(&mut Cmd),
     ) -> Result<Reply, Failure> {
         // From Redis 7.0 on, a user who may only read can run a script that only reads.
-        if script.only_reads && !self.is_older.load(Ordering::Relaxed) {
+        if script.only_reads && !self.lacks_eval_ro.load(Ordering::Relaxed) {
             let read = self.run_by(["EVALSHA_RO", "EVAL_RO"], script, &fill);
             match Box::pin(read).await {
-                Err(why) if why.is(Refusal::NoCommand) => {}
+                Err(error) if error.is(Refusal::NoCommand) => {}
                 answer => return answer,
             }
         }
         let answer = self.run_by(["EVALSHA", "EVAL"], script, fill).await;
         if script.only_reads && answer.is_ok() {
-            self.is_older.store(true, Ordering::Relaxed);
+            self.lacks_eval_ro.store(true, Ordering::Relaxed);
         }
         answer
     }
@@ -178,7 +178,7 @@ impl Connection {
         }
     }
 
-    /// Sends a command and awaits its reply for the operation time-out at most.
+    /// Sends a command and awaits its reply for the operation timeout at most.
     pub(crate) async fn call(&self, command: &Cmd) -> Result<Value, Failure> {
         Ok(self.send(command, 0).await?.value)
     }
@@ -223,7 +223,7 @@ impl Connection {
             let sent = Box::pin(open.link.send(command, acks, &self.server));
             let answer = sent.await;
             let answer = answer.and_then(|(value, found)| Ok((value.extract_error()?, found)));
-            let why = match answer {
+            let error = match answer {
                 Ok((value, found)) => {
                     return Ok(Reply {
                         value,
@@ -231,12 +231,12 @@ impl Connection {
                         resent,
                     });
                 }
-                Err(why) => why,
+                Err(error) => error,
             };
-            let failure = Failure::from(why.clone());
+            let failure = Failure::from(error.clone());
             let is_demoted = match failure.refusal {
                 Some(Refusal::Demoted) => true,
-                Some(Refusal::Asked) if let Some(node) = self.server.ask_target(&why) => {
+                Some(Refusal::Asked) if let Some(node) = self.server.ask_target(&error) => {
                     return ask(&node, command, acks).boxed().await;
                 }
                 // A node that was demoted answers this, too.
@@ -249,7 +249,7 @@ impl Connection {
             if failure.broken || is_demoted {
                 self.discard(open.number);
             }
-            if !(why.is_io_error() || is_demoted) || tries == TRIES {
+            if !(error.is_io_error() || is_demoted) || tries == TRIES {
                 return Err(failure);
             }
             resent |= !is_demoted;
@@ -279,11 +279,11 @@ impl Connection {
         if let Some(open) = self.usable()? {
             return Ok(open);
         }
-        if let Some((at, kind, why)) = &failures.last
+        if let Some((at, kind, error)) = &failures.last
             && *at >= started
         {
             // Another task has failed to connect while this one waited for its turn.
-            return Err(StoreError::new(*kind, why.clone()));
+            return Err(StoreError::new(*kind, error.clone()));
         }
         sleep(failures.pause()).await;
         match self.server.connect().await {
@@ -299,10 +299,10 @@ impl Connection {
                 // The handle may have been closed in the meantime.
                 self.usable().map(|_| open)
             }
-            Err(why) => {
+            Err(error) => {
                 failures.count += 1;
-                failures.last = Some((Instant::now(), why.kind(), why.to_string()));
-                Err(why)
+                failures.last = Some((Instant::now(), error.kind(), error.to_string()));
+                Err(error)
             }
         }
     }

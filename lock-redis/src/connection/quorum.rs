@@ -16,7 +16,7 @@ const LINGER: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 ///
-/// One of the errors, if there is no answer at all.
+/// One of the errors, if there is no reply at all.
 pub(crate) async fn answers<T>(
     asked: impl Iterator<Item = impl Future<Output = Result<T, StoreError>>>,
 ) -> Result<Vec<T>, StoreError> {

@@ -1,6 +1,6 @@
 //! Finds the master with Sentinels, and notices when that changes.
 //!
-//! All Sentinels are asked at the same time, and the answer with the latest failover counts: one that was cut
+//! All Sentinels are asked at the same time, and the reply with the latest failover counts: one that was cut
 //! off may still name the former master. While a store is in use, it also listens to all of them, because only
 //! the one that leads a failover knows of it at first.
 //!
@@ -49,7 +49,7 @@ const POLL: Duration = Duration::from_millis(100);
 /// second (`sentinelSendPeriodicCommands` in `sentinel.c`); a failover that is stuck must not stop renewals.
 const MAX_PAUSE: Duration = Duration::from_millis(2500);
 
-/// The master after the fail-over with this number.
+/// The master after the failover with this number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Master {
     host: String,
@@ -378,11 +378,11 @@ impl Shared {
             Ok(report) => {
                 report.ok_or_else(|| StoreError::transient(format!("unexpected answer from {at}")))
             }
-            Err(why) if why.to_string().contains("No such master") => Err(StoreError::new(
+            Err(error) if error.to_string().contains("No such master") => Err(StoreError::new(
                 StoreErrorKind::Permanent,
                 format!("{at} knows no master named {}", self.name),
             )),
-            Err(why) => Err(why),
+            Err(error) => Err(error),
         }
     }
 
@@ -426,9 +426,9 @@ impl Shared {
 /// Listens to one Sentinel until the store is gone.
 async fn listen(sentinels: Weak<Shared>, index: usize) {
     let mut failures = 0_u32;
-    while let Err(why) = listen_to(&sentinels, index).await {
+    while let Err(error) = listen_to(&sentinels, index).await {
         failures = failures.saturating_add(1);
-        tracing::debug!(%why, "the subscription to a Sentinel broke");
+        tracing::debug!(%error, "the subscription to a Sentinel broke");
         sleep(backoff(failures)).await;
     }
 }
@@ -438,7 +438,7 @@ async fn listen_to(sentinels: &Weak<Shared>, index: usize) -> Result<(), StoreEr
         return Ok(());
     };
     let mut events = match shared.subscribe(index).await {
-        Err(why) if why.is_transient() => return Err(why),
+        Err(error) if error.is_transient() => return Err(error),
         // The restricted user of Sentinel's manual may not subscribe.
         subscribed => subscribed.ok(),
     };

@@ -324,8 +324,8 @@ impl Server {
         };
         let connection = self.reached(async {
             match opened.await {
-                Err(why) if why.is_io_error() && !why.is_connection_refusal() => {
-                    Err(read_refusal(&address).await.unwrap_or(why))
+                Err(error) if error.is_io_error() && !error.is_connection_refusal() => {
+                    Err(read_refusal(&address).await.unwrap_or(error))
                 }
                 opened => opened,
             }
@@ -346,7 +346,7 @@ impl Server {
         let role =
             self.reached(async { connection.send_packed_command(&redis::cmd("ROLE")).await });
         let role = match role.await {
-            Err(why) if why.is_transient() => return Err(why),
+            Err(error) if error.is_transient() => return Err(error),
             // If the user may not ask, the first write finds out.
             Ok(Value::Array(role)) => role,
             _ => return Ok(()),

@@ -3,7 +3,7 @@
 -- KEYS  for each release: claim; for each attempt: claim, token
 -- ARGV  1 how many releases there are
 --       then for each release: "-OWNER\nHOLD\n"
---       then for each attempt: "-OWNER\nHOLD\n", ttl in ms, asker; "" repeats the previous one's
+--       then for each attempt: "-OWNER\nHOLD\n", TTL in ms, asker; "" repeats the previous one's
 --
 -- Replies with a list, in the order of the items:
 --   token   the attempt is granted, with one hold

@@ -3,9 +3,9 @@
 -- KEYS  for each lock: claim, token, members, leases, limit
 -- ARGV  for each lock: how many claims leave it, and how many join it;
 --       then for each that leaves: owner, hold;
---       then for each that joins: owner, "HOLD:PERMITS:LIMIT\n", ttl in ms, asker; "" repeats the previous one's
+--       then for each that joins: owner, "HOLD:PERMITS:LIMIT\n", TTL in ms, asker; "" repeats the previous one's
 --
--- Replies for each lock with {answers, token, first member}. The answers are a
+-- Replies for each lock with {answers, token, first member}. The replies are a
 -- digit for each claim, in their order:
 --   1  done
 --   0  nothing was done: this one has to be sent unbatched

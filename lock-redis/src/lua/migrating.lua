@@ -1,6 +1,6 @@
 -- The steps of a renewal or a release while the lock's slot is being migrated.
 --
--- ARGV  1 step  2 owner  3 hold  4 ttl, ms  5 the step's value
+-- ARGV  1 step  2 owner  3 hold  4 TTL, ms  5 the step's value
 --
 -- Step     KEYS                    Value    Reply; nil if the step does not apply, and nothing was changed
 -- member   members                 permits  {token, holds, the member's own release request or nil}

@@ -1,7 +1,7 @@
 -- Extends leases, each independently; never shortens or creates one.
 --
 -- KEYS  the claims
--- ARGV  for each claim: owner, hold, ttl in ms
+-- ARGV  for each claim: owner, hold, TTL in ms
 --
 -- Replies with a list, in the order of the keys:
 --   1           extended

@@ -190,7 +190,7 @@ impl Batch for Shared {
     }
 }
 
-/// The ttl and the asker of the previous attempt, for which an empty argument stands.
+/// The TTL and the asker of the previous attempt, for which an empty argument stands.
 #[derive(Default)]
 struct Previous<'a>(Option<(u64, &'a Arc<Asker>)>);
 

@@ -44,7 +44,7 @@ impl Commands {
         self.may_batch.load(Ordering::Relaxed)
     }
 
-    /// Runs a script that returns an answer for each of several locks, in their order. `fill` adds keys
+    /// Runs a script that returns a reply for each of several locks, in their order. `fill` adds keys
     /// and arguments for some of them.
     pub(crate) async fn run_for_each<T: Sync>(
         &self,
@@ -56,17 +56,17 @@ impl Commands {
         const MOST: usize = 1000;
         let share = if self.may_batch() { MOST } else { 1 };
         let batches = locks.chunks(share).map(async |batch| {
-            let why = match self.run_for(script, batch, &fill).await {
+            let error = match self.run_for(script, batch, &fill).await {
                 Ok(answers) => return answers.into_iter().map(Ok).collect(),
-                Err(why) => why,
+                Err(error) => error,
             };
-            if why.is(Refusal::CrossSlot) && batch.len() > 1 {
+            if error.is(Refusal::CrossSlot) && batch.len() > 1 {
                 self.may_batch.store(false, Ordering::Relaxed);
                 let unbatched = batch.chunks(1).map(|one| self.run_for(script, one, &fill));
                 let answers = join_all(unbatched).await.into_iter();
                 return answers.map(|answer| Ok(answer?.remove(0))).collect();
             }
-            vec![Err(why); batch.len()]
+            vec![Err(error); batch.len()]
         });
         join_all(batches).await.into_iter().flatten().collect()
     }
@@ -129,14 +129,14 @@ impl Commands {
                     }
                 }
             }
-            Err(why) if why.error.is_transient() => {
+            Err(error) if error.error.is_transient() => {
                 for queued in batch {
-                    queued.answer(Err(why.clone()));
+                    queued.answer(Err(error.clone()));
                 }
             }
             // A single request may have caused the error.
             answer => {
-                if answer.is_err_and(|why| why.is(Refusal::CrossSlot)) {
+                if answer.is_err_and(|error| error.is(Refusal::CrossSlot)) {
                     self.may_batch.store(false, Ordering::Relaxed);
                 }
                 for queued in batch {

@@ -147,7 +147,7 @@ impl Node {
         Ok(reply::release(answer, reply.resent)?)
     }
 
-    /// The answers are in the order of the claims.
+    /// The replies are in the order of the claims.
     pub(crate) async fn renew_exclusive<'a>(
         &self,
         claims: &'a [Claim],

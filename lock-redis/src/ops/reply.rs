@@ -61,7 +61,7 @@ pub(crate) fn renewal(answer: &Value, ttl: Ttl) -> Result<Renewal, StoreError> {
         Value::Int(REFUSED) => Ok(Renewal::Gone { taken_over: false }),
         Value::Int(TAKEN_OVER) => Ok(Renewal::Gone { taken_over: true }),
         other => match text(other) {
-            Some(why) => Err(reply_error(why)),
+            Some(error) => Err(reply_error(error)),
             None => Err(unexpected_reply(other)),
         },
     }

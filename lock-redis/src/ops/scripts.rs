@@ -27,11 +27,18 @@ pub(crate) struct Scripts {
     pub(crate) migrating: Lua,
 }
 
+/// Concatenates files of `lua/`. They share their local variables, so the order matters; each file's header names
+/// what it follows. Fast paths come before `lib/`, because defining its functions takes time.
 macro_rules! lua {
     ($($part:literal),+) => {
-        concat!($(include_str!(concat!("../lua/", $part))),+)
+        concat!($(include_str!(concat!("../lua/", $part, ".lua"))),+)
     };
 }
+
+const ACQUIRE: &str = lua!("acquire/fast", "lib/queue", "acquire/slow");
+const RELEASE: &str = lua!("release/fast", "lib/queue", "release/slow");
+const ENTER: &str = lua!("enter/fast", "lib/queue", "lib/group", "enter/slow");
+const LEAVE: &str = lua!("leave/fast", "lib/queue", "lib/group", "leave/slow");
 
 impl Scripts {
     /// The times are part of the text, since they differ between applications, not between calls. They
@@ -42,70 +49,48 @@ impl Scripts {
             millis(claim_window),
             millis(token_retention)
         );
-        let script = |text: &str| {
-            let text = times.clone() + text;
-            Lua {
-                sha: Script::new(&text).get_hash().to_owned(),
-                text,
-                only_reads: false,
-                grants: false,
-            }
-        };
+        let writing = |text: &str| script(times.clone() + text);
         let granting = |text: &str| Lua {
             grants: true,
-            ..script(text)
+            ..writing(text)
         };
-        let guarded = |text: &str| {
-            format!(
-                "local function run()\n{text}\nend\n{}",
-                lua!("lib/guarded.lua")
-            )
+        let reading = |text: &str| Lua {
+            only_reads: true,
+            ..writing(text)
         };
-        // The uncontended case comes before the functions of lib/queue.lua: defining them takes time.
-        let acquire = lua!("acquire/fast.lua", "lib/queue.lua", "acquire/slow.lua");
         Self {
-            acquire: granting(acquire),
-            acquire_above: granting(&format!("given = ARGV[4]\n{acquire}")),
-            release: script(lua!(
-                "release/fast.lua",
-                "lib/queue.lua",
-                "release/slow.lua"
-            )),
-            batch: granting(lua!("batch.lua")),
-            renew: granting(lua!("renew.lua")),
-            force_release: script(lua!("lib/queue.lua", "force_release.lua")),
-            request_release: script(lua!("lib/queue.lua", "request_release.lua")),
-            inspect: Lua {
-                only_reads: true,
-                ..script(lua!("inspect.lua"))
-            },
-            enter: granting(&guarded(lua!(
-                "enter/fast.lua",
-                "lib/queue.lua",
-                "lib/group.lua",
-                "enter/slow.lua"
-            ))),
-            leave: script(&guarded(lua!(
-                "leave/fast.lua",
-                "lib/queue.lua",
-                "lib/group.lua",
-                "leave/slow.lua"
-            ))),
-            group_batch: granting(&guarded(lua!("group_batch.lua"))),
-            limit: script(&guarded(lua!(
-                "lib/queue.lua",
-                "lib/group.lua",
-                "limit.lua",
-                "tell.lua"
-            ))),
-            tell: script(&guarded(lua!("lib/queue.lua", "lib/group.lua", "tell.lua"))),
-            migrating: granting(lua!("migrating.lua")),
-            members: Lua {
-                only_reads: true,
-                ..script(lua!("members.lua"))
-            },
+            acquire: granting(ACQUIRE),
+            // This attempt does not queue, so the token takes the place of the channel.
+            acquire_above: granting(&format!("given = ARGV[4]\n{ACQUIRE}")),
+            release: writing(RELEASE),
+            batch: granting(lua!("batch")),
+            renew: granting(lua!("renew")),
+            force_release: writing(lua!("lib/queue", "force_release")),
+            request_release: writing(lua!("lib/queue", "request_release")),
+            inspect: reading(lua!("inspect")),
+            enter: granting(&guarded(ENTER)),
+            leave: writing(&guarded(LEAVE)),
+            group_batch: granting(&guarded(lua!("group_batch"))),
+            limit: writing(&guarded(lua!("lib/queue", "lib/group", "limit", "tell"))),
+            tell: writing(&guarded(lua!("lib/queue", "lib/group", "tell"))),
+            migrating: granting(lua!("migrating")),
+            members: reading(lua!("members")),
         }
     }
+}
+
+fn script(text: String) -> Lua {
+    Lua {
+        sha: Script::new(&text).get_hash().to_owned(),
+        text,
+        only_reads: false,
+        grants: false,
+    }
+}
+
+/// Wraps a script for shared locks; see `lua/lib/guarded.lua`.
+fn guarded(text: &str) -> String {
+    format!("local function run()\n{text}\nend\n{}", lua!("lib/guarded"))
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -59,8 +59,8 @@ impl Modes for Node {
         if answer == Release::Withdrawn && self.shares.load(Ordering::Relaxed) {
             let batcher = &self.batcher;
             let notified = batcher.run(&batcher.scripts.tell, &claim.key, &Part::GROUP, |_| ());
-            if let Err(why) = notified.await {
-                tracing::debug!(why = %why.error, "waiters were not notified; they poll");
+            if let Err(error) = notified.await {
+                tracing::debug!(error = %error.error, "waiters were not notified; they poll");
             }
         }
         Ok(answer)

@@ -62,7 +62,7 @@ pub struct PlainLock {
 }
 
 impl PlainLock {
-    /// Uses the server and connection settings of `server`, with a connection of its own.
+    /// Uses the server and connection settings of `server`, with its own connection.
     ///
     /// `template` is the other programs' Redis key, with `{}` in place of the lock's key. See
     /// [`PlainLock`] for an example.

@@ -84,8 +84,8 @@ impl Cluster {
         for (address, opened) in join_all(opened).await {
             match opened {
                 Ok(node) => drop(nodes.insert(address, Arc::new(node))),
-                Err(why) if why.is_transient() => missing = why,
-                Err(why) => return Err(why),
+                Err(error) if error.is_transient() => missing = error,
+                Err(error) => return Err(error),
             }
         }
         let Some(node) = nodes.values().next() else {
@@ -201,13 +201,13 @@ impl Cluster {
             let node = self.node(slot);
             let answer = match &node {
                 Ok(node) => operation(node.clone()).await,
-                Err(why) => Err(why.clone()),
+                Err(error) => Err(error.clone()),
             };
-            let why = match answer {
+            let error = match answer {
                 Ok(answer) => return Ok(answer),
-                Err(why) => why,
+                Err(error) => error,
             };
-            match (why.refusal, &node) {
+            match (error.refusal, &node) {
                 // This node knows which one has the slot.
                 (Some(Refusal::Moved), Ok(node)) => {
                     self.refresh(refreshes, Some(node.server())).await;
@@ -218,22 +218,22 @@ impl Cluster {
                     }
                 }
                 (Some(Refusal::Split), _) => {}
-                _ if why.broken => self.refresh(refreshes, None).await,
-                _ => return Err(why.error),
+                _ if error.broken => self.refresh(refreshes, None).await,
+                _ => return Err(error.error),
             }
             // For these reasons, a node refuses a request as a whole.
-            let was_not_applied = matches!(why.refusal, Some(Refusal::Moved | Refusal::Split));
+            let was_not_applied = matches!(error.refusal, Some(Refusal::Moved | Refusal::Split));
             let is_elsewhere = match (&node, self.node(slot)) {
                 (Ok(before), Ok(now)) => !Arc::ptr_eq(before, &now),
                 (_, now) => now.is_ok(),
             };
             let repeats = was_not_applied || is_elsewhere && repeat == Repeat::Always;
             if !repeats || begin.elapsed() >= self.options().operation_timeout {
-                return Err(match why.refusal {
+                return Err(match error.refusal {
                     Some(Refusal::Moved) => StoreError::transient(
                         "the nodes of the cluster do not agree on which one has the lock",
                     ),
-                    _ => why.error,
+                    _ => error.error,
                 });
             }
             if !is_elsewhere {
@@ -362,9 +362,9 @@ impl Cluster {
         for examined in examined.await {
             match examined {
                 Ok(findings) => found.push(findings),
-                Err(why) => cluster.push(Finding::failure(
+                Err(error) => cluster.push(Finding::failure(
                     "cluster",
-                    why.to_string(),
+                    error.to_string(),
                     "its locks can neither be acquired nor renewed",
                 )),
             }
@@ -442,8 +442,8 @@ async fn without_stragglers<T>(
 }
 
 fn no_node(has: &str) -> Failure {
-    let why = format!("no node of the cluster has {has}");
-    Failure::broken(StoreError::transient(why))
+    let message = format!("no node of the cluster has {has}");
+    Failure::broken(StoreError::transient(message))
 }
 
 fn mark(address: &str, finding: &mut Finding) {

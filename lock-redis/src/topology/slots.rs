@@ -2,7 +2,7 @@
 //!
 //! A cluster spreads keys across 16,384 slots, by the part of their names in braces, and one master has
 //! each slot. A node that does not have a slot knows which one does. If a node does not answer at all,
-//! several others are asked, and the answer with the latest fail-over counts.
+//! several others are asked, and the reply with the latest failover counts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -189,8 +189,8 @@ impl Topology {
                 let before = self.slots.send_replace(slots);
                 before.ranges != self.slots().ranges
             }
-            Err(why) => {
-                tracing::debug!(%why, "no node answered where the slots are");
+            Err(error) => {
+                tracing::debug!(%error, "no node answered where the slots are");
                 false
             }
         }
@@ -212,7 +212,7 @@ impl Topology {
     }
 }
 
-/// Asks nodes for the slots, and returns the answer with the latest fail-over.
+/// Asks nodes for the slots, and returns the reply with the latest failover.
 ///
 /// # Errors
 ///
@@ -224,8 +224,8 @@ async fn ask(nodes: &[Server], known: &Slots) -> Result<Slots, StoreError> {
         questions.cmd("CLUSTER").arg("INFO");
         let mut replies = node.ask(&questions, 2).await?.into_iter();
         let slots = replies.next().unwrap_or(Value::Nil).extract_error();
-        let slots = slots.map_err(|why| store_error(&why))?;
-        // If the user may not ask for the epoch, all answers count the same.
+        let slots = slots.map_err(|error| store_error(&error))?;
+        // If the user may not ask for the epoch, all replies count the same.
         let info = replies.next().unwrap_or(Value::Nil);
         let mut info = text(&info).unwrap_or_default().lines();
         let epoch = info.find_map(|line| line.strip_prefix("cluster_current_epoch:"));
@@ -259,7 +259,7 @@ async fn ask(nodes: &[Server], known: &Slots) -> Result<Slots, StoreError> {
 mod tests {
     use super::*;
 
-    /// The check value of the specification, and the answer to `CLUSTER KEYSLOT foo`.
+    /// The check value of the specification, and the reply to `CLUSTER KEYSLOT foo`.
     #[test]
     fn checksums_are_those_of_the_server() {
         assert_eq!(checksum(b"123456789"), 0x31c3);

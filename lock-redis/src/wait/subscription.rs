@@ -350,16 +350,16 @@ struct Listener {
 async fn listen(mut listener: Listener) {
     let mut failures = 0;
     loop {
-        let why = match listener.subscribed(&mut failures).await {
+        let error = match listener.subscribed(&mut failures).await {
             Ok(()) => return,
-            Err(why) => why,
+            Err(error) => error,
         };
         let Some(shared) = listener.shared.upgrade() else {
             return;
         };
         // A permanent error lasts until a setting changes, so it is retried less often.
-        failures += if why.is_transient() { 1 } else { 20 };
-        tracing::debug!(%why, failures, "the subscription for notifications broke");
+        failures += if error.is_transient() { 1 } else { 20 };
+        tracing::debug!(%error, failures, "the subscription for notifications broke");
         shared.subscription.send_modify(|subscription| {
             subscription.open = None;
             subscription.failed += 1;

@@ -53,7 +53,7 @@ impl Waiters {
         waiter.queued_since
     }
 
-    /// Adds a hold that is about to join the queue: a notification may overtake the answer.
+    /// Adds a hold that is about to join the queue: a notification may overtake the reply.
     pub(crate) fn register(&self, hold: HoldId) {
         self.update(hold, |_| ());
     }

@@ -57,9 +57,9 @@ pub(crate) async fn findings(file: &File, reader: &Connection) -> Result<Vec<Fin
     ));
     findings.push(match disk::may_write(&file.path) {
         Ok(()) => Finding::ok("rights", "this user may write the file"),
-        Err(why) => Finding::failure(
+        Err(error) => Finding::failure(
             "rights",
-            format!("this user may not write the file ({why})"),
+            format!("this user may not write the file ({error})"),
             "locks can be inspected, but not acquired",
         ),
     });
@@ -81,5 +81,5 @@ async fn value(reader: &Connection, sql: &'static str) -> Result<String, StoreEr
     let row = reader.row(query(sql)).await?;
     let row = row.ok_or_else(|| StoreError::permanent("SQLite gave no row"))?;
     row.try_get(0)
-        .map_err(|why| StoreError::permanent("SQLite gave an unexpected row").with_source(why))
+        .map_err(|error| StoreError::permanent("SQLite gave an unexpected row").with_source(error))
 }

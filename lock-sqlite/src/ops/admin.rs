@@ -13,7 +13,7 @@ impl SqliteLock {
     pub(crate) async fn read_lock(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
         let statement = query(INSPECT).bind(key.as_str().to_owned()).bind(1_i64);
         let rows = self.reader.rows(statement).await?;
-        let infos = record::infos(&rows).map_err(|why| self.foreign(why))?;
+        let infos = record::infos(&rows).map_err(|error| self.foreign(error))?;
         Ok(infos.into_iter().next())
     }
 
@@ -24,7 +24,7 @@ impl SqliteLock {
             .bind(limit as i64 + 1)
             .bind(page.cursor.unwrap_or_default());
         let rows = self.reader.rows(statement).await?;
-        let mut locks = record::infos(&rows).map_err(|why| self.foreign(why))?;
+        let mut locks = record::infos(&rows).map_err(|error| self.foreign(error))?;
         let mut next = None;
         if locks.len() > limit {
             locks.truncate(limit);
@@ -44,7 +44,7 @@ impl SqliteLock {
         let Some(row) = self.writer.row(statement).await? else {
             return Ok(false);
         };
-        let next: Option<i64> = get(&row, "next").map_err(|why| self.foreign(why))?;
+        let next: Option<i64> = get(&row, "next").map_err(|error| self.foreign(error))?;
         if let Some(next) = next {
             self.waiters.notify_next(next);
         }
@@ -64,13 +64,13 @@ impl SqliteLock {
         let Some(row) = self.writer.row(statement).await? else {
             return Ok(false);
         };
-        let owner: String = get(&row, "owner").map_err(|why| self.foreign(why))?;
+        let owner: String = get(&row, "owner").map_err(|error| self.foreign(error))?;
         if owner
             .parse()
             .is_ok_and(|owner: OwnerId| owner == OwnerId::GROUP)
         {
             // Members that joined after an earlier request do not follow the row's.
-            let token = record::token(&row).map_err(|why| self.foreign(why))?;
+            let token = record::token(&row).map_err(|error| self.foreign(error))?;
             self.groups.request_release(key, token, reason).await?;
         }
         Ok(true)

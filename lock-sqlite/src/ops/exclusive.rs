@@ -52,9 +52,9 @@ impl SqliteLock {
         };
         self.waiters.left(claim);
         Ok(Some(Grant {
-            token: record::token(&row).map_err(|why| self.foreign(why))?,
+            token: record::token(&row).map_err(|error| self.foreign(error))?,
             ttl,
-            holds: get(&row, "holds").map_err(|why| self.foreign(why))?,
+            holds: get(&row, "holds").map_err(|error| self.foreign(error))?,
         }))
     }
 
@@ -89,13 +89,13 @@ impl SqliteLock {
             [queued] if !mode.is_exclusive() => (queued, None),
             _ => return Ok(None),
         };
-        let seq = get(queued, "seq").map_err(|why| self.foreign(why))?;
+        let seq = get(queued, "seq").map_err(|error| self.foreign(error))?;
         self.waiters.joined(self.handle, claim, seq);
         busy.map_or(Ok(None), |row| self.busy(row, claim))
     }
 
     fn busy(&self, row: &SqliteRow, claim: &Claim) -> Result<Option<Busy>, StoreError> {
-        record::busy(row, claim.owner, &claim.hold.to_string()).map_err(|why| self.foreign(why))
+        record::busy(row, claim.owner, &claim.hold.to_string()).map_err(|error| self.foreign(error))
     }
 
     async fn why_busy(&self, claim: &Claim) -> Result<Option<Busy>, StoreError> {
@@ -116,8 +116,8 @@ impl SqliteLock {
             .bind(claim.hold.to_string());
         let mut answer = Release::NotHeld;
         if let Some(row) = self.writer.row(statement).await? {
-            let holds = get(&row, "holds").map_err(|why| self.foreign(why))?;
-            let next: Option<i64> = get(&row, "next").map_err(|why| self.foreign(why))?;
+            let holds = get(&row, "holds").map_err(|error| self.foreign(error))?;
+            let next: Option<i64> = get(&row, "next").map_err(|error| self.foreign(error))?;
             if let (0, Some(next)) = (holds, next) {
                 self.waiters.notify_next(next);
             }
@@ -154,9 +154,9 @@ impl SqliteLock {
                         answers[at] = Some(Ok(renewal));
                     }
                 }
-                Err(why) => {
+                Err(error) => {
                     for &at in &now {
-                        answers[at] = Some(Err(why.clone()));
+                        answers[at] = Some(Err(error.clone()));
                     }
                 }
             }
@@ -180,14 +180,14 @@ impl SqliteLock {
             .iter()
             .map(|row| Ok((get::<String>(row, "key")?, record::revocation(row)?)));
         let renewed: Result<HashMap<_, _>, _> = renewed.collect();
-        let mut renewed = renewed.map_err(|why| self.foreign(why))?;
+        let mut renewed = renewed.map_err(|error| self.foreign(error))?;
         let taken_over = if renewed.len() == claims.len() {
             HashSet::new()
         } else {
             let rows = self.reader.rows(query(TAKEN_OVER).bind(asked)).await?;
             let keys = rows.iter().map(|row| get::<String>(row, "key"));
             let keys: Result<_, _> = keys.collect();
-            keys.map_err(|why| self.foreign(why))?
+            keys.map_err(|error| self.foreign(error))?
         };
         let mut answers = Vec::with_capacity(claims.len());
         for claim in claims {

@@ -116,7 +116,7 @@ fn columns(group: &Group) -> Result<(OwnerId, String, Arc<Asker>), Foreign> {
         let holds = first.holds.iter().map(|(hold, _)| format!("{hold} "));
         return Ok((first.owner, holds.collect(), first.asker.clone()));
     };
-    let mut text = serde_json::to_string(&record).map_err(|why| Foreign(why.to_string()))?;
+    let mut text = serde_json::to_string(&record).map_err(|error| Foreign(error.to_string()))?;
     // The table accepts only the length of a list of ids.
     let rest = text.chars().count() % 33;
     text.extend(std::iter::repeat_n(' ', (33 - rest) % 33));
@@ -124,7 +124,7 @@ fn columns(group: &Group) -> Result<(OwnerId, String, Arc<Asker>), Foreign> {
 }
 
 fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, Foreign> {
-    serde_json::from_str(text).map_err(|why| Foreign(format!("the record of a group ({why})")))
+    serde_json::from_str(text).map_err(|error| Foreign(format!("the record of a group ({error})")))
 }
 
 /// A lock whose holder and waiters are all exclusive.
@@ -146,7 +146,7 @@ async fn load(
     let statement = query(LOAD).bind(key.as_str().to_owned());
     let row = connection.row(statement.bind(front).bind(holds)).await?;
     let row = row.ok_or_else(|| StoreError::transient("the file has no clock"))?;
-    read(&row).map_err(|why| foreign_value(&connection.file().path, &why.0))
+    read(&row).map_err(|error| foreign_value(&connection.file().path, &error.0))
 }
 
 #[async_trait]
@@ -167,7 +167,7 @@ impl Rows for GroupRows {
         old: OldRow,
         Update { before, state, .. }: Update<'_>,
     ) -> Result<(Written, bool), StoreError> {
-        let foreign = |why: Foreign| foreign_value(&self.writer.file().path, &why.0);
+        let foreign = |error: Foreign| foreign_value(&self.writer.file().path, &error.0);
         let statement = query(STORE).bind(key.as_str().to_owned());
         let statement = match &state.group {
             Some(group) => {

@@ -97,7 +97,7 @@ fn listen(queue: &OwnedFd, file: i32, path: &Path, on_event: impl Fn(FileEvent) 
             Ok(event) if event.events().contains(ReadFlags::MODIFY) => Some(FileEvent::Write),
             Ok(event) if event.wd() == file => return,
             Ok(_) | Err(Errno::INTR) => None,
-            Err(why) => return tracing::warn!(%why, "cannot read the events of the lock file"),
+            Err(error) => return tracing::warn!(%error, "cannot read the events of the lock file"),
         };
         if let Some(event) = event
             && !on_event(event)
@@ -111,8 +111,8 @@ fn listen(queue: &OwnedFd, file: i32, path: &Path, on_event: impl Fn(FileEvent) 
 /// extended attributes, they only get the event of the write.
 pub(crate) fn notify(path: &Path, seq: i64) {
     let seq = seq.to_string();
-    if let Err(why) = setxattr(path, NEXT, seq.as_bytes(), XattrFlags::empty()) {
-        tracing::debug!(%why, "cannot notify the next waiter");
+    if let Err(error) = setxattr(path, NEXT, seq.as_bytes(), XattrFlags::empty()) {
+        tracing::debug!(%error, "cannot notify the next waiter");
     }
 }
 
@@ -131,7 +131,7 @@ mod tests {
     /// On a file system without extended attributes the last part fails.
     #[test]
     fn events_arrive_until_the_watch_is_dropped() {
-        const PATIENCE: Duration = Duration::from_secs(60);
+        const TIMEOUT: Duration = Duration::from_secs(60);
         let folder = tempfile::tempdir().expect("a folder");
         let (file, log) = (folder.path().join("a.db"), folder.path().join("a.db-wal"));
         fs::write(&file, "").expect("a file");
@@ -144,13 +144,13 @@ mod tests {
             assert!(watch.await_write());
             fs::write(&log, "one").expect("a write");
             fs::write(&log, "another").expect("a write");
-            assert_eq!(told.recv_timeout(PATIENCE), Ok(FileEvent::Write));
+            assert_eq!(told.recv_timeout(TIMEOUT), Ok(FileEvent::Write));
             fs::remove_file(&log).expect("there was a log");
         }
         notify(&file, 7);
-        assert_eq!(told.recv_timeout(PATIENCE), Ok(FileEvent::Turn(7)));
+        assert_eq!(told.recv_timeout(TIMEOUT), Ok(FileEvent::Turn(7)));
         drop(watch);
-        let end = told.recv_timeout(PATIENCE);
+        let end = told.recv_timeout(TIMEOUT);
         assert_eq!(end, Err(mpsc::RecvTimeoutError::Disconnected));
     }
 }

@@ -51,7 +51,7 @@ impl SqliteLock {
         let began = Instant::now();
         let checked = match self.send_heartbeat().await {
             Ok(()) => self.check(seen).await,
-            Err(why) => Err(why),
+            Err(cause) => Err(cause),
         };
         let changed = match checked {
             Ok(changed) => changed,
@@ -100,7 +100,7 @@ impl SqliteLock {
     async fn check(&self, seen: &mut Seen) -> Result<bool, StoreError> {
         let version = self.reader.row(query(FILE_VERSION)).await?;
         let version = match &version {
-            Some(row) => Some(get(row, "data_version").map_err(|why| self.foreign(why))?),
+            Some(row) => Some(get(row, "data_version").map_err(|error| self.foreign(error))?),
             None => None,
         };
         let is_first = seen.version.is_none();
@@ -121,10 +121,12 @@ impl SqliteLock {
             .rows(query(WHOSE_TURN).bind(self.json(&keys)?))
             .await?
         {
-            let shared = self.shared(&row).map_err(|why| self.foreign(why))?;
+            let shared = self.shared(&row).map_err(|error| self.foreign(error))?;
             let change = match shared {
                 Some(key) => self.notify_next(&key).await?,
-                None => self.notify_waiter(&row).map_err(|why| self.foreign(why))?,
+                None => self
+                    .notify_waiter(&row)
+                    .map_err(|error| self.foreign(error))?,
             };
             if let Some(change) = change {
                 let at = read_at + change;

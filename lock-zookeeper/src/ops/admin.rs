@@ -116,7 +116,7 @@ impl StoreState {
             match end.commit().await.map_err(Error::from) {
                 Ok(_) => return Ok(true),
                 Err(Error::NoNode | Error::BadVersion | Error::RuntimeInconsistent) => {}
-                Err(why) => return Err(store_error(why)),
+                Err(error) => return Err(store_error(error)),
             }
         }
     }
@@ -246,7 +246,7 @@ pub(crate) async fn read_data(
             Err(_) => Err(foreign::error(path)),
         },
         Err(Error::NoNode) => Ok(None),
-        Err(why) => Err(store_error(why)),
+        Err(error) => Err(store_error(error)),
     }
 }
 

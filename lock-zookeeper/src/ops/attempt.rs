@@ -251,7 +251,7 @@ impl StoreState {
                     self.read_release_request(&id, claim_node).await?;
                     return Ok(None);
                 }
-                Err(why) => return Err(store_error(why)),
+                Err(error) => return Err(store_error(error)),
             }
         };
         Ok(Some(Entered {
@@ -287,7 +287,7 @@ impl StoreState {
         if leaves {
             match claim_node.session.delete(&claim_node.path, None).await {
                 Ok(()) | Err(Error::NoNode) => drop(self.claims.remove(&id)),
-                Err(why) => return Err(store_error(why)),
+                Err(error) => return Err(store_error(error)),
             }
         }
         let ahead = &queue.waiters()[..position as usize - 1];
@@ -352,6 +352,6 @@ pub(crate) async fn downgrade(
     match change.commit().await.map_err(Error::from) {
         // The queue has changed: it must be read again.
         Ok(_) | Err(Error::BadVersion | Error::NoNode | Error::RuntimeInconsistent) => Ok(false),
-        Err(why) => Err(store_error(why)),
+        Err(error) => Err(store_error(error)),
     }
 }

@@ -194,7 +194,7 @@ async fn write(
     let done = match change.commit().await.map_err(Error::from) {
         Ok(done) => done,
         Err(Error::NoNode | Error::BadVersion | Error::RuntimeInconsistent) => Vec::new(),
-        Err(why) => return Err(store_error(why)),
+        Err(error) => return Err(store_error(error)),
     };
     let versions = done.iter().skip(2).map_while(|done| match done {
         MultiWriteResult::SetData { stat } => Some(stat.version),

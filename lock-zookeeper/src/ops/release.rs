@@ -56,14 +56,14 @@ impl StoreState {
                 }
                 // Another claim has entered the lock, or this one has ended.
                 Err(Error::BadVersion | Error::NoNode | Error::RuntimeInconsistent) => {}
-                Err(why) => return Err(store_error(why)),
+                Err(error) => return Err(store_error(error)),
             }
         }
         let deleted = session.delete(&claim_node.path, None);
         let (deleted, stat) = join(deleted, session.check_stat(&lock)).await;
         match deleted {
             Ok(()) | Err(Error::NoNode) => drop(self.claims.remove(&id)),
-            Err(why) => return Err(store_error(why)),
+            Err(error) => return Err(store_error(error)),
         }
         let holds = match stat {
             // Only a lock that was entered again may still be held.
@@ -127,12 +127,12 @@ pub(crate) async fn remove(
         Ok(_) => return Ok(()),
         // One of them has just gone.
         Err(Error::NoNode | Error::RuntimeInconsistent) => {}
-        Err(why) => return Err(store_error(why)),
+        Err(error) => return Err(store_error(error)),
     }
     for path in &paths {
         match session.delete(path, None).await {
             Ok(()) | Err(Error::NoNode) => {}
-            Err(why) => return Err(store_error(why)),
+            Err(error) => return Err(store_error(error)),
         }
     }
     Ok(())

@@ -47,10 +47,10 @@ impl StoreState {
                         Renewal::Gone { taken_over: false }
                     });
                 }
-                // A release request was written, or the answer to an earlier renewal was lost.
+                // A release request was written, or the reply to an earlier renewal was lost.
                 Err(Error::BadVersion) => self.read_release_request(&id, &claim_node).await?,
                 Err(Error::NoNode | Error::SessionExpired) => drop(self.claims.remove(&id)),
-                Err(why) => return Err(store_error(why)),
+                Err(error) => return Err(store_error(error)),
             }
         }
     }

@@ -129,7 +129,7 @@ impl StoreState {
                 Ok(_) => return Ok(()),
                 // Another client has set one.
                 Err(Error::NoNode | Error::NodeExists | Error::RuntimeInconsistent) => {}
-                Err(why) => return Err(store_error(why)),
+                Err(error) => return Err(store_error(error)),
             }
         }
     }

@@ -333,7 +333,7 @@ pub(crate) async fn read(session: &Client, lock: &str) -> Result<Queue, Error> {
                 });
             }
             Ok(_) | Err(Error::NoNode) => {}
-            Err(why) => return Err(why),
+            Err(error) => return Err(error),
         }
     }
 }

@@ -51,8 +51,8 @@ impl Contender for Advisory {
     }
 }
 
-fn failed(why: sqlx::Error) -> Error {
-    Error::failed("sqlx", why)
+fn failed(error: sqlx::Error) -> Error {
+    Error::failed("sqlx", error)
 }
 
 struct Open {

@@ -47,7 +47,7 @@ impl Contender for DistributedLockPostgres {
             .test_before_acquire(false)
             .connect(&target.url)
             .await
-            .map_err(|why| Error::failed("sqlx", why))?;
+            .map_err(|error| Error::failed("sqlx", error))?;
         let provider = PostgresLockProvider::builder().pool(pool.clone());
         Ok(Arc::new(Open {
             provider: provider.build().await.map_err(failed)?,
@@ -58,8 +58,8 @@ impl Contender for DistributedLockPostgres {
     }
 }
 
-fn failed(why: LockError) -> Error {
-    Error::failed("distributed-lock-postgres", why)
+fn failed(error: LockError) -> Error {
+    Error::failed("distributed-lock-postgres", error)
 }
 
 struct Open {

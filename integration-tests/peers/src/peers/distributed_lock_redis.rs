@@ -55,8 +55,8 @@ impl Contender for DistributedLockRedis {
     }
 }
 
-fn failed(why: LockError) -> Error {
-    Error::failed("distributed-lock-redis", why)
+fn failed(error: LockError) -> Error {
+    Error::failed("distributed-lock-redis", error)
 }
 
 struct Open {

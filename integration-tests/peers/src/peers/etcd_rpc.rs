@@ -47,8 +47,8 @@ pub(super) fn endpoints(target: &Target) -> Vec<String> {
     hosts.split(',').map(str::to_owned).collect()
 }
 
-fn failed(why: etcd_client::Error) -> Error {
-    Error::failed("etcd's Lock", why)
+fn failed(error: etcd_client::Error) -> Error {
+    Error::failed("etcd's Lock", error)
 }
 
 struct Open {

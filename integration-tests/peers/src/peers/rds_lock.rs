@@ -45,8 +45,8 @@ impl Contender for RdsLock {
     }
 }
 
-fn failed(why: impl std::fmt::Display) -> Error {
-    Error::failed("rds_lock", why)
+fn failed(error: impl std::fmt::Display) -> Error {
+    Error::failed("rds_lock", error)
 }
 
 struct Open {

@@ -72,7 +72,7 @@ impl Locks for Open {
             .manager
             .acquire_no_guard(name.as_bytes(), self.ttl)
             .await;
-        Ok(self.guard(lock.map_err(|why| Error::failed("rslock", why))?))
+        Ok(self.guard(lock.map_err(|error| Error::failed("rslock", error))?))
     }
 
     /// The loop of `acquire_no_guard` with a deadline. A dropped attempt could leave the lock taken.

@@ -45,8 +45,8 @@ impl Contender for TokioEtcdLock {
     }
 }
 
-fn failed(why: impl std::fmt::Display) -> Error {
-    Error::failed("tokio-etcd-lock", why)
+fn failed(error: impl std::fmt::Display) -> Error {
+    Error::failed("tokio-etcd-lock", error)
 }
 
 struct Open {
@@ -102,7 +102,7 @@ impl Locks for Open {
             Ok(()) => Ok(Some(Box::new(Guard { release, holding }))),
             Err(_) => match holding.await.map_err(failed)? {
                 Ok(()) => Err(failed("it ended before it was granted")),
-                Err(why) => Err(why),
+                Err(error) => Err(error),
             },
         }
     }

@@ -27,10 +27,10 @@ pub const PROGRAM: &str = "DISTLOCK_TEST_ETCD";
 /// How long a cluster may take until it answers.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Members on free ports on loopback, with their data in a temporary folder.
+/// Members on free ports on loopback, with their data in a temporary directory.
 ///
-/// They are killed when it is dropped. The smallest ttl of a lease is one second: 1.5 times the
-/// election time-out, and whole seconds.
+/// They are killed when it is dropped. The smallest TTL of a lease is one second: 1.5 times the
+/// election timeout, and whole seconds.
 #[derive(Debug)]
 pub struct EtcdCluster {
     members: Vec<Member>,
@@ -608,7 +608,7 @@ async fn connect(addresses: &[String]) -> Client {
     client.expect("a client of the cluster")
 }
 
-/// A temporary folder in memory where there is one: etcd writes to the disk before it answers.
+/// A temporary directory in memory where there is one: etcd writes to the disk before it answers.
 fn folder() -> TempDir {
     let memory = tempfile::tempdir_in("/dev/shm");
     memory
@@ -652,7 +652,7 @@ mod tests {
         cluster.resume(leader);
         cluster.kill(other);
         let mut admin = cluster.admin_of((leader + 2) % 3).await;
-        // Another key: what was sent before without an answer may be applied late.
+        // Another key: what was sent before without a reply may be applied late.
         while admin.put("c", "d", None).await.is_err() {}
         cluster.restart(other);
         let mut admin = cluster.admin_of(other).await;

@@ -32,7 +32,7 @@ async fn about(store: &PostgresLock, subject: &str) -> (Severity, String) {
     (found.severity, found.to_string())
 }
 
-/// The old primary runs on and takes requests, as after a network failure. Its role has no rights but
+/// The old primary runs on and takes requests, as after a network failure. Its role has no permissions but
 /// those on the tables.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn held_locks_and_waiters_move_to_the_promoted_standby() {
@@ -81,14 +81,14 @@ async fn held_locks_and_waiters_move_to_the_promoted_standby() {
     assert!(next.token() > token);
 
     pair.standby.kill();
-    let mut why = String::new();
+    let mut error = String::new();
     until(secs(20), async || {
-        why = store
+        error = store
             .try_acquire(&claim("other", 1000))
             .await
             .unwrap_err()
             .to_string();
-        why.contains("former primary")
+        error.contains("former primary")
     })
     .await;
 }
@@ -226,10 +226,10 @@ async fn hosts_that_are_not_copies_of_each_other_are_refused() {
     };
     until(secs(20), async || match connect().await {
         Ok(_) => false, // one that is late to answer is examined when it is needed
-        Err(why) => {
-            assert!(!why.is_retryable(), "{why}");
-            let names_both = [&one, &two].map(|it| why.to_string().contains(&it.address()));
-            assert_eq!(names_both, [true; 2], "{why}");
+        Err(error) => {
+            assert!(!error.is_retryable(), "{error}");
+            let names_both = [&one, &two].map(|it| error.to_string().contains(&it.address()));
+            assert_eq!(names_both, [true; 2], "{error}");
             true
         }
     })
@@ -240,12 +240,12 @@ async fn hosts_that_are_not_copies_of_each_other_are_refused() {
     let store = connect().await.unwrap();
     two.launch();
     one.pause();
-    let mut why = String::new();
+    let mut error = String::new();
     until(secs(20), async || {
         let refused = store.try_acquire(&claim("l", 1000)).await.unwrap_err();
         assert!(refused.is_transient(), "{refused}");
-        why = refused.to_string();
-        why.contains("not a copy")
+        error = refused.to_string();
+        error.contains("not a copy")
     })
     .await;
     one.resume();

@@ -132,8 +132,8 @@ async fn a_pool_that_is_taken_is_a_transient_error() {
     let pool = options.await.unwrap();
     let transaction = pool.begin().await.unwrap();
     let a = claim("k", 30_000);
-    let why = store.try_acquire(&a).await.unwrap_err();
-    assert!(why.is_transient(), "{why}");
+    let error = store.try_acquire(&a).await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
     drop(transaction);
     crate::support::until(secs(20), async || store.try_acquire(&a).await.is_ok()).await;
     store.release(&a).await.unwrap();

@@ -24,7 +24,7 @@ async fn connections(server: &PostgresServer) -> i64 {
 }
 
 /// An application that hogs its pool for ten seconds, and two hundred waiters: the holder's
-/// renewals do not wait behind either, waiters hold no connection, and their time-outs are time-outs.
+/// renewals do not wait behind either, waiters hold no connection, and their timeouts are timeouts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewals_do_not_wait_behind_waiters() {
     let place = Place::on(Arc::new(PostgresServer::start()));
@@ -58,8 +58,8 @@ async fn renewals_do_not_wait_behind_waiters() {
     assert!(least > secs(1), "{least:?}");
     assert!(most <= 3, "{most}");
     while let Some(end) = waiters.join_next().await {
-        let why = end.unwrap().unwrap_err();
-        assert!(matches!(why, lock_core::Error::Timeout { .. }), "{why}");
+        let error = end.unwrap().unwrap_err();
+        assert!(matches!(error, lock_core::Error::Timeout { .. }), "{error}");
     }
     guard.release().await.unwrap();
     while slow.join_next().await.is_some() {}
@@ -244,14 +244,14 @@ async fn a_pools_new_password_is_used() {
         place.server.sql(sql).await;
     };
     cut().await;
-    let mut why = None;
+    let mut error = None;
     until(secs(60), async || {
-        why = client.inspect("k").await.err();
-        matches!(&why, Some(lock_core::Error::Store { source, .. })
+        error = client.inspect("k").await.err();
+        matches!(&error, Some(lock_core::Error::Store { source, .. })
             if source.to_string().contains("refuses the user"))
     })
     .await;
-    assert!(!format!("{why:?}").contains("first"), "{why:?}");
+    assert!(!format!("{error:?}").contains("first"), "{error:?}");
 
     pool.set_connect_options(options("second"));
     until(secs(20), async || client.inspect("k").await.is_ok()).await;
@@ -449,8 +449,8 @@ async fn a_closed_handle_is_closed() {
     let a = claim("k", 30_000);
     granted(store.try_acquire(&a).await.unwrap());
     store.close().await.unwrap();
-    let why = store.try_acquire(&a).await.unwrap_err();
-    assert_eq!(why.kind(), lock_core::StoreErrorKind::Closed);
+    let error = store.try_acquire(&a).await.unwrap_err();
+    assert_eq!(error.kind(), lock_core::StoreErrorKind::Closed);
     assert!(other.inspect(&key("k")).await.unwrap().is_some());
     other.close().await.unwrap();
     until(secs(20), async || connections(&place.server).await == 0).await;

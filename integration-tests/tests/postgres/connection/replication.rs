@@ -1,4 +1,4 @@
-//! A primary with an asynchronous standby, and what a fail-over does.
+//! A primary with an asynchronous standby, and what a failover does.
 
 use std::sync::Arc;
 
@@ -74,7 +74,7 @@ impl Pair {
 }
 
 /// A standby that had lost touch takes over. What it knows of is kept; a lock that it does not
-/// know of is granted to somebody else, with a larger token, and its holder learns it at the next
+/// know of is granted to another owner, with a larger token, and its holder learns it at the next
 /// renewal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_asynchronous_standby_takes_over() {
@@ -116,7 +116,7 @@ async fn an_asynchronous_standby_takes_over() {
 }
 
 /// The waiters of two processes are not heard of while there is no server, and the first request to
-/// the new one is somebody else's. Nobody loses a place.
+/// the new one is another owner's. Nobody loses a place.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiters_keep_their_places_when_a_standby_takes_over() {
     let pair = Pair::start().await;
@@ -167,9 +167,9 @@ async fn a_name_that_leads_to_a_standby_is_followed() {
     pair.proxy.reset_all();
     let mut said = false;
     until(secs(20), async || {
-        let why = store.renew(&a).await.unwrap_err();
-        assert!(why.is_transient(), "{why}");
-        said = why.to_string().contains("standby");
+        let error = store.renew(&a).await.unwrap_err();
+        assert!(error.is_transient(), "{error}");
+        said = error.to_string().contains("standby");
         said
     })
     .await;
@@ -193,7 +193,7 @@ async fn two_primaries_are_told_apart_by_their_tokens() {
     pair.cut().await;
     pair.promote().await;
     let new = pair.standby.store().await;
-    // The old primary renews for ever; the new one lets the lease that it knows of end.
+    // The old primary renews forever; the new one lets the lease that it knows of end.
     let rival = claim("k", 30_000);
     let mut after = None;
     until(secs(20), async || {

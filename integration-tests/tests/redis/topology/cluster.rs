@@ -85,10 +85,10 @@ async fn a_lock_of_another_node_is_refused_at_once() {
     proxy
         .faults()
         .replace_replies("-MOVED 15495 192.0.2.1:7001\r\n", 1);
-    let why = client.lock("a").wait(PATIENCE).acquire().await.unwrap_err();
-    let source = why.store_error().unwrap();
+    let error = client.lock("a").wait(PATIENCE).acquire().await.unwrap_err();
+    let source = error.store_error().unwrap();
     assert_eq!(source.kind(), StoreErrorKind::NotSupported);
-    assert!(why.to_string().contains("192.0.2.1:7001"), "{why}");
+    assert!(error.to_string().contains("192.0.2.1:7001"), "{error}");
     assert_eq!(
         proxy.opened(),
         opened,

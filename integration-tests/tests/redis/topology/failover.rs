@@ -101,10 +101,10 @@ async fn a_lock_counts_when_the_replica_has_it() {
     granted(&store, &held).await;
     assert_eq!(servers.new.keys("distlock:{l}:claim").len(), 1);
     servers.new.pause();
-    let why = store.try_acquire(&claim("m")).await.unwrap_err();
+    let error = store.try_acquire(&claim("m")).await.unwrap_err();
     assert!(
-        why.is_transient() && why.to_string().contains("0 of 1 replicas"),
-        "{why}"
+        error.is_transient() && error.to_string().contains("0 of 1 replicas"),
+        "{error}"
     );
     // Asked for again over another connection, it is waited for again.
     let again = store.dedicated().await.unwrap();

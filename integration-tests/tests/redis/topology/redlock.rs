@@ -119,10 +119,10 @@ async fn without_a_majority_nothing_is_granted_and_nothing_is_left() {
     let begin = Instant::now();
     let refused = client.lock("l").try_acquire().await;
     assert!(begin.elapsed() < ms(5000), "{:?}", begin.elapsed());
-    let why = refused.unwrap_err();
-    assert!(matches!(why, Error::Store { .. }), "{why:?}");
-    assert!(why.to_string().contains("1 of 3 stores"), "{why}");
-    assert!(why.is_retryable());
+    let error = refused.unwrap_err();
+    assert!(matches!(error, Error::Store { .. }), "{error:?}");
+    assert!(error.to_string().contains("1 of 3 stores"), "{error}");
+    assert!(error.is_retryable());
     eventually("the first server has nothing of it", async || {
         servers[0].keys("distlock:{l}:claim").is_empty()
     })
@@ -179,7 +179,7 @@ async fn the_clock_of_one_server_may_jump() {
     }
 }
 
-/// Whoever asks for votes at random may wait for ever; here they come one after the other.
+/// Whoever asks for votes at random may wait forever; here they come one after the other.
 #[tokio::test]
 async fn nobody_starves() {
     let servers = independent();
@@ -205,9 +205,9 @@ async fn nobody_starves() {
 async fn leases_that_outlive_a_memory_are_refused() {
     let servers = independent();
     let client = client_of(&servers).await;
-    let why = client.lock("l").ttl(ms(61_000)).try_acquire().await;
-    let why = why.unwrap_err().to_string();
-    assert!(why.contains("at most 60s"), "{why}");
+    let error = client.lock("l").ttl(ms(61_000)).try_acquire().await;
+    let error = error.unwrap_err().to_string();
+    assert!(error.contains("at most 60s"), "{error}");
     assert!(RedisLock::builder("redlock://a,b").is_err());
 }
 

@@ -47,7 +47,7 @@ async fn holders_and_waiters_survive_the_death_of_the_master() {
     next.release().await.unwrap();
 }
 
-/// The new master has not got the lock: somebody else gets it, and the holder learns of it long before it
+/// The new master has not got the lock: another owner gets it, and the holder learns of it long before it
 /// would renew.
 #[tokio::test]
 async fn a_lock_that_a_fail_over_forgot_is_lost_at_once() {
@@ -105,7 +105,7 @@ async fn a_former_master_is_left_at_once() {
         store.release(&held).await.unwrap(),
         Release::Released { holds: 0 }
     );
-    // Its answer was not waited for: that takes 3 s.
+    // Its reply was not waited for: that takes 3 s.
     assert!(begin.elapsed() < ms(2500), "{:?}", begin.elapsed());
     servers.servers[0].resume();
 }
@@ -229,9 +229,9 @@ async fn the_latest_fail_over_decides_who_is_master() {
 async fn an_unknown_master_is_refused_at_once() {
     let sentinel = RedisServer::sentinel("");
     let url = format!("redis+sentinel://{}/other", sentinel.address());
-    let why = RedisLock::connect(&url).await.unwrap_err();
-    let why = why.to_string();
-    assert!(why.contains("no master named other"), "{why}");
+    let error = RedisLock::connect(&url).await.unwrap_err();
+    let error = error.to_string();
+    assert!(error.contains("no master named other"), "{error}");
 }
 
 #[tokio::test]
@@ -271,11 +271,14 @@ async fn sentinels_have_a_password_of_their_own() {
     };
     let store = open(&url("sentinels")).await;
     granted(&store, &claim("l")).await;
-    let why = RedisLock::connect(&url("wrong"))
+    let error = RedisLock::connect(&url("wrong"))
         .await
         .unwrap_err()
         .to_string();
-    assert!(why.contains("password") && !why.contains("wrong"), "{why}");
+    assert!(
+        error.contains("password") && !error.contains("wrong"),
+        "{error}"
+    );
 }
 
 /// What the sale of `make demo` has left; nothing before it begins.

@@ -103,7 +103,7 @@ async fn a_lock_is_kept_while_its_keys_are_at_two_nodes() {
     granted(&*store, &next).await;
 }
 
-/// Somebody else has moved the slot; the next request finds the lock.
+/// Another client has moved the slot; the next request finds the lock.
 #[tokio::test]
 async fn a_lock_is_found_where_its_slot_has_gone() {
     let cluster = RedisCluster::start();
@@ -194,8 +194,8 @@ async fn the_locks_of_all_nodes_are_listed() {
         limit: 10,
         cursor: Some("17".to_owned()),
     };
-    let why = store.list("l", page).await.unwrap_err();
-    assert!(why.to_string().contains("cursor"), "{why}");
+    let error = store.list("l", page).await.unwrap_err();
+    assert!(error.to_string().contains("cursor"), "{error}");
 }
 
 #[tokio::test]
@@ -218,10 +218,10 @@ async fn slots_without_a_node_are_found() {
     }
     let missing = found().await;
     assert!(missing[0].what.contains("without a node: 1"), "{missing:?}");
-    let why = store.try_acquire(&claim("l")).await.unwrap_err();
+    let error = store.try_acquire(&claim("l")).await.unwrap_err();
     assert!(
-        why.is_transient() && why.to_string().contains(&slot),
-        "{why}"
+        error.is_transient() && error.to_string().contains(&slot),
+        "{error}"
     );
 }
 
@@ -229,8 +229,8 @@ async fn slots_without_a_node_are_found() {
 async fn a_single_server_is_no_cluster() {
     let server = RedisServer::start();
     let url = format!("redis-cluster://{}", server.address());
-    let why = RedisLock::connect(&url).await.unwrap_err().to_string();
-    assert!(why.contains("redis://"), "{why}");
+    let error = RedisLock::connect(&url).await.unwrap_err().to_string();
+    assert!(error.contains("redis://"), "{error}");
 }
 
 /// Each of two clusters would grant the same lock.
@@ -241,13 +241,13 @@ async fn nodes_of_different_clusters_are_refused() {
     let url = format!("redis-cluster://{}", addresses.join(","));
     eventually("it is refused", async || {
         // A node that is late to answer is not known to be of another cluster.
-        let Err(why) = RedisLock::connect(&url).await else {
+        let Err(error) = RedisLock::connect(&url).await else {
             return false;
         };
-        assert!(!why.is_retryable(), "{why}");
+        assert!(!error.is_retryable(), "{error}");
         assert!(
-            addresses.iter().all(|it| why.to_string().contains(it)),
-            "{why}"
+            addresses.iter().all(|it| error.to_string().contains(it)),
+            "{error}"
         );
         true
     })

@@ -4,7 +4,7 @@ mod access;
 mod page;
 mod routes;
 
-use std::{fs, future::IntoFuture, mem, net::SocketAddr, path::PathBuf, time::Instant};
+use std::{fs, future::IntoFuture, mem, time::Instant};
 
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -18,35 +18,13 @@ use self::{
     routes::{Site, routes},
 };
 use crate::{
+    args::commands::Serve,
     failure::{Failure, Kind, note, with_causes},
     observe::{Observer, View},
     output,
     signals::Signals,
     store::Store,
 };
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct Serve {
-    /// Only show keys with this prefix
-    #[arg(default_value = "", hide_default_value = true)]
-    prefix: String,
-
-    /// The address to listen on; port 0 selects a free port
-    ///
-    /// Anyone who can reach it sees keys, holders and waiters. Unless it is a loopback address, put an
-    /// authenticating proxy in front of it.
-    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:7070", value_parser = address)]
-    listen: SocketAddr,
-
-    /// Allow force-releasing locks with the secret in this file (at least 16 bytes)
-    #[arg(long, value_name = "FILE")]
-    allow_release: Option<PathBuf>,
-}
-
-fn address(text: &str) -> Result<SocketAddr, &'static str> {
-    text.parse()
-        .map_err(|_| "it must be an address with a port, such as `127.0.0.1:7070`")
-}
 
 /// The last known locks.
 #[derive(Debug)]
@@ -60,12 +38,14 @@ pub(crate) struct Seen {
 pub(crate) async fn serve(options: Serve, store: &Store) -> Result<i32, Failure> {
     let access = options.allow_release.as_deref().map(secret).transpose()?;
     // Before the client is created, since that uses the installed recorder.
-    let recorder = PrometheusBuilder::new().install_recorder().map_err(|why| {
-        Failure::new(
-            Kind::Internal,
-            format!("cannot install the metrics recorder: {why}"),
-        )
-    })?;
+    let recorder = PrometheusBuilder::new()
+        .install_recorder()
+        .map_err(|error| {
+            Failure::new(
+                Kind::Internal,
+                format!("cannot install the metrics recorder: {error}"),
+            )
+        })?;
     describe();
     let client = store.connect().await?;
     let title = store.title(&options.prefix);
@@ -75,12 +55,12 @@ pub(crate) async fn serve(options: Serve, store: &Store) -> Result<i32, Failure>
         at: Instant::now(),
         trouble: None,
     });
-    let cannot_listen = |why| {
-        let what = format!("cannot listen on {}: {why}", options.listen);
+    let cannot_listen = |error| {
+        let what = format!("cannot listen on {}: {error}", options.listen);
         Failure::new(Kind::Usage, what)
     };
     let mut signals = Signals::forwarded()
-        .map_err(|why| Failure::new(Kind::Internal, format!("cannot handle signals: {why}")))?;
+        .map_err(|error| Failure::new(Kind::Internal, format!("cannot handle signals: {error}")))?;
     let listener = TcpListener::bind(options.listen)
         .await
         .map_err(cannot_listen)?;
@@ -114,7 +94,7 @@ async fn observe(mut observer: Observer, sender: Sender<Seen>, store: &Store) {
         if mem::replace(&mut is_lost, answer.is_err()) != answer.is_err() {
             let what = match &answer {
                 Ok(_) => "the store is reachable again".into(),
-                Err(why) => with_causes(why),
+                Err(error) => with_causes(error),
             };
             note(store.json, "store", format!("{}: {what}", store.name()));
         }
@@ -127,7 +107,7 @@ async fn observe(mut observer: Observer, sender: Sender<Seen>, store: &Store) {
                     trouble: None,
                 };
             }
-            Err(why) => seen.trouble = Some(why.to_string()),
+            Err(error) => seen.trouble = Some(error.to_string()),
         });
     }
 }
@@ -135,7 +115,7 @@ async fn observe(mut observer: Observer, sender: Sender<Seen>, store: &Store) {
 fn secret(file: &std::path::Path) -> Result<Access, Failure> {
     let shown = file.display();
     let text = fs::read_to_string(file)
-        .map_err(|why| Failure::new(Kind::Usage, format!("cannot read {shown}: {why}")))?;
+        .map_err(|error| Failure::new(Kind::Usage, format!("cannot read {shown}: {error}")))?;
     Access::new(text.trim()).ok_or_else(|| {
         let least = Access::LEAST;
         let what = format!("the secret in {shown} is shorter than {least} bytes");

@@ -39,8 +39,8 @@ pub(super) struct Site {
     pub(super) is_local: bool,
 }
 
-/// After so long without an answer of the store, the health check fails.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// After so long without a reply of the store, the health check fails.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn routes(site: Site) -> Router {
     let is_local = site.is_local;
@@ -127,7 +127,7 @@ async fn release(State(site): State<Arc<Site>>, Form(wanted): Form<Wanted>) -> R
     match site.client.force_release(&key, Some(token)).await {
         Ok(true) => Redirect::to("/").into_response(),
         Ok(false) => message(StatusCode::CONFLICT, NOT_HELD),
-        Err(why) => message(StatusCode::SERVICE_UNAVAILABLE, &why.to_string()),
+        Err(error) => message(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
     }
 }
 
@@ -152,7 +152,7 @@ async fn metrics(State(site): State<Arc<Site>>) -> String {
 async fn health(State(site): State<Arc<Site>>) -> Response {
     let seen = site.seen.borrow();
     match &seen.trouble {
-        Some(_) if seen.at.elapsed() > PATIENCE => (
+        Some(_) if seen.at.elapsed() > TIMEOUT => (
             StatusCode::SERVICE_UNAVAILABLE,
             "the store is not responding\n",
         )

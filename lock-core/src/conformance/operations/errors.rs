@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use crate::conformance::{
-    Subject,
-    actor::{Actor, LONG, client, key},
-    spy::Spy,
+use crate::{
+    Error, LockClient, LockKey, LostReason, Page, StoreErrorKind, Ttl,
+    conformance::{
+        Subject,
+        actor::{Actor, LONG, client, key},
+        spy::Spy,
+    },
 };
-use crate::{Error, LockClient, LockKey, LostReason, Page, StoreErrorKind, Ttl};
 
 /// Every operation on a closed handle fails as closed, and closing again succeeds. Clause 13.
 pub async fn a_closed_handle_says_so(subject: &dyn Subject) {
@@ -108,7 +110,7 @@ pub async fn impossible_requests_are_not_sent(subject: &dyn Subject) {
     assert_eq!(spy.seen.requests(), 0);
 }
 
-/// The longest ttl, wait and hold cause no overflow. Clause 13.
+/// The longest TTL, wait and hold cause no overflow. Clause 13.
 pub async fn the_longest_of_all_is_possible(subject: &dyn Subject) {
     let key = key("longest");
     let client = client(subject).await;

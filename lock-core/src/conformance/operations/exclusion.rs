@@ -12,13 +12,15 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use crate::conformance::{
-    Subject,
-    actor::{Actor, SHORT, key},
+use crate::{
+    Attempt, FencingToken, Renewal,
+    conformance::{
+        Subject,
+        actor::{Actor, SHORT, key},
+    },
 };
-use crate::{Attempt, FencingToken, Renewal};
 
-/// A held lock is refused, and the answer describes its holder. Clause 1.
+/// A held lock is refused, and the reply describes its holder. Clause 1.
 pub async fn a_held_lock_is_refused_to_others(subject: &dyn Subject) {
     let key = key("held");
     let holder = Actor::open(subject, &key, "holder").await;
@@ -142,7 +144,7 @@ pub async fn renewing_never_lets_a_rival_in(subject: &dyn Subject) {
     }
     over.store(true, Ordering::SeqCst);
     for (at, grant) in rivals.join_all().await.into_iter().flatten() {
-        // Only a machine that stood still for a whole ttl gives a rival its chance.
+        // Only a machine that stood still for a whole TTL gives a rival its chance.
         assert!(
             at >= held_until && last.elapsed() >= ttl,
             "a rival got in while the holder renewed: {grant:?}"

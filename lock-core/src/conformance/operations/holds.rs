@@ -4,11 +4,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 
-use crate::conformance::{
-    Subject,
-    actor::{Actor, SHORT, assert_not_early, key},
+use crate::{
+    Attempt, Release, Renewal,
+    conformance::{
+        Subject,
+        actor::{Actor, SHORT, assert_not_early, key},
+    },
 };
-use crate::{Attempt, Release, Renewal};
 
 /// A repeat of a hold gives the same token and the same count, through any handle, and one release
 /// undoes all of them. Clause 2.
@@ -50,7 +52,7 @@ pub async fn simultaneous_repeats_count_once(subject: &dyn Subject) {
     }
 }
 
-/// A repeated attempt gets a full ttl from now. Clauses 2 and 5.
+/// A repeated attempt gets a full TTL from now. Clauses 2 and 5.
 pub async fn a_repeat_starts_the_lease_anew(subject: &dyn Subject) {
     let key = key("repeat-lease");
     let holder = Actor::open(subject, &key, "holder")
@@ -125,7 +127,7 @@ pub async fn holds_may_leave_in_any_order(subject: &dyn Subject) {
     rival.enters().await;
 }
 
-/// A second hold with a shorter ttl takes nothing from the first, nor does its release. Clauses 3
+/// A second hold with a shorter TTL takes nothing from the first, nor does its release. Clauses 3
 /// and 5.
 pub async fn a_second_hold_never_shortens_the_lease(subject: &dyn Subject) {
     let key = key("short-second");
@@ -144,7 +146,7 @@ pub async fn a_second_hold_never_shortens_the_lease(subject: &dyn Subject) {
     assert_eq!(outer.leaves().await, 0);
 }
 
-/// A second hold with a longer ttl makes the lease longer. Clauses 3 and 5.
+/// A second hold with a longer TTL makes the lease longer. Clauses 3 and 5.
 pub async fn a_second_hold_prolongs_the_lease(subject: &dyn Subject) {
     let key = key("long-second");
     let outer = Actor::open(subject, &key, "outer").await.with_ttl(SHORT);

@@ -1,4 +1,4 @@
-//! Clause 5: the store's clock ends a lease, never earlier than its ttl after the request that
+//! Clause 5: the store's clock ends a lease, never earlier than its TTL after the request that
 //! last granted or renewed it.
 
 use std::time::{Duration, Instant};
@@ -6,13 +6,15 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 
-use crate::conformance::{
-    Subject,
-    actor::{Actor, LONG, SHORT, assert_not_early, key, ttl, until},
+use crate::{
+    Page, Release, Renewal, Ttl,
+    conformance::{
+        Subject,
+        actor::{Actor, LONG, SHORT, assert_not_early, key, ttl, until},
+    },
 };
-use crate::{Page, Release, Renewal, Ttl};
 
-/// A holder that does nothing loses the lock, at its ttl and not before. Clause 5.
+/// A holder that does nothing loses the lock, at its TTL and not before. Clause 5.
 pub async fn a_lease_ends_by_itself_and_never_early(subject: &dyn Subject) {
     let handle = subject.open().await;
     let rivals = subject.open().await;
@@ -27,7 +29,7 @@ pub async fn a_lease_ends_by_itself_and_never_early(subject: &dyn Subject) {
     }
 }
 
-/// Every ttl between 1 ms and the longest is granted, or a longer one; nothing overflows. Clause 5.
+/// Every TTL between 1 ms and the longest is granted, or a longer one; nothing overflows. Clause 5.
 pub async fn a_granted_ttl_is_never_shorter_than_asked(subject: &dyn Subject) {
     let handle = subject.open().await;
     let least = handle.capabilities().min_ttl;
@@ -70,7 +72,7 @@ pub async fn a_granted_ttl_is_never_shorter_than_asked(subject: &dyn Subject) {
     }
 }
 
-/// Renewals keep the lock past its ttl, and after the last one the lease runs its whole length.
+/// Renewals keep the lock past its TTL, and after the last one the lease runs its whole length.
 /// Clause 5.
 pub async fn a_renewal_starts_the_lease_anew(subject: &dyn Subject) {
     let key = key("renewed");
@@ -112,7 +114,7 @@ pub async fn a_renewal_never_shortens_the_lease(subject: &dyn Subject) {
     holder.leaves().await;
 }
 
-/// A renewal grants the ttl it asks for, also when the first grant was shorter. Clause 5.
+/// A renewal grants the TTL it asks for, also when the first grant was shorter. Clause 5.
 pub async fn a_renewal_takes_its_own_ttl(subject: &dyn Subject) {
     let key = key("own-ttl");
     let holder = Actor::open(subject, &key, "holder")
@@ -210,7 +212,7 @@ pub async fn an_unwatched_lease_ends_as_well(subject: &dyn Subject) {
     assert_eq!(late.release().await, Release::NotHeld);
 }
 
-/// A renewal at the very end of the lease either holds for a whole ttl or is gone; never both.
+/// A renewal at the very end of the lease either holds for a whole TTL or is gone; never both.
 /// Clauses 1, 5 and 7.
 pub async fn a_renewal_that_races_the_end_is_decided_once(subject: &dyn Subject) {
     let handles = join_all((0..3).map(|_| subject.open())).await;

@@ -1,12 +1,14 @@
 //! Clause 7: only owner and hold renew and release; any other changes nothing.
 
-use crate::conformance::{
-    Subject,
-    actor::{Actor, SHORT, key, until},
+use crate::{
+    LockInfo, OwnerId, Release, Renewal,
+    conformance::{
+        Subject,
+        actor::{Actor, SHORT, key, until},
+    },
 };
-use crate::{LockInfo, OwnerId, Release, Renewal};
 
-/// The parts of an answer that time does not change.
+/// The parts of a reply that time does not change.
 fn parts(info: &LockInfo) -> (Option<(OwnerId, u64, u32)>, Vec<OwnerId>) {
     let holder = info
         .holder

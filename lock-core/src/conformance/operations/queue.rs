@@ -15,11 +15,13 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::{task::JoinSet, time::timeout};
 
-use crate::conformance::{
-    PATIENCE, Subject,
-    actor::{Actor, SHORT, assert_not_early, key, poll_times, until},
+use crate::{
+    Attempt, DistributedLock, Fairness, LockKey, Release,
+    conformance::{
+        PATIENCE, Subject,
+        actor::{Actor, SHORT, assert_not_early, key, poll_times, until},
+    },
 };
-use crate::{Attempt, DistributedLock, Fairness, LockKey, Release};
 
 fn is_fifo(actor: &Actor) -> bool {
     actor.capabilities().fairness == Fairness::Fifo
@@ -114,7 +116,7 @@ pub async fn nobody_overtakes_a_waiter(subject: &dyn Subject) {
                     let mut pusher = Actor::on(&handle, &key, "pusher");
                     pusher.claim.queue = queue;
                     let attempt = pusher.tries().await;
-                    // Checked after the answer: it counts only if some are still waiting now.
+                    // Checked after the reply: it counts only if some are still waiting now.
                     if matches!(attempt, Attempt::Granted(_)) && !served.load(Ordering::SeqCst) {
                         overtook += 1;
                     }
@@ -304,7 +306,7 @@ pub async fn a_dead_waiter_does_not_block_the_queue(subject: &dyn Subject) {
     assert_eq!(alive.leaves().await, 0);
 }
 
-/// When a holder is gone, the first waiter gets the lock after its ttl, and not before. Clauses 5
+/// When a holder is gone, the first waiter gets the lock after its TTL, and not before. Clauses 5
 /// and 8.
 pub async fn a_waiter_gets_a_lock_whose_lease_ends(subject: &dyn Subject) {
     let key = key("left-behind");
@@ -319,7 +321,7 @@ pub async fn a_waiter_gets_a_lock_whose_lease_ends(subject: &dyn Subject) {
     assert!(next.token > grant.token);
 }
 
-/// A waiter with a short ttl keeps its position for many ttls, and its lease starts with its grant.
+/// A waiter with a short TTL keeps its position for many TTLs, and its lease starts with its grant.
 /// Clauses 5 and 8.
 pub async fn a_waiter_may_wait_longer_than_its_ttl(subject: &dyn Subject) {
     let key = key("patient");
@@ -411,7 +413,7 @@ pub async fn many_locks_and_waiters_share_one_handle(subject: &dyn Subject) {
     assert_eq!(left, [0; LOCKS]);
 }
 
-/// Used by the behaviours about cancelling: a waiter stops listening after `polls` polls.
+/// Used by the behaviors about canceling: a waiter stops listening after `polls` polls.
 pub(in crate::conformance) async fn stops_listening(waiter: &Actor, polls: usize) {
     let busy = waiter.is_refused().await;
     poll_times(waiter.store.wait(&waiter.claim, &busy), polls).await;

@@ -11,14 +11,16 @@ use std::{
 use futures_util::future::join_all;
 use tokio::{task::JoinSet, time::timeout};
 
-use crate::conformance::{
-    PATIENCE, Subject,
-    actor::{Actor, LONG, SHORT, Stalls, WATCHED, assert_not_early, client, key, until},
-    spy::Spy,
+use crate::{
+    Error, Handoff, LockClient, LockKey, Mode, OwnerId, Renewal, Sharing, StoreErrorKind,
+    conformance::{
+        PATIENCE, Subject,
+        actor::{Actor, LONG, SHORT, Stalls, WATCHED, assert_not_early, client, key, until},
+        spy::Spy,
+    },
 };
-use crate::{Error, Handoff, LockClient, LockKey, Mode, OwnerId, Renewal, Sharing, StoreErrorKind};
 
-/// Whether the store has the mode that a behaviour needs.
+/// Whether the store has the mode that a behavior needs.
 pub(in crate::conformance) async fn can(subject: &dyn Subject, mode: Mode) -> bool {
     let store = subject.open().await;
     store.capabilities().sharing.allows(mode)

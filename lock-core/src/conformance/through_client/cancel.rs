@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::Attempt;
-use crate::conformance::{
-    PATIENCE, Subject,
-    actor::{Actor, LONG, client, key, poll_times, until},
-    queue::stops_listening,
+use crate::{
+    Attempt,
+    conformance::{
+        PATIENCE, Subject,
+        actor::{Actor, LONG, client, key, poll_times, until},
+        queue::stops_listening,
+    },
 };
 
 /// How soon a late grant is undone: within a second by the contract, later on a slow machine.
@@ -73,7 +75,7 @@ pub async fn a_dropped_wait_keeps_the_place(subject: &dyn Subject) {
     later.queues_at(1).await;
 }
 
-/// An acquire that is dropped at any poll point leaves nothing behind, though its ttl is long.
+/// An acquire that is dropped at any poll point leaves nothing behind, though its TTL is long.
 /// Clause 12. [`drop_acquires`] does it more often.
 pub async fn an_acquire_dropped_at_any_poll_leaves_nothing(subject: &dyn Subject) {
     drop_acquires(subject, 120).await;
@@ -133,7 +135,7 @@ pub async fn drop_acquires(subject: &dyn Subject, drops: usize) -> Duration {
     longest
 }
 
-/// A waiter that is cancelled just when it gets the lock passes it on. Clauses 8 and 12.
+/// A waiter that is canceled just when it gets the lock passes it on. Clauses 8 and 12.
 pub async fn a_cancelled_waiter_passes_the_lock_on(subject: &dyn Subject) {
     let clients = [client(subject).await, client(subject).await];
     let holders = subject.open().await;
@@ -171,8 +173,8 @@ pub async fn a_cancelled_waiter_passes_the_lock_on(subject: &dyn Subject) {
     .await;
 }
 
-/// A time-out around the whole of acquire, work and release leaves the lock free long before its
-/// ttl. Clause 12.
+/// A timeout around the whole of acquire, work and release leaves the lock free long before its
+/// TTL. Clause 12.
 pub async fn an_outer_time_out_leaves_nothing(subject: &dyn Subject) {
     let client = client(subject).await;
     let others = subject.open().await;

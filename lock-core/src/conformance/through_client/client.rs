@@ -58,13 +58,13 @@ pub async fn who_does_not_wait_is_told_who_holds_the_lock(subject: &dyn Subject)
     drop(rival.try_acquire(&key).await.expect("the lock is free"));
 }
 
-/// A wait is over at its limit, whatever the ttl is, and leaves nothing in the queue. Clauses 8 and 13.
+/// A wait is over at its limit, whatever the TTL is, and leaves nothing in the queue. Clauses 8 and 13.
 pub async fn a_wait_ends_at_its_limit(subject: &dyn Subject) {
     let key = key("limit");
     let holder = client(subject).await;
     let guard = holder.acquire(&key).await.expect("the lock");
     let waiter = client(subject).await;
-    // A ttl that is much longer than the wait, and one that is much shorter.
+    // A TTL that is much longer than the wait, and one that is much shorter.
     for (ttl, wait) in [(LONG, 300), (SHORT, 1500)] {
         let wait = Duration::from_millis(wait);
         let start = Instant::now();
@@ -97,7 +97,7 @@ pub async fn a_wait_ends_at_its_limit(subject: &dyn Subject) {
     }
 }
 
-/// A wait without limit lasts as long as the holder, for longer than a ttl of either. Clause 8.
+/// A wait without limit lasts as long as the holder, for longer than a TTL of either. Clause 8.
 pub async fn a_wait_without_limit_outlasts_every_ttl(subject: &dyn Subject) {
     let key = key("forever");
     let viewer = Actor::open(subject, &key, "viewer").await;
@@ -310,7 +310,7 @@ async fn count_up(
     done.await.expect("the lock is held to the end");
 }
 
-/// Tasks that take two locks in opposite orders end in time-outs, not in a deadlock. Clause 13.
+/// Tasks that take two locks in opposite orders end in timeouts, not in a deadlock. Clause 13.
 pub async fn opposite_orders_end_in_a_time_out(subject: &dyn Subject) {
     let keys = [key("left"), key("right")];
     let clients = [client(subject).await, client(subject).await];
@@ -398,7 +398,7 @@ pub async fn a_shutdown_releases_everything(subject: &dyn Subject) {
     }
 }
 
-/// While a client drains, what it holds stays held, for longer than a ttl. Clause 12.
+/// While a client drains, what it holds stays held, for longer than a TTL. Clause 12.
 pub async fn a_drain_lets_work_end_under_its_lock(subject: &dyn Subject) {
     let key = key("drain");
     let client = client(subject).await;

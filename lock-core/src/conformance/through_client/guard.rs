@@ -9,12 +9,14 @@ use std::{
 use futures_util::future::join_all;
 use tokio::{task::JoinSet, time::timeout};
 
-use crate::conformance::{
-    PATIENCE, Subject,
-    actor::{Actor, LONG, SHORT, Stalls, WATCHED, client, key, poll_times, until},
-    spy::Spy,
+use crate::{
+    Attempt, Error, FencingToken, Handoff, LockClient, LostReason, Outcome, RunError,
+    conformance::{
+        PATIENCE, Subject,
+        actor::{Actor, LONG, SHORT, Stalls, WATCHED, client, key, poll_times, until},
+        spy::Spy,
+    },
 };
-use crate::{Attempt, Error, FencingToken, Handoff, LockClient, LostReason, Outcome, RunError};
 
 /// The watchdog renews a lock for several TTLs after its client is dropped; no other owner acquires it, and the
 /// release succeeds. Clauses 5 and 6.
@@ -47,7 +49,7 @@ pub async fn renewals_keep_a_lock_for_many_ttls(subject: &dyn Subject) {
     rival.enters().await;
 }
 
-/// The machine stood still for half a ttl: the guard may be lost, but then it knows that.
+/// The machine stood still for half a TTL: the guard may be lost, but then it knows that.
 async fn renewals_stalled(guard: crate::LockGuard) {
     let held = guard.is_held();
     assert_eq!(guard.release().await.is_ok(), held);
@@ -119,7 +121,7 @@ pub async fn a_lock_that_was_waited_for_has_its_full_lease(subject: &dyn Subject
 }
 
 /// The local deadline counts from before the request, of an acquire and of a renewal, however late
-/// the answer comes. Clause 6.
+/// the reply comes. Clause 6.
 pub async fn the_deadline_counts_from_before_the_request(subject: &dyn Subject) {
     let spy = Spy::on(subject.open().await);
     let client = LockClient::new(spy.store());
@@ -319,7 +321,7 @@ pub async fn work_stops_when_its_lock_is_lost(subject: &dyn Subject) {
 }
 
 /// A guard may be dropped by a panic, an aborted task, another thread or just so: the lock is released
-/// long before its ttl. Clause 12.
+/// long before its TTL. Clause 12.
 pub async fn a_dropped_guard_is_released(subject: &dyn Subject) {
     let client = client(subject).await;
     let viewers = subject.open().await;

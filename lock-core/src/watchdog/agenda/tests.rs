@@ -1,4 +1,4 @@
-//! The agenda without a watchdog: a test tells it the time and the answers.
+//! The agenda without a watchdog: a test tells it the time and the replies.
 
 use std::pin::pin;
 
@@ -117,7 +117,7 @@ fn a_renewal_is_due_at_a_third_of_the_ttl_and_sent_once() {
     assert_eq!(renewed(&mut agenda, sent + 11 * SECOND), [1]);
 }
 
-/// A renewal may join a batch a thirtieth of its ttl early, and 250 ms at most.
+/// A renewal may join a batch a thirtieth of its TTL early, and 250 ms at most.
 #[test]
 fn renewals_that_are_nearly_due_join_a_batch() {
     for (length, early) in [(6 * SECOND, 200 * MS), (9 * SECOND, 250 * MS)] {
@@ -137,10 +137,10 @@ fn renewals_that_are_nearly_due_join_a_batch() {
 
 #[test]
 fn a_renewal_that_failed_is_repeated_inside_what_is_left() {
-    for (failures, most) in [(1, 2), (2, 4), (3, 8), (4, 8), (40, 8)] {
+    for (failures, max) in [(1, 2), (2, 4), (3, 8), (4, 8), (40, 8)] {
         let delay = retry_delay(32 * SECOND, failures);
-        assert!(delay >= most * SECOND / 2, "{failures}: {delay:?}");
-        assert!(delay < most * SECOND, "{failures}: {delay:?}");
+        assert!(delay >= max * SECOND / 2, "{failures}: {delay:?}");
+        assert!(delay < max * SECOND, "{failures}: {delay:?}");
     }
     let mut agenda = Agenda::default();
     let (held, _) = watch(&mut agenda, 1, NOW, 30 * SECOND);
@@ -150,13 +150,13 @@ fn a_renewal_that_failed_is_repeated_inside_what_is_left() {
     let soonest = held.lease.valid_for(now) / 32;
     assert_eq!(renewed(&mut agenda, now + soonest - MS), []);
     assert_eq!(renewed(&mut agenda, now + 2 * soonest), [1]);
-    // Without an answer the lock is lost at its deadline, and nothing is left to do.
+    // Without a reply the lock is lost at its deadline, and nothing is left to do.
     assert_eq!(renewed(&mut agenda, NOW + 30 * SECOND), []);
     assert_eq!(held.lease.state(), Err(LostReason::Unreachable));
     assert_eq!(agenda.watched(), 0);
 }
 
-/// The warning comes a third of the ttl before the end, again after each renewal by hand.
+/// The warning comes a third of the TTL before the end, again after each renewal by hand.
 #[test]
 fn a_holder_is_warned_once_for_each_lease() {
     let mut agenda = Agenda::default();
@@ -230,7 +230,7 @@ fn a_withdrawal_is_over_when_it_is_certain_or_too_late() {
     // After 0, 50, 250 and 700 ms; the next would be after a second and a half.
     let failed = |_| Err(refused());
     assert_eq!(tries(certain(), failed), (4, NOW + 700 * MS));
-    // An attempt in flight may be granted until the time-out and a whole ttl are over.
+    // An attempt in flight may be granted until the timeout and a whole TTL are over.
     let (often, last) = tries(uncertain(), released);
     assert_eq!((often, last), (13, NOW + 32_500 * MS));
     assert_eq!(

@@ -1,7 +1,7 @@
 -- One attempt to take a lock, or to wait for it.
 --
 -- KEYS  1 claim  2 queue  3 waiters  4 token
--- ARGV  1 "-OWNER\nHOLD\n"  2 ttl, ms  3 asker
+-- ARGV  1 "-OWNER\nHOLD\n"  2 TTL, ms  3 asker
 --       4 the channel of a claim that queues, or "-" if it has none; missing if it does not queue
 --       5 when the waiter joined the queue, in µs since 1970, so that it gets its position back if the
 --         server has skipped or forgotten it; missing for a new claim

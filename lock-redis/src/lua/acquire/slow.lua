@@ -104,7 +104,7 @@ local function enqueue(rank)
 		end
 	end
 	-- Redis keeps what a script wrote before an error. So after an error this writes nothing else and removes
-	-- the hold from the queue, so that no key stays for ever.
+	-- the hold from the queue, so that no key stays forever.
 	local refusal
 	local function write(...)
 		local answer = not refusal and redis.pcall(...)

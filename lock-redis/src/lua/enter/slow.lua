@@ -1,7 +1,7 @@
 -- One attempt to hold a lock together with others, or a renewal of that. Follows enter/fast.lua and lib/group.lua.
 --
 -- KEYS  as lib/group.lua
--- ARGV  1 owner  2 hold  3 ttl, ms  4 asker  5 permits  6 their limit
+-- ARGV  1 owner  2 hold  3 TTL, ms  4 asker  5 permits  6 their limit
 --       7 "renew" when the hold has to be there, "queue" when the claim is going to wait
 --       8 the token with which other servers have granted the lock, if they have
 --

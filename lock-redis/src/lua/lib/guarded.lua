@@ -1,5 +1,5 @@
 -- Calls `run`, which is a script about shared locks. Redis keeps what a script wrote before an error. Where the user
--- lacks the right to a command, a key that the script has just made could so stay for ever.
+-- lacks the right to a command, a key that the script has just made could so stay forever.
 local done, answer = pcall(run)
 if done then
 	return answer

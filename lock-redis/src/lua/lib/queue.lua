@@ -1,4 +1,4 @@
--- Functions for all scripts: the claim, the token, the queue and the hand-over.
+-- Functions for all scripts: the claim, the token, the queue and the handover.
 local CLAIM, QUEUE, WAITERS, TOKEN = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 
 local FOREIGN = 'DISTLOCK the key holds a value that is not a lock'
