@@ -32,7 +32,7 @@ fn a_runtime_that_ends_leaves_nothing_for_long() {
     });
 }
 
-/// A runtime that ends while many requests gather on it keeps no other owner waiting.
+/// A runtime that ends while many requests gather on it keeps no other caller waiting.
 #[test]
 fn requests_of_another_runtime_go_on() {
     let server = RedisServer::start();
