@@ -24,8 +24,8 @@ const STORE: Layers = &[
     "builder settings error record url statements disk",
     "connection schema",
     "handle node ops wait lease claims health sweeper",
-    "topology plain",
-    "store config fence transaction",
+    "topology",
+    "store config fence transaction plain",
 ];
 
 const COMMAND_LINE: Layers = &[

@@ -70,7 +70,7 @@ impl PostgresLock {
     /// Any number of processes can call this concurrently, even while locks are held. This store
     /// uses new functions from its next connection on.
     ///
-    /// [`connect`](Self::connect) already does this, except with [`SchemaMode::Check`]. The same
+    /// [`connect`](Self::connect) already does this, except with [`SchemaMode::Check`](crate::SchemaMode::Check). The same
     /// statements are in `sql/schema.sql`.
     ///
     /// # Errors

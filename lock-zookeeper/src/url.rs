@@ -1,6 +1,8 @@
 //! Parses `zk://[user:password@]host[:port],…[/path][?auth=sasl]`.
 
 use lock_core::backend::url::{Parts, decode};
+#[cfg(feature = "tls")]
+use rustls::pki_types::ServerName;
 use url::Url;
 
 use crate::settings::is_name;
@@ -87,10 +89,17 @@ fn member(host: &str, uses_tls: bool) -> Result<String, String> {
     let name = url.host_str().filter(|name| !name.is_empty());
     let name = name.ok_or("it names a member without a host")?;
     #[cfg(feature = "tls")]
-    if uses_tls && crate::connection::tls::server_name(name).is_none() {
+    if uses_tls && server_name(name).is_none() {
         return Err("it names a member that no certificate can be for".to_owned());
     }
     Ok(format!("{name}:{}", url.port().unwrap_or(DEFAULT_PORT)))
+}
+
+/// The name that a certificate must have; `None` if no certificate can have it.
+#[cfg(feature = "tls")]
+pub(crate) fn server_name(host: &str) -> Option<ServerName<'static>> {
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    ServerName::try_from(host.to_owned()).ok()
 }
 
 #[cfg(test)]

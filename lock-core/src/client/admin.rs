@@ -136,7 +136,7 @@ impl LockClient {
     /// must be 1 to 255 bytes without control characters. If a release has already been requested,
     /// the first reason is kept.
     ///
-    /// See [`LockGuard::release_request`] for an example.
+    /// See [`LockGuard::release_request`](crate::LockGuard::release_request) for an example.
     ///
     /// # Errors
     ///

@@ -8,7 +8,7 @@ use rustls::{
     AlertDescription::{BadCertificate, CertificateRequired, CertificateUnknown, UnknownCA},
     ClientConfig, RootCertStore,
     crypto::{CryptoProvider, ring},
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -16,6 +16,8 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 use zookeeper_client::TlsOptions;
+
+use crate::url::server_name;
 
 /// The certificates for a `zks://` URL, in PEM format.
 #[derive(Clone, Default)]
@@ -125,10 +127,4 @@ impl Tls {
             )),
         })
     }
-}
-
-/// The name that a certificate must have; `None` if no certificate can have it.
-pub(crate) fn server_name(host: &str) -> Option<ServerName<'static>> {
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    ServerName::try_from(host.to_owned()).ok()
 }

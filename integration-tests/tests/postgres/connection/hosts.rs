@@ -9,6 +9,7 @@ use lock_core::{DistributedLock, LockClient, LostReason, Renewal, Severity};
 use lock_postgres::{PostgresLock, PostgresLockBuilder};
 
 use crate::support::{Place, claim, granted, secs, until};
+use integration_tests::claims::connected;
 
 fn builder_for(pair: &PostgresPair, role: &str) -> PostgresLockBuilder {
     let url = format!(
@@ -21,7 +22,7 @@ fn builder_for(pair: &PostgresPair, role: &str) -> PostgresLockBuilder {
 }
 
 async fn store_of(pair: &PostgresPair) -> Arc<PostgresLock> {
-    Arc::new(builder_for(pair, "postgres").connect().await.unwrap())
+    Arc::new(connected(async || builder_for(pair, "postgres").connect().await).await)
 }
 
 /// What `examine` says about a subject.

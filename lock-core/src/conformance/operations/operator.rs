@@ -1,6 +1,9 @@
 //! What an operator sees and does: inspect, list, forced release, more handles, close.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::join_all;
 
@@ -169,9 +172,16 @@ pub async fn a_forced_release_with_a_token_acts_on_that_grant_only(subject: &dyn
         operator.is_refused().await;
     }
     holder.renews().await;
-    // Of several at the same time one ends it.
+    // Of several concurrent calls, one ends it. A store may resend a slow request, and then cannot tell whether
+    // its first copy was that one.
+    let sent = Instant::now();
     let forced = join_all((0..8).map(|_| operator.force(Some(token)))).await;
-    assert_eq!(forced.iter().filter(|ended| **ended).count(), 1);
+    let was_slow = sent.elapsed() >= Duration::from_millis(300);
+    let ended = forced.iter().filter(|ended| **ended).count();
+    assert!(
+        ended == 1 || ended > 1 && was_slow,
+        "{ended} calls ended it"
+    );
     assert!(!operator.force(Some(token)).await);
     assert!(operator.enters().await.token > token);
 }
