@@ -115,11 +115,17 @@ impl Actor {
         self.store.capabilities()
     }
 
+    /// One attempt. A store may answer contention with a transient error, so the request is then repeated, as
+    /// the client does.
     pub(super) async fn tries(&self) -> Attempt {
-        let attempt = dispatch::acquire(&*self.store, &self.claim, self.mode).await;
-        attempt
-            .unwrap_or_else(|error| panic!("{}: the attempt failed: {error}", self.name))
-            .into()
+        let mut repeats = 0;
+        loop {
+            match dispatch::acquire(&*self.store, &self.claim, self.mode).await {
+                Ok(attempt) => return attempt.into(),
+                Err(error) if error.is_transient() && repeats < 5 => repeats += 1,
+                Err(error) => panic!("{}: the attempt failed: {error}", self.name),
+            }
+        }
     }
 
     /// One attempt, which must be granted.
