@@ -88,7 +88,16 @@ async fn distlock_and_another_program_exclude_each_other() {
         locks.try_acquire(key).await,
         Err(Error::Busy { .. })
     ));
-    let listed = locks.list("stock", Page::default()).await.unwrap().locks;
+    // On a server with many other keys, a page can be empty.
+    let (mut listed, mut page) = (Vec::new(), Page::default());
+    loop {
+        let found = locks.list("stock", page.clone()).await.unwrap();
+        listed.extend(found.locks);
+        page.cursor = found.next;
+        if page.cursor.is_none() {
+            break;
+        }
+    }
     let holder = listed[0].holder.as_ref().unwrap();
     assert_eq!(
         (listed[0].key.as_str(), holder.asker.label()),
