@@ -49,6 +49,16 @@ impl Network {
         self.proxies[0].faults()
     }
 
+    /// Runs `operation`, and returns its result with the number of sequential round trips that it took.
+    ///
+    /// Delay replies first, or concurrent requests may be counted separately; see [`Turns`](crate::faults::turns::Turns).
+    pub async fn round_trips<T>(&self, operation: impl IntoFuture<Output = T>) -> (T, u64) {
+        let turns = self.faults().turns();
+        let before = turns.completed();
+        let result = operation.await;
+        (result, turns.completed() - before)
+    }
+
     /// As [`Proxy::reset_all`].
     pub fn reset_all(&self) {
         self.proxies.iter().for_each(Proxy::reset_all);

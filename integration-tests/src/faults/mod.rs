@@ -6,3 +6,4 @@ pub mod outages;
 pub(crate) mod preload;
 pub mod proxy;
 pub mod sabotage;
+pub mod turns;

@@ -43,6 +43,8 @@ use tokio::{
     time::Instant,
 };
 
+use super::turns::Turns;
+
 /// A proxy in front of one server. It ends, with its connections, when it is dropped.
 #[derive(Debug)]
 pub struct Proxy {
@@ -113,6 +115,7 @@ pub struct Faults {
     cuts: AtomicU64,
     replace: Mutex<Option<Replacement>>,
     replaced: AtomicU64,
+    turns: Turns,
 }
 
 #[derive(Clone, Debug)]
@@ -353,6 +356,11 @@ impl Faults {
         self.cuts.load(Ordering::SeqCst)
     }
 
+    /// The request/reply turns on all connections.
+    pub fn turns(&self) -> &Turns {
+        &self.turns
+    }
+
     /// Ends all faults; the counts stay.
     pub fn heal(&self) {
         self.delay_requests(Duration::ZERO);
@@ -421,7 +429,7 @@ enum Way {
 /// Carries one direction until it ends; reading goes on while earlier pieces are delayed.
 async fn carry(mut from: OwnedReadHalf, to: &OwnedWriteHalf, way: Way, shared: &Shared) -> Ending {
     let faults = &shared.faults;
-    let (pieces, mut due) = mpsc::channel::<(Instant, Vec<u8>)>(1024);
+    let (pieces, mut due) = mpsc::channel::<(Instant, u64, Vec<u8>)>(1024);
     // It owns the sender, so that its end is the end of `due`.
     let read = async move {
         let mut buffer = vec![0; 64 * 1024];
@@ -445,7 +453,11 @@ async fn carry(mut from: OwnedReadHalf, to: &OwnedWriteHalf, way: Way, shared: &
                     if way == Way::Reply && !faults.pass_reply(&mut piece) {
                         continue;
                     }
-                    if pieces.send((at, piece)).await.is_err() {
+                    if way == Way::Request {
+                        faults.turns.request();
+                    }
+                    let turn = faults.turns.current();
+                    if pieces.send((at, turn, piece)).await.is_err() {
                         return Ending::Close;
                     }
                 }
@@ -453,7 +465,7 @@ async fn carry(mut from: OwnedReadHalf, to: &OwnedWriteHalf, way: Way, shared: &
         }
     };
     let write = async {
-        while let Some((at, piece)) = due.recv().await {
+        while let Some((at, turn, piece)) = due.recv().await {
             let hold = match way {
                 Way::Request => &faults.hold_requests,
                 Way::Reply => &faults.hold_replies,
@@ -466,6 +478,9 @@ async fn carry(mut from: OwnedReadHalf, to: &OwnedWriteHalf, way: Way, shared: &
             }
             while hold.load(Ordering::SeqCst) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            if way == Way::Reply {
+                faults.turns.deliver(turn);
             }
             let (length, cut) = faults.spend(way, piece.len());
             if write_all(to, &piece[..length]).await.is_err() || cut {
