@@ -2,7 +2,7 @@ CARGO ?= cargo
 
 DEPLOYMENTS = redis sentinel cluster redlock postgres pair etcd etcd3 zookeeper sqlite
 
-.PHONY: help demo test versions proofs released load campaign maintenance endurance mutants lint features doc bench wear
+.PHONY: help demo test versions proofs released load campaign maintenance endurance mutants lint features doc bench peers wear
 
 help: ## what there is to make
 	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 13
@@ -69,12 +69,18 @@ doc: ## the documentation of the crates, in target/doc
 	# With an example, dependencies have the features that they have for the lints.
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --lib --example inject --all-features --no-deps
 
-bench: ## stores and other libraries side by side, in half an hour: target/bench/report.html
+PEERS = --release --manifest-path integration-tests/peers/Cargo.toml
+BENCH ?= --seconds 1 --svg target/bench/rush.svg
+
+bench: ## stores and other libraries side by side: target/bench/report.html; BENCH='--kind redis --only pairs' selects
 	.ci/packages peers
 	mkdir -p target/bench
-	$(CARGO) test --release --manifest-path integration-tests/peers/Cargo.toml
-	$(CARGO) run --release --manifest-path integration-tests/peers/Cargo.toml -- --seconds 1 --json target/bench/report.json \
-		--html target/bench/report.html --markdown target/bench/report.md --svg target/bench/rush.svg
+	$(CARGO) run $(PEERS) -- $(BENCH) --json target/bench/report.json \
+		--html target/bench/report.html --markdown target/bench/report.md
 
-wear: ## what very many cycles leave behind in Postgres and etcd, what it costs to count, and locks on several servers
+peers: ## the tests that need other lock libraries: the benchmark's smoke test, and locks shared with rslock
+	.ci/packages peers
+	$(CARGO) test $(PEERS)
+
+wear: ## what very many cycles leave behind in Postgres and etcd, and what it costs to count
 	$(CARGO) bench -p integration-tests --bench '*'

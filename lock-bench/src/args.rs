@@ -23,6 +23,10 @@ pub struct Args {
     )]
     pub store: Vec<String>,
 
+    /// Measure only the stores of this kind; can be repeated
+    #[arg(long, value_name = "KIND")]
+    pub kind: Vec<Kind>,
+
     /// Seconds to measure each figure, summed over all rounds
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = value_parser!(u64).range(1..=3600))]
     pub seconds: u64,
@@ -53,6 +57,11 @@ pub struct Args {
 }
 
 impl Args {
+    /// Whether stores of this kind are to be measured.
+    pub fn selects(&self, kind: Kind) -> bool {
+        self.kind.is_empty() || self.kind.contains(&kind)
+    }
+
     /// The given stores with their kinds.
     ///
     /// # Errors

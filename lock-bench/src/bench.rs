@@ -25,8 +25,8 @@ use crate::{
 #[derive(Debug)]
 pub struct Bench {
     stores: Vec<(Kind, String)>,
-    /// Whether the caller named the stores.
-    has_named_stores: bool,
+    /// Whether the caller named the stores or the scenarios.
+    is_selected: bool,
     plan: Plan,
     outputs: Outputs,
     roster: Roster,
@@ -80,9 +80,15 @@ impl Bench {
                 stores.push((Kind::of(&url)?, url));
             }
         }
+        stores.retain(|(kind, _)| args.selects(*kind));
+        if stores.is_empty() {
+            return Err(Error::Usage(
+                "no store is of a kind that --kind names".to_owned(),
+            ));
+        }
         Ok(Self {
             stores,
-            has_named_stores,
+            is_selected: has_named_stores || !args.only.is_empty(),
             plan,
             outputs,
             roster,
@@ -112,13 +118,16 @@ impl Bench {
     /// Whether a scenario runs on a store.
     fn includes(&self, kind: Kind, scenario: Scenario) -> bool {
         match scenario {
-            _ if kind.has_baseline() => true,
-            Scenario::Rush => true,
+            _ if !matches!(kind, Kind::Redlock | Kind::ZooKeeper | Kind::Other) => true,
+            Scenario::Semaphore => kind != Kind::Redlock,
             // ZooKeeper allows 60 connections from one address by default, and Redlock multiplies
             // connections and renewals by the number of its servers.
             Scenario::Clients | Scenario::Growth => false,
-            // There is nothing to compare these with, so they only run on request.
-            _ => self.has_named_stores,
+            // These take long or do not depend on the store, so they only run on request.
+            Scenario::Reentry | Scenario::Held | Scenario::Waiting | Scenario::WaitingApart => {
+                self.is_selected
+            }
+            _ => true,
         }
     }
 

@@ -3,9 +3,12 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use clap::ValueEnum;
+use distlock::backend::url::Parts;
+use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Result};
+use crate::{Error, Result, Scenario};
 
 /// A library, or the baseline, that provides locks.
 #[async_trait]
@@ -26,6 +29,11 @@ pub trait Contender: Send + Sync {
         &[]
     }
 
+    /// Whether it is measured in a scenario, on this store.
+    fn takes_part(&self, _scenario: Scenario, _target: &Target) -> bool {
+        true
+    }
+
     /// Opens it with its own connections.
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>>;
 }
@@ -42,6 +50,17 @@ pub trait Locks: Send + Sync {
     async fn acquire_within(&self, key: &str, wait: Duration) -> Result<Option<Box<dyn Held>>> {
         let acquired = tokio::time::timeout(wait, self.acquire(key)).await;
         acquired.ok().transpose()
+    }
+
+    /// Acquires the lock of `key` as a reader, or one of `permits` if there is a limit.
+    async fn acquire_shared(&self, _key: &str, _permits: Option<u32>) -> Result<Box<dyn Held>> {
+        Err(Error::failed("the contender", "it has no shared locks"))
+    }
+
+    /// Acquires the locks of all `keys`, which are free. By default it requests them concurrently.
+    async fn acquire_all(&self, keys: &[String]) -> Result<Box<dyn Held>> {
+        let held = try_join_all(keys.iter().map(|key| self.acquire(key)));
+        Ok(Box::new(held.await?))
     }
 
     /// Acquires the lock of `key` reentrantly; `None` without reentrancy.
@@ -70,9 +89,24 @@ pub trait Held: Send {
     }
 }
 
+#[async_trait]
+impl Held for Vec<Box<dyn Held>> {
+    async fn release(self: Box<Self>) -> Result<()> {
+        let released = self.into_iter().map(Held::release);
+        try_join_all(released).await.map(drop)
+    }
+
+    fn is_held(&self) -> bool {
+        self.iter().all(|held| held.is_held())
+    }
+}
+
 /// A kind of store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ValueEnum,
+)]
 #[serde(rename_all = "lowercase")]
+#[value(rename_all = "lower")]
 pub enum Kind {
     /// The memory of one process.
     Memory,
@@ -127,11 +161,6 @@ impl Kind {
         !matches!(self, Self::Memory | Self::Sqlite)
     }
 
-    /// Whether the benchmark has a baseline for it.
-    pub(crate) fn has_baseline(self) -> bool {
-        !matches!(self, Self::Redlock | Self::ZooKeeper | Self::Other)
-    }
-
     /// Whether it answers without waiting for a disk.
     pub(crate) fn is_in_memory(self) -> bool {
         matches!(self, Self::Memory | Self::Redis)
@@ -166,6 +195,29 @@ pub struct Target {
     pub prefix: String,
     /// How many locks and waiters there will be at once.
     pub size: usize,
+}
+
+impl Target {
+    /// The URL of each Redis server. There are none for a Redlock with TLS or with a login for each server.
+    pub fn redis_urls(&self) -> Vec<String> {
+        if self.kind == Kind::Redis {
+            return vec![self.url.clone()];
+        }
+        let is_plain = |parts: &Parts<'_>| {
+            parts.scheme.eq_ignore_ascii_case("redlock")
+                && parts.hosts().count() > 1
+                && !parts.login().is_some_and(|login| login.contains('@'))
+        };
+        let Some(parts) = Parts::split(&self.url).filter(is_plain) else {
+            return Vec::new();
+        };
+        let server = Parts {
+            scheme: "redis",
+            query: None,
+            ..parts
+        };
+        parts.hosts().map(|host| server.with_host(host)).collect()
+    }
 }
 
 /// Without the URL, which may contain a password.

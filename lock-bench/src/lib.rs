@@ -12,6 +12,7 @@
 //! | `contender`, `ours`, `floor` | what is measured: other libraries, distlock, the baseline |
 //! | `probe` | asks a store for its version and the number of its requests |
 //! | `scenario` | what the benchmark does with the locks |
+//! | `relay` | adds a delay to each round trip |
 //! | `awake` | keeps idle processors awake |
 //! | `clock`, `statistics` | times, medians and percentiles |
 //! | `worker`, `serve` | run a contender in another process: the caller's side, and the process |
@@ -28,6 +29,7 @@ mod ours;
 mod plan;
 mod probe;
 mod record;
+mod relay;
 mod report;
 mod scenario;
 mod serve;

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use distlock::{Acquire, LockClient, LockGuard, Owner, Wait};
+use distlock::{Acquire, DistributedLock, GuardSet, LockClient, LockGuard, Owner, Wait};
 use parking_lot::Mutex;
 
 use crate::{Contender, Features, Held, Kind, Locks, Result, Target, floor};
@@ -13,6 +13,10 @@ pub fn ours(kind: Kind) -> Vec<Box<dyn Contender>> {
     let mut all: Vec<Box<dyn Contender>> = Vec::new();
     all.extend(floor::of(kind));
     all.push(Box::new(Distlock(kind)));
+    #[cfg(feature = "postgres")]
+    if kind == Kind::Postgres {
+        all.push(Box::new(AsyncCommit));
+    }
     all
 }
 
@@ -52,17 +56,47 @@ impl Contender for Distlock {
     }
 
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
-        let store = distlock::open(&target.url).await?;
-        let client = LockClient::builder(store)
-            .ttl(target.ttl)
-            .wait(Wait::Forever)
-            .build()?;
-        Ok(Arc::new(Open {
-            owner: client.owner(),
-            client: Mutex::new(Some(client)),
-            prefix: target.prefix.clone(),
-        }))
+        open(distlock::open(&target.url).await?, target)
     }
+}
+
+/// distlock with `postgres.synchronous_commit = off`. Like an advisory lock, it does not wait for the disk.
+#[cfg(feature = "postgres")]
+struct AsyncCommit;
+
+#[cfg(feature = "postgres")]
+#[async_trait]
+impl Contender for AsyncCommit {
+    fn name(&self) -> &'static str {
+        crate::record::ASYNC_COMMIT
+    }
+
+    fn features(&self) -> Features {
+        Distlock(Kind::Postgres).features()
+    }
+
+    fn takes_part(&self, scenario: crate::Scenario, _: &Target) -> bool {
+        scenario == crate::Scenario::Pairs
+    }
+
+    async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
+        use distlock::postgres::{PostgresLock, SynchronousCommit};
+        let builder = PostgresLock::builder(&target.url)?;
+        let builder = builder.synchronous_commit(SynchronousCommit::Off);
+        open(Arc::new(builder.connect().await?), target)
+    }
+}
+
+fn open(store: Arc<dyn DistributedLock>, target: &Target) -> Result<Arc<dyn Locks>> {
+    let client = LockClient::builder(store)
+        .ttl(target.ttl)
+        .wait(Wait::Forever)
+        .build()?;
+    Ok(Arc::new(Open {
+        owner: client.owner(),
+        client: Mutex::new(Some(client)),
+        prefix: target.prefix.clone(),
+    }))
 }
 
 struct Open {
@@ -73,9 +107,16 @@ struct Open {
 }
 
 impl Open {
+    fn client(&self) -> Result<LockClient> {
+        self.client.lock().clone().ok_or_else(closed)
+    }
+
+    fn name(&self, key: &str) -> String {
+        format!("{}/{key}", self.prefix)
+    }
+
     fn lock(&self, key: &str) -> Result<Acquire> {
-        let client = self.client.lock().clone().ok_or_else(closed)?;
-        Ok(client.lock(format!("{}/{key}", self.prefix)))
+        Ok(self.client()?.lock(self.name(key)))
     }
 }
 
@@ -93,8 +134,23 @@ impl Locks for Open {
         }
     }
 
+    async fn acquire_shared(&self, key: &str, permits: Option<u32>) -> Result<Box<dyn Held>> {
+        let lock = match permits {
+            Some(permits) => self.client()?.semaphore(self.name(key), permits),
+            None => self.client()?.read(self.name(key)),
+        };
+        Ok(Box::new(Guard(lock.acquire().await?)))
+    }
+
+    async fn acquire_all(&self, keys: &[String]) -> Result<Box<dyn Held>> {
+        let locks = self
+            .client()?
+            .lock_all(keys.iter().map(|key| self.name(key)));
+        Ok(Box::new(Guards(locks.acquire().await?)))
+    }
+
     async fn enter(&self, key: &str) -> Option<Result<Box<dyn Held>>> {
-        let lock = self.owner.lock(format!("{}/{key}", self.prefix));
+        let lock = self.owner.lock(self.name(key));
         let guard = lock.acquire().await;
         Some(match guard {
             Ok(guard) => Ok(Box::new(Guard(guard))),
@@ -120,6 +176,19 @@ struct Guard(LockGuard);
 
 #[async_trait]
 impl Held for Guard {
+    async fn release(self: Box<Self>) -> Result<()> {
+        Ok(self.0.release().await?)
+    }
+
+    fn is_held(&self) -> bool {
+        self.0.is_held()
+    }
+}
+
+struct Guards(GuardSet);
+
+#[async_trait]
+impl Held for Guards {
     async fn release(self: Box<Self>) -> Result<()> {
         Ok(self.0.release().await?)
     }

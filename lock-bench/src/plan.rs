@@ -32,11 +32,19 @@ pub enum Scenario {
     Growth,
     /// Overload: requests for one lock arrive at a fixed rate and time out after a second.
     Rush,
+    /// Acquire/release cycles of readers that share one key.
+    Readers,
+    /// Acquire/release cycles of tasks that compete for the eight permits of a semaphore.
+    Semaphore,
+    /// Acquiring and releasing 20 free locks at once.
+    LockAll,
+    /// Cycles and handovers with 1 ms added to each round trip.
+    Latency,
 }
 
 impl Scenario {
     /// All scenarios, in their order.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 15] = [
         Self::Pairs,
         Self::Reentry,
         Self::Handover,
@@ -48,6 +56,10 @@ impl Scenario {
         Self::Clients,
         Self::Growth,
         Self::Rush,
+        Self::Readers,
+        Self::Semaphore,
+        Self::LockAll,
+        Self::Latency,
     ];
 
     /// Its name in the records.
@@ -64,7 +76,16 @@ impl Scenario {
             Self::Clients => "clients",
             Self::Growth => "growth",
             Self::Rush => "rush",
+            Self::Readers => "readers",
+            Self::Semaphore => "semaphore",
+            Self::LockAll => "lock_all",
+            Self::Latency => "latency",
         }
+    }
+
+    /// Whether other libraries are measured too.
+    pub(crate) fn has_peers(self) -> bool {
+        !matches!(self, Self::Readers | Self::Semaphore | Self::LockAll)
     }
 
     /// Whether it takes so little CPU time that it can run on all stores at once.
@@ -89,6 +110,8 @@ pub struct Plan {
     pub tasks: Vec<usize>,
     /// The numbers of tasks that contend for one key.
     pub waiters: Vec<usize>,
+    /// The number of tasks that share one key.
+    pub sharers: usize,
     /// The number of tasks in four processes that contend for one key.
     pub in_processes: usize,
     /// How many holders are killed at once.
@@ -143,15 +166,16 @@ impl Plan {
             scenarios: Scenario::ALL.to_vec(),
             rounds,
             round: Duration::from_secs(seconds) / rounds as u32,
-            tasks: vec![1, 16, 64, 256],
-            waiters: vec![2, 16, 64],
+            tasks: vec![1, 16, 64],
+            waiters: vec![2, 16],
+            sharers: 64,
             in_processes: 16,
             deaths: 5,
             short: Duration::from_secs(2),
             at_rest: 1000,
             rest: Duration::from_secs(6),
             watch_rest: Duration::from_secs(6),
-            growth: vec![1_000, 10_000, 100_000],
+            growth: vec![1_000, 100_000],
             growing: Duration::from_secs(30),
             arrivals: vec![100, 1_000, 10_000],
             sale: Sale {
@@ -169,6 +193,7 @@ impl Plan {
             round: Duration::from_millis(60),
             tasks: vec![1, 4],
             waiters: vec![2],
+            sharers: 10,
             in_processes: 4,
             deaths: 1,
             at_rest: 20,

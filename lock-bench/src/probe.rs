@@ -27,6 +27,11 @@ impl Probe {
         Ok(match target.kind {
             #[cfg(feature = "redis")]
             Kind::Redis => Self::Redis(redis::Redis::open(url).await?),
+            // Every server gets the same requests, so the first one counts them.
+            #[cfg(feature = "redis")]
+            Kind::Redlock if let Some(first) = target.redis_urls().first() => {
+                Self::Redis(redis::Redis::open(first).await?)
+            }
             #[cfg(feature = "postgres")]
             Kind::Postgres => Self::Postgres(postgres::Postgres::open(url).await?),
             #[cfg(feature = "etcd")]

@@ -42,6 +42,8 @@ pub enum Metric {
     LongestWait,
     /// Buyers who got an error other than a timeout, in percent.
     FailedBuyers,
+    /// What the relay adds to a round trip, in µs.
+    AddedDelay,
 }
 
 impl Metric {
@@ -59,7 +61,7 @@ impl Metric {
             Self::FailedBuyers => "%",
             Self::ClientCpu => "ms/s",
             Self::ClientMemory => "KiB",
-            Self::CpuPerRenewal => "us",
+            Self::CpuPerRenewal | Self::AddedDelay => "us",
             Self::MemoryPerLock => "B",
         }
     }
@@ -84,6 +86,7 @@ impl Metric {
             Self::SalesPerSecond => "sales_per_second",
             Self::LongestWait => "longest_wait",
             Self::FailedBuyers => "failed_buyers",
+            Self::AddedDelay => "added_delay",
         }
     }
 }
@@ -144,6 +147,14 @@ pub(crate) fn compare(records: &mut [Record]) {
 /// The name of the baseline.
 pub(crate) const FLOOR: &str = "floor";
 
+/// The name of distlock on Postgres with `synchronous_commit = off`.
+pub(crate) const ASYNC_COMMIT: &str = "distlock-async-commit";
+
+/// Whether a contender is distlock, with any settings.
+pub(crate) fn is_ours(name: &str) -> bool {
+    name == "distlock" || name == ASYNC_COMMIT
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -189,6 +200,7 @@ mod tests {
             Metric::SalesPerSecond,
             Metric::LongestWait,
             Metric::FailedBuyers,
+            Metric::AddedDelay,
         ] {
             assert_eq!(serde_json::json!(metric), metric.name());
         }

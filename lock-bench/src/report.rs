@@ -1,6 +1,7 @@
 //! The report for humans and scripts.
 
 mod html;
+mod overview;
 mod plot;
 mod rush;
 mod summary;
@@ -107,10 +108,13 @@ impl Report {
         stores
     }
 
-    /// Where distlock is ahead of the best of the other libraries, and where behind, as Markdown; empty without
-    /// others.
+    /// Where distlock is ahead of the best of the other libraries, and where behind, and its ratios to all
+    /// contenders, as Markdown.
     pub fn summary(&self) -> String {
-        summary::others(self).map_or_else(String::new, |table| table.markdown())
+        let tables = summary::others(self)
+            .into_iter()
+            .chain(overview::ratios(self));
+        tables.map(|table| table.markdown()).collect()
     }
 
     /// The tables as Markdown.
@@ -223,6 +227,24 @@ mod tests {
         assert!(
             text.contains("| Postgres | advisory | Locks held, 1,000 locks | a connection each |")
         );
+    }
+
+    #[test]
+    fn ratios_divide_each_setting_of_distlock_by_each_other_contender() {
+        let mut report = report();
+        report
+            .records
+            .push(record("distlock-async-commit", 1, 75.0));
+        let text = report.summary();
+        for row in [
+            "| Redis | distlock | floor | 1.10 | – |",
+            r"| Redis | distlock | a<b>\|c | 0.733 | – |",
+            r"| Redis | distlock-async-commit | a<b>\|c | 0.500 | – |",
+            // It is not one of the other libraries.
+            r"| 110 | 150 | a<b>\|c |",
+        ] {
+            assert!(text.contains(row), "{text}");
+        }
     }
 
     #[test]

@@ -58,6 +58,9 @@ fn every_scenario_has_figures() {
         "waiting",
         "waiting_apart",
         "growth",
+        "readers",
+        "semaphore",
+        "lock_all",
     ] {
         assert!(has("memory", "distlock", scenario), "memory: {scenario}");
         assert!(has("sqlite", "distlock", scenario), "sqlite: {scenario}");
@@ -106,6 +109,7 @@ fn what_cannot_be_used_is_refused_first() {
             "must begin with",
         ),
         (&["--seconds", "0"], "0 is not in 1..=3600"),
+        (&["--kind", "zookeeper"], "no store is of a kind"),
         (&["--only", "sprint"], "sprint"),
         (&["--only", "pairs", "--svg", "r.svg"], "needs the scenario"),
         (&["--json", "no/such/folder/r.json"], "cannot write"),

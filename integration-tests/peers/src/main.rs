@@ -17,8 +17,8 @@ use servers::Servers;
 
 /// Measure every store side by side, with the bare store and other libraries.
 ///
-/// Without a store it starts its own servers, on loopback and in temporary directories: Redis, Postgres
-/// and etcd, and for the scenario `rush` also ZooKeeper and three servers for Redlock.
+/// Without a store it starts its own servers, on loopback and in temporary directories: Redis, Postgres,
+/// etcd, ZooKeeper, and three servers for Redlock. `--kind` selects among them.
 #[derive(Debug, Parser)]
 #[command(name = "peers", max_term_width = 100)]
 struct Options {
@@ -43,7 +43,7 @@ fn main() -> ExitCode {
 fn run(args: &Args) -> Result<(), Error> {
     let mut servers = None;
     let bench = Bench::new(args, peers::roster, || {
-        servers.insert(Servers::start()).urls()
+        servers.insert(Servers::start(args)).urls()
     })?;
     let outcome = bench.with_versions(versions::of_peers()).run()?;
     if outcome.is_written {

@@ -6,45 +6,57 @@ use integration_tests::servers::{
     redis::RedisServer,
     zookeeper::{NO_LIMITS, ZooKeeper},
 };
+use lock_bench::{Args, Kind};
 
 /// Set up as one would for locks: what is committed is on disk, in Postgres, etcd and Redlock.
 /// ZooKeeper syncs its log too, but to a file system in memory.
 pub(crate) struct Servers {
-    redis: RedisServer,
-    postgres: PostgresServer,
-    etcd: EtcdCluster,
-    redlock: [RedisServer; 3],
-    zookeeper: ZooKeeper,
+    redis: Option<RedisServer>,
+    postgres: Option<PostgresServer>,
+    etcd: Option<EtcdCluster>,
+    redlock: Option<[RedisServer; 3]>,
+    zookeeper: Option<ZooKeeper>,
 }
 
 impl Servers {
-    pub(crate) fn start() -> Self {
-        let postgres = PostgresServer::with(&[
-            "fsync=on",
-            "max_connections=2500",
-            "shared_preload_libraries=pg_stat_statements",
-            "pg_stat_statements.track=top",
-        ]);
-        count_statements(&postgres);
+    /// Starts those that `args` select.
+    pub(crate) fn start(args: &Args) -> Self {
+        let redlock = || [(); 3].map(|()| RedisServer::durable());
+        let zookeeper = || ZooKeeper::with(1, &[NO_LIMITS]);
         Self {
-            redis: RedisServer::start(),
-            postgres,
-            etcd: EtcdCluster::durable(1),
-            redlock: [(); 3].map(|()| RedisServer::durable()),
-            zookeeper: ZooKeeper::with(1, &[NO_LIMITS]),
+            redis: args.selects(Kind::Redis).then(RedisServer::start),
+            postgres: args.selects(Kind::Postgres).then(postgres),
+            etcd: args.selects(Kind::Etcd).then(|| EtcdCluster::durable(1)),
+            redlock: args.selects(Kind::Redlock).then(redlock),
+            zookeeper: args.selects(Kind::ZooKeeper).then(zookeeper),
         }
     }
 
     pub(crate) fn urls(&self) -> Vec<String> {
-        let redlock = self.redlock.each_ref().map(RedisServer::address);
-        vec![
-            self.redis.url(),
-            self.postgres.url(),
-            self.etcd.url(),
-            format!("redlock://{}", redlock.join(",")),
-            self.zookeeper.url(),
-        ]
+        let redlock = |servers: &[RedisServer; 3]| {
+            let addresses = servers.each_ref().map(RedisServer::address);
+            format!("redlock://{}", addresses.join(","))
+        };
+        let urls = [
+            self.redis.as_ref().map(RedisServer::url),
+            self.postgres.as_ref().map(PostgresServer::url),
+            self.etcd.as_ref().map(EtcdCluster::url),
+            self.redlock.as_ref().map(redlock),
+            self.zookeeper.as_ref().map(ZooKeeper::url),
+        ];
+        urls.into_iter().flatten().collect()
     }
+}
+
+fn postgres() -> PostgresServer {
+    let server = PostgresServer::with(&[
+        "fsync=on",
+        "max_connections=2500",
+        "shared_preload_libraries=pg_stat_statements",
+        "pg_stat_statements.track=top",
+    ]);
+    count_statements(&server);
+    server
 }
 
 fn count_statements(server: &PostgresServer) {

@@ -2,10 +2,11 @@
 
 const LOCK: &str = include_str!("../Cargo.lock");
 
-const PEERS: [&str; 9] = [
+const PEERS: [&str; 10] = [
     "redis",
     "sqlx",
     "etcd-client",
+    "zookeeper-client",
     "rslock",
     "rds_lock",
     "distributed-lock-redis",

@@ -10,9 +10,16 @@ const STORES: [(&str, &[&str]); 7] = [
     ("memory", &[]),
     ("sqlite", &[]),
     ("redis", &["rslock", "rds_lock", "distributed-lock-redis"]),
-    ("postgres", &["sqlx-advisory", "distributed-lock-postgres"]),
+    (
+        "postgres",
+        &[
+            "sqlx-advisory",
+            "distributed-lock-postgres",
+            "distlock-async-commit",
+        ],
+    ),
     ("etcd", &["etcd-lock-rpc", "tokio-etcd-lock"]),
-    ("redlock", &[]),
+    ("redlock", &["rslock"]),
     ("zookeeper", &[]),
 ];
 
@@ -78,39 +85,53 @@ const MAY_BE_NONE: [&str; 5] = [
 fn figures(store: &str, contender: &str) -> Vec<(&'static str, &'static str)> {
     let (is_ours, is_floor) = (contender == "distlock", contender == "floor");
     let is_shared = store != "memory";
-    let is_counted = !["memory", "sqlite"].contains(&store);
+    let has_server = !["memory", "sqlite"].contains(&store);
+    let is_counted = has_server && store != "zookeeper";
 
-    let mut figures = Vec::new();
+    let mut figures = vec![("pairs", "pair_latency"), ("pairs", "pairs_per_second")];
+    if contender == "distlock-async-commit" || (store, contender) == ("redlock", "rslock") {
+        return figures;
+    }
+    let mut contended = vec!["handover"];
+    let mut at_rest = Vec::new();
+    if is_shared {
+        contended.push("handover_processes");
+    }
     if is_shared && !is_floor {
         figures.extend(
             ["sales_per_second", "longest_wait", "failed_buyers"].map(|metric| ("rush", metric)),
         );
+        figures.push(("death", "death_to_grant"));
     }
-    if ["redlock", "zookeeper"].contains(&store) {
-        return figures;
-    }
-    figures.extend([("pairs", "pair_latency"), ("pairs", "pairs_per_second")]);
-    let mut contended = vec!["handover"];
-    let mut at_rest = vec!["held"];
-    if is_shared {
-        contended.push("handover_processes");
-    }
-    if !is_floor {
-        at_rest.push("waiting");
-    }
-    if is_ours {
-        figures.extend([
-            ("reentry", "reentry_latency"),
-            ("growth", "cpu_per_renewal"),
-            ("growth", "memory_per_lock"),
-        ]);
-        at_rest.push("waiting_apart");
-        if is_counted {
-            at_rest.push("clients");
+    if has_server {
+        figures.extend([("latency", "pair_latency"), ("latency", "pairs_per_second")]);
+        contended.push("latency");
+        if is_floor {
+            figures.push(("latency", "added_delay"));
         }
     }
-    if is_shared && !is_floor {
-        figures.push(("death", "death_to_grant"));
+    if is_ours || is_floor {
+        figures.extend([("readers", "pair_latency"), ("lock_all", "pair_latency")]);
+        if store != "redlock" {
+            figures.push(("semaphore", "pairs_per_second"));
+        }
+    }
+    if !["redlock", "zookeeper"].contains(&store) {
+        at_rest.push("held");
+        if !is_floor {
+            at_rest.push("waiting");
+        }
+        if is_ours {
+            figures.extend([
+                ("reentry", "reentry_latency"),
+                ("growth", "cpu_per_renewal"),
+                ("growth", "memory_per_lock"),
+            ]);
+            at_rest.push("waiting_apart");
+            if has_server {
+                at_rest.push("clients");
+            }
+        }
     }
     for scenario in contended {
         figures.extend([

@@ -7,8 +7,12 @@ mod memory;
 mod postgres;
 #[cfg(feature = "redis")]
 pub(crate) mod redis;
+#[cfg(feature = "redis")]
+mod redlock;
 #[cfg(feature = "sqlite")]
 mod sqlite;
+#[cfg(feature = "zookeeper")]
+mod zookeeper;
 
 use crate::{Contender, Features, Kind};
 
@@ -24,7 +28,10 @@ pub(crate) fn of(kind: Kind) -> Option<Box<dyn Contender>> {
         Kind::Postgres => Some(Box::new(postgres::Floor)),
         #[cfg(feature = "etcd")]
         Kind::Etcd => Some(Box::new(etcd::Floor)),
-        #[allow(unreachable_patterns, reason = "with all stores compiled in")]
+        #[cfg(feature = "redis")]
+        Kind::Redlock => Some(Box::new(redlock::Floor)),
+        #[cfg(feature = "zookeeper")]
+        Kind::ZooKeeper => Some(Box::new(zookeeper::Floor)),
         _ => None,
     }
 }

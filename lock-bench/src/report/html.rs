@@ -7,7 +7,7 @@ use super::{
     rush,
     table::{self, Table},
 };
-use crate::{Kind, Metric, Record, Report, Scenario};
+use crate::{Kind, Metric, Record, Report, Scenario, record::is_ours};
 
 const STYLE: &str = "
 :root { color-scheme: light dark; --text: #222; --page: #fff; --line: #ddd; --ours: #e4f4ee; --quiet: #666 }
@@ -152,6 +152,48 @@ const SECTIONS: &[Section] = &[
                 Metric::HandoverLatency,
                 "Release to grant, in four processes",
                 "µs",
+            ),
+        ],
+    },
+    Section {
+        title: "Shared locks, and several at once",
+        scenarios: &[Scenario::Readers, Scenario::Semaphore, Scenario::LockAll],
+        plots: &[
+            Drawn::All(
+                Scenario::Readers,
+                Metric::PairsPerSecond,
+                "Readers",
+                "cycles/s",
+            ),
+            Drawn::All(
+                Scenario::Semaphore,
+                Metric::PairsPerSecond,
+                "Semaphore",
+                "cycles/s",
+            ),
+            Drawn::All(
+                Scenario::LockAll,
+                Metric::PairLatency,
+                "Twenty locks at once",
+                "µs",
+            ),
+        ],
+    },
+    Section {
+        title: "Network latency",
+        scenarios: &[Scenario::Latency],
+        plots: &[
+            Drawn::All(
+                Scenario::Latency,
+                Metric::PairsPerSecond,
+                "Uncontended",
+                "cycles/s",
+            ),
+            Drawn::All(
+                Scenario::Latency,
+                Metric::HandoversPerSecond,
+                "Four processes",
+                "handovers/s",
             ),
         ],
     },
@@ -384,7 +426,7 @@ fn lines_plot(
 
 fn drawn(table: &Table) -> Markup {
     let class = |row: &[String]| match row.get(1).map(String::as_str) {
-        Some("distlock") => "ours",
+        Some(name) if is_ours(name) => "ours",
         Some("floor") => "floor",
         _ => "other",
     };

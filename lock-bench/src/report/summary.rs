@@ -1,7 +1,10 @@
 //! A summary with the most important figures.
 
 use super::table::{self, Table, number};
-use crate::{Kind, Metric, Record, Report, Scenario, record::FLOOR};
+use crate::{
+    Kind, Metric, Record, Report, Scenario,
+    record::{ASYNC_COMMIT, FLOOR},
+};
 
 /// Compares distlock with the best of the other libraries.
 pub(super) fn others(report: &Report) -> Option<Table> {
@@ -103,7 +106,7 @@ impl Asked {
                 == (store, self.scenario, self.tasks, self.metric)
         });
         let (ours, others): (Vec<&Record>, Vec<&Record>) = of
-            .filter(|record| record.contender != FLOOR)
+            .filter(|record| ![FLOOR, ASYNC_COMMIT].contains(&&*record.contender))
             .partition(|record| record.contender == "distlock");
         let ours = ours.first()?;
         let than_ours = |record: &Record| {

@@ -2,8 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::summary;
-use crate::{Kind, Metric, Record, Report, Scenario, plan::CALM, record::FLOOR};
+use super::{overview, summary};
+use crate::{
+    Kind, Metric, Record, Report, Scenario,
+    plan::CALM,
+    record::{FLOOR, is_ours},
+};
 
 /// A title, a sentence, and rows of text.
 pub(super) struct Table {
@@ -18,16 +22,19 @@ pub(super) struct Table {
 pub(super) fn all(report: &Report) -> Vec<Table> {
     let mut tables = Vec::new();
     tables.extend(summary::others(report));
+    tables.extend(overview::ratios(report));
     tables.extend(summary::growth(report));
     tables.extend(features(report));
     let metrics: BTreeSet<(Scenario, Metric)> = report
         .records
         .iter()
+        .filter(|record| record.scenario != Scenario::Latency)
         .map(|record| (record.scenario, record.metric))
         .collect();
     for (scenario, metric) in metrics {
         tables.push(figures(report, scenario, metric));
     }
+    tables.extend(overview::latency(report));
     tables.extend(gaps(report));
     tables
 }
@@ -107,20 +114,20 @@ fn figures(report: &Report, scenario: Scenario, metric: Metric) -> Table {
 }
 
 /// In place of a figure that was not measured.
-const NONE: &str = "–";
+pub(super) const NONE: &str = "–";
 
 /// The contenders of each store: distlock, then the baseline, then the others by name.
 pub(super) fn contenders<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<(Kind, &'a str)> {
     let mut contenders: Vec<_> = records
         .map(|record| (record.store, record.contender.as_str()))
         .collect();
-    contenders.sort_by_key(|(store, name)| (*store, *name != "distlock", *name != FLOOR, *name));
+    contenders.sort_by_key(|(store, name)| (*store, !is_ours(name), *name != FLOOR, *name));
     contenders.dedup();
     contenders
 }
 
 /// `median / 99th percentile (times the baseline)`.
-fn cell(record: &Record) -> String {
+pub(super) fn cell(record: &Record) -> String {
     let mut text = number(record.median);
     if let Some(p99) = record.p99 {
         text = format!("{text} / {}", number(p99));
@@ -222,9 +229,14 @@ pub(super) fn number(value: f64) -> String {
 /// Formats the size of a scenario, such as its number of tasks.
 pub(super) fn size(scenario: Scenario, tasks: usize) -> String {
     let what = match scenario {
-        Scenario::Pairs | Scenario::Reentry | Scenario::Handover | Scenario::HandoverProcesses => {
-            "task"
-        }
+        Scenario::Pairs
+        | Scenario::Reentry
+        | Scenario::Handover
+        | Scenario::HandoverProcesses
+        | Scenario::Readers
+        | Scenario::Semaphore
+        | Scenario::LockAll
+        | Scenario::Latency => "task",
         Scenario::Death | Scenario::Waiting | Scenario::WaitingApart => "waiter",
         Scenario::Held | Scenario::Growth => "lock",
         Scenario::Clients => "client",
@@ -249,7 +261,7 @@ pub(super) fn store(kind: Kind) -> &'static str {
     }
 }
 
-fn title(scenario: Scenario) -> &'static str {
+pub(super) fn title(scenario: Scenario) -> &'static str {
     match scenario {
         Scenario::Pairs => "Acquire and release",
         Scenario::Reentry => "Reentrant acquire",
@@ -262,6 +274,10 @@ fn title(scenario: Scenario) -> &'static str {
         Scenario::Clients => "Many clients",
         Scenario::Growth => "Scaling",
         Scenario::Rush => "Flash sale",
+        Scenario::Readers => "Readers",
+        Scenario::Semaphore => "Semaphore",
+        Scenario::LockAll => "Twenty locks at once",
+        Scenario::Latency => "With 1 ms per round trip",
     }
 }
 
@@ -285,10 +301,11 @@ fn unit(metric: Metric) -> &'static str {
         Metric::SalesPerSecond => "sales a second",
         Metric::LongestWait => "longest wait, ms",
         Metric::FailedBuyers => "errors, % of buyers",
+        Metric::AddedDelay => "added delay, µs",
     }
 }
 
-fn what(scenario: Scenario) -> &'static str {
+pub(super) fn what(scenario: Scenario) -> &'static str {
     match scenario {
         Scenario::Pairs => "Tasks acquire and release, each with its own key.",
         Scenario::Reentry => {
@@ -316,6 +333,18 @@ fn what(scenario: Scenario) -> &'static str {
         Scenario::Growth => "Locks with a lease of 30 s are held.",
         Scenario::Rush => {
             "Buyers arrive at a fixed rate at four clients, wait up to 1 s for one lock, and hold it for 5 ms."
+        }
+        Scenario::Readers => {
+            "Tasks acquire and release read locks on one key; the baseline has a key for each task."
+        }
+        Scenario::Semaphore => {
+            "Tasks compete for the eight permits of one semaphore; the baseline has a key for each task."
+        }
+        Scenario::LockAll => {
+            "A cycle acquires and releases 20 free locks; the baseline requests them concurrently."
+        }
+        Scenario::Latency => {
+            "A relay delays every reply. For cycles, each task has its own key; for handovers, four processes compete for one."
         }
     }
 }
@@ -349,6 +378,7 @@ fn means(metric: Metric) -> &'static str {
             "The longest time from an arrival to a grant or a refusal in ms; the run ends 2 s after the last arrival."
         }
         Metric::FailedBuyers => "The percentage of buyers who got an error other than a timeout.",
+        Metric::AddedDelay => "What the relay adds to a round trip in µs.",
     }
 }
 

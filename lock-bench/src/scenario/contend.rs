@@ -52,13 +52,15 @@ pub(super) async fn in_one_process(participants: &mut Participants<'_>) -> Resul
     Ok(())
 }
 
-pub(super) async fn in_processes(participants: &mut Participants<'_>) -> Result<()> {
-    const SCENARIO: Scenario = Scenario::HandoverProcesses;
+pub(super) async fn in_processes(
+    participants: &mut Participants<'_>,
+    scenario: Scenario,
+) -> Result<()> {
     if !participants.target.kind.is_shared() {
         return Ok(());
     }
     let tasks = participants.plan.in_processes;
-    for index in participants.able(SCENARIO, tasks) {
+    for index in participants.able(scenario, tasks) {
         let name = participants.name(index);
         let processes = if name == FLOOR { 1 } else { PROCESSES };
         let target = participants.target(tasks / PROCESSES + 1, LONG);
@@ -66,16 +68,16 @@ pub(super) async fn in_processes(participants: &mut Participants<'_>) -> Result<
         for _ in 0..processes {
             match Worker::start(name, &target).await {
                 Ok(worker) => workers.push(worker),
-                Err(error) => participants.results.fail(name, SCENARIO, tasks, error)?,
+                Err(error) => participants.results.fail(name, scenario, tasks, error)?,
             }
         }
         for round in 0..participants.plan.rounds {
-            if participants.results.has_gap(name, SCENARIO, tasks) {
+            if participants.results.has_gap(name, scenario, tasks) {
                 break;
             }
             participants.probe.run_maintenance().await?;
             let job = Job::Contend {
-                key: format!("processes/{round}"),
+                key: format!("{}/{round}", scenario.name()),
                 tasks: tasks_of(name, tasks / PROCESSES),
                 time: participants.plan.round,
             };
@@ -84,9 +86,9 @@ pub(super) async fn in_processes(participants: &mut Participants<'_>) -> Result<
                 Ok(holds) => {
                     let after = participants.requests(index).await;
                     let requests = before.zip(after).map(|(before, after)| after - before);
-                    note(participants, name, SCENARIO, tasks, &holds, requests);
+                    note(participants, name, scenario, tasks, &holds, requests);
                 }
-                Err(error) => participants.results.fail(name, SCENARIO, tasks, error)?,
+                Err(error) => participants.results.fail(name, scenario, tasks, error)?,
             }
         }
         for worker in workers {

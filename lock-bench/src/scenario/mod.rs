@@ -2,6 +2,7 @@
 
 mod contend;
 mod death;
+mod latency;
 mod pairs;
 mod reentry;
 mod rest;
@@ -16,9 +17,14 @@ pub(crate) use contend::contend;
 pub(crate) use rest::AtRest;
 pub(crate) use rush::sell;
 
+use self::pairs::Cycle;
 use crate::{
     Contender, Distribution, Error, Gap, Locks, Metric, Plan, Record, Result, Scenario, Target,
-    awake::Awake, median, percentile, probe::Probe, record::FLOOR, statistics::histogram,
+    awake::Awake,
+    median, percentile,
+    probe::Probe,
+    record::{FLOOR, is_ours},
+    statistics::histogram,
 };
 
 /// A store with all its contenders.
@@ -32,14 +38,22 @@ pub(crate) struct Participants<'a> {
 
 impl Participants<'_> {
     pub(crate) async fn run(&mut self, scenario: Scenario) -> Result<()> {
-        use Scenario::{Handover, HandoverProcesses, Pairs, Reentry};
-        let is_about_time = matches!(scenario, Pairs | Reentry | Handover | HandoverProcesses);
+        use Scenario::{Handover, HandoverProcesses, LockAll, Pairs, Readers, Reentry, Semaphore};
+        let is_about_time = matches!(
+            scenario,
+            Pairs | Reentry | Handover | HandoverProcesses | Readers | Semaphore | LockAll
+        );
+        let plan = self.plan;
         let _awake = (is_about_time && self.target.kind.is_in_memory()).then(Awake::new);
         match scenario {
-            Scenario::Pairs => pairs::run(self).await,
+            Scenario::Pairs => pairs::run(self, scenario, Cycle::Exclusive, &plan.tasks).await,
+            Scenario::Readers => pairs::run(self, scenario, Cycle::Read, &[1, plan.sharers]).await,
+            Scenario::Semaphore => pairs::run(self, scenario, Cycle::Permit, &[plan.sharers]).await,
+            Scenario::LockAll => pairs::run(self, scenario, Cycle::All, &[1]).await,
+            Scenario::Latency => latency::run(self).await,
             Scenario::Reentry => reentry::run(self).await,
             Scenario::Handover => contend::in_one_process(self).await,
-            Scenario::HandoverProcesses => contend::in_processes(self).await,
+            Scenario::HandoverProcesses => contend::in_processes(self, scenario).await,
             Scenario::Death => death::run(self).await,
             Scenario::Held => rest::held(self).await,
             Scenario::Waiting => rest::waiting(self).await,
@@ -72,11 +86,15 @@ impl Participants<'_> {
         }
     }
 
-    /// The indices of the contenders that can have `size` locks and waiters at once. The others get a gap in
-    /// the report.
+    /// The indices of the contenders that take part and can have `size` locks and waiters at once. Those that
+    /// cannot get a gap in the report.
     fn able(&mut self, scenario: Scenario, size: usize) -> Vec<usize> {
         let mut able = Vec::new();
         for (index, contender) in self.contenders.iter().enumerate() {
+            let is_peer = contender.name() != FLOOR && !is_ours(contender.name());
+            if !contender.takes_part(scenario, &self.target) || (is_peer && !scenario.has_peers()) {
+                continue;
+            }
             match contender.most() {
                 Some(max) if max < size => {
                     let reason = format!("a connection each, so at most {max}");
@@ -209,7 +227,7 @@ impl Results {
 
     /// Records the failure of a contender. The run goes on, unless that is distlock or the baseline.
     fn fail(&mut self, name: &str, scenario: Scenario, tasks: usize, error: Error) -> Result<()> {
-        if name == FLOOR || name == "distlock" {
+        if name == FLOOR || is_ours(name) {
             let what = format!("{name} on {}, {} of {tasks}", self.store, scenario.name());
             return Err(Error::failed(what, error));
         }

@@ -35,7 +35,7 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
     }
     let plan = participants.plan;
     let target = participants.target(POOL_SIZE, TTL);
-    for index in 0..participants.contenders.len() {
+    for index in participants.able(SCENARIO, POOL_SIZE) {
         let name = participants.name(index);
         // The baseline cannot wait.
         if name == FLOOR {

@@ -19,6 +19,7 @@ pub(crate) fn roster(kind: Kind) -> Vec<Box<dyn Contender>> {
             all.push(Box::new(rds_lock::RdsLock));
             all.push(Box::new(distributed_lock_redis::DistributedLockRedis));
         }
+        Kind::Redlock => all.push(Box::new(rslock::Rslock)),
         Kind::Postgres => {
             all.push(Box::new(advisory::Advisory));
             all.push(Box::new(distributed_lock_postgres::DistributedLockPostgres));

@@ -1,4 +1,4 @@
-//! rslock: Redlock, here on one server.
+//! rslock: Redlock, on one server or on several.
 
 use std::{
     sync::Arc,
@@ -6,7 +6,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use lock_bench::{Contender, Error, Features, Held, Locks, Result, Target};
+use lock_bench::{Contender, Error, Features, Held, Kind, Locks, Result, Scenario, Target};
 use rslock::{Lock, LockManager};
 use tokio::task::JoinHandle;
 
@@ -34,9 +34,15 @@ impl Contender for Rslock {
         &["set", "evalsha", "eval"]
     }
 
+    /// On several servers, only where it does not poll: that is measured on one.
+    fn takes_part(&self, scenario: Scenario, target: &Target) -> bool {
+        target.kind == Kind::Redis
+            || (scenario == Scenario::Pairs && !target.redis_urls().is_empty())
+    }
+
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
         Ok(Arc::new(Open {
-            manager: LockManager::new(vec![target.url.clone()]),
+            manager: LockManager::new(target.redis_urls()),
             prefix: target.prefix.clone(),
             ttl: target.ttl,
         }))
