@@ -54,6 +54,8 @@ pub(crate) struct ClaimNode {
     pub(crate) may_have_two_nodes: bool,
     /// What must happen before another attempt is worthwhile.
     pub(crate) wait_for: Option<WaitFor>,
+    /// Whether the node that it waited for is gone, so that it probably has the lock.
+    pub(crate) expects_turn: bool,
     /// The versions of the lock when that was decided.
     pub(crate) seen: Versions,
     /// When this process created or found it.
@@ -100,6 +102,7 @@ impl ClaimNode {
             turn: Arc::default(),
             may_have_two_nodes: false,
             wait_for: None,
+            expects_turn: false,
             seen: Versions::default(),
             since: Instant::now(),
             ends: Instant::now() + CLAIM_WINDOW,

@@ -64,7 +64,7 @@ impl StoreState {
     }
 
     /// Creates the node of the prefix. That of a user is persistent, so that its ACL also protects idle locks.
-    async fn create_root(&self, session: &Client) -> Result<(), Error> {
+    pub(crate) async fn create_root(&self, session: &Client) -> Result<(), Error> {
         if !self.sessions.has_user() {
             let container = CreateMode::Container.with_acls(self.sessions.acls());
             return session.mkdir(&self.root, &container).await;

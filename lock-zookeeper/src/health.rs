@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{join_all, try_join, try_join_all};
 use lock_core::{Capabilities, Durability, Finding, Sharing, StoreError, TokenSource, Ttl};
 use zookeeper_client::{Acl, AuthId, Client, Error, Permission};
 
@@ -26,10 +26,9 @@ impl Setup {
     /// Fails if the locks belong to another user.
     pub(crate) async fn read(sessions: &Arc<Sessions>, root: &str) -> Result<Self, StoreError> {
         let session = sessions.any().await?;
-        Ok(Self {
-            voters: voters(&session).await?,
-            access: access(&session, root, sessions.has_user()).await?,
-        })
+        let access = access(&session, root, sessions.has_user());
+        let (voters, access) = try_join(voters(&session), access).await?;
+        Ok(Self { voters, access })
     }
 
     /// What the store guarantees as it is set up now.

@@ -106,7 +106,7 @@ pub(crate) struct Data {
     /// The reason of a release request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) revocation: Option<Arc<str>>,
-    /// The milliseconds between its creation and the grant, if it had to wait.
+    /// The milliseconds between its creation and the grant, if it had to wait. It means nothing in a waiter's node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) waited: Option<u64>,
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use lock_core::{
     Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
     LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
@@ -62,10 +62,13 @@ impl ZooKeeperLock {
 
     pub(crate) async fn open(options: ZooKeeperLockBuilder) -> Result<Self, StoreError> {
         let root = options.root();
-        let sessions = Arc::new(Sessions::open(options).await?);
+        let (sessions, members) = Sessions::open(options).await?;
+        let sessions = Arc::new(sessions);
         let limit = sessions.operation_timeout();
         let setup = repeat_if_disconnected(|| health::Setup::read(&sessions, &root));
-        let capabilities = within(limit, setup).await?.capabilities(&sessions);
+        let checked = sessions.ensemble.check_members(members);
+        let (checked, setup) = join(checked, within(limit, setup)).await;
+        let capabilities = checked.and(setup)?.capabilities(&sessions);
         for warning in &capabilities.warnings {
             tracing::warn!("{warning}");
         }

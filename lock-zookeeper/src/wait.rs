@@ -2,9 +2,9 @@
 
 use std::pin::pin;
 
-use futures_util::future::{join, pending, select};
+use futures_util::future::{Either, join, pending, select};
 use lock_core::Claim;
-use zookeeper_client::{Client, Error};
+use zookeeper_client::{Client, Error, EventType};
 
 use crate::{
     claims::{ClaimNode, Versions, WaitFor},
@@ -26,7 +26,12 @@ impl StoreState {
         };
         let _kept = self.claims.keep_position(&id);
         let notified = claim_node.turn.notified();
-        select(pin!(notified), pin!(watch(&claim_node, &lock))).await;
+        if let Either::Right((true, _)) =
+            select(pin!(notified), pin!(watch(&claim_node, &lock))).await
+            && !claim_node.is_far_back()
+        {
+            self.claims.update(&id, |node| node.expects_turn = true);
+        }
     }
 
     /// Notifies all waiters of this process that may enter now, so that they do so in one batch instead of each
@@ -45,7 +50,7 @@ impl ClaimNode {
     }
 
     /// Whether a waiter far back in the queue still has its node, and the one before it still waits. A node is
-    /// written when its claim gets the lock after a wait.
+    /// written when its claim gets the lock after a wait, or expects to near the front of the queue.
     pub(crate) async fn is_still_far_back(&self) -> Result<bool, Error> {
         let Some(WaitFor::Gone(before) | WaitFor::Changed(before)) = &self.wait_for else {
             return Ok(false);
@@ -59,13 +64,16 @@ impl ClaimNode {
     }
 }
 
-async fn watch(claim_node: &ClaimNode, lock: &str) {
+/// Waits for a change, and returns whether that was the end of the node in [`WaitFor::Gone`].
+async fn watch(claim_node: &ClaimNode, lock: &str) -> bool {
     let session = &claim_node.session;
     let watcher = match &claim_node.wait_for {
         // The node has no children, so this only reports its end.
         Some(WaitFor::Gone(node)) => match session.list_and_watch_children(node).await {
-            Ok((_, watcher)) => Some(watcher),
-            Err(Error::NoNode) => return,
+            Ok((_, watcher)) => {
+                return watcher.changed().await.event_type == EventType::NodeDeleted;
+            }
+            Err(Error::NoNode) => return true,
             Err(_) => None,
         },
         Some(WaitFor::Changed(node)) => match session.check_and_watch_stat(node).await {
@@ -73,19 +81,23 @@ async fn watch(claim_node: &ClaimNode, lock: &str) {
                 Some(watcher)
             }
             Ok((Some(_), watcher)) => match session.check_stat(lock).await {
-                Ok(Some(now)) if (now.version, now.cversion) != claim_node.seen => return,
+                Ok(Some(now)) if (now.version, now.cversion) != claim_node.seen => return false,
                 _ => Some(watcher),
             },
-            Ok((None, _)) => return,
+            Ok((None, _)) => return false,
             Err(_) => None,
         },
-        Some(WaitFor::Lock) => return changed_since(session, lock, claim_node.seen).await,
-        None => return,
+        Some(WaitFor::Lock) => {
+            changed_since(session, lock, claim_node.seen).await;
+            return false;
+        }
+        None => return false,
     };
     match watcher {
         Some(watcher) => drop(watcher.changed().await),
         None => pending().await,
     }
+    false
 }
 
 /// Returns when the nodes of a lock or its own data have changed since they were `seen`.

@@ -1,6 +1,7 @@
 //! Connecting to the members of an ensemble, and learning which sessions they grant.
 
 use std::{
+    mem,
     pin::pin,
     thread,
     time::{Duration, Instant},
@@ -8,7 +9,7 @@ use std::{
 
 use futures_util::{
     StreamExt,
-    future::{Either, select},
+    future::{Either, OptionFuture, join, select, try_join_all},
     stream::FuturesUnordered,
 };
 use lock_core::{
@@ -53,6 +54,14 @@ pub(crate) struct Member {
     pub(crate) longest: Duration,
 }
 
+/// What [`Ensemble::check_members`] needs: a short session, the member that granted it, and the others that answered.
+pub(crate) struct Unchecked {
+    connector: Connector,
+    session: Client,
+    first: String,
+    others: Vec<String>,
+}
+
 impl Ensemble {
     pub(crate) fn new(options: ZooKeeperLockBuilder) -> Result<Self, StoreError> {
         let thread = Thread::start()?;
@@ -69,41 +78,62 @@ impl Ensemble {
         self.options.operation_timeout / 10
     }
 
-    /// Asks all members for their limits, and checks that they form one ensemble. Members that answer much later than
-    /// the first are left out.
-    pub(crate) async fn limits(&self) -> Result<Limits, StoreError> {
+    /// Asks all members for their limits. Members that answer much later than the first are left out.
+    ///
+    /// A session takes two round trips to open, because the client pings (`serve_connecting` in its source). So the
+    /// first member of the URL is asked for its shortest and its longest session at the same time.
+    pub(crate) async fn limits(&self) -> Result<(Limits, Unchecked), StoreError> {
         let connector = &self.connector().await?;
-        let members = self.options.members.iter();
-        let probes = members
-            .map(|name| async move { (name.as_str(), self.probe_with(connector, name).await) });
+        let short = &connector
+            .clone()
+            .with_session_timeout(SHORT)
+            .with_detached();
+        let members = self.options.members.iter().enumerate();
+        let probes = members.map(|(index, name)| async move {
+            let session =
+                OptionFuture::from((index == 0).then(|| self.connect_to(name, short.clone())));
+            let (member, session) = join(self.probe_with(connector, name), session).await;
+            Ok((name.clone(), member?.longest, session.and_then(Result::ok)))
+        });
         let mut probes: FuturesUnordered<_> = probes.collect();
         let mut errors = Vec::new();
-        let (first, mut longest) = loop {
+        let (mut first, mut longest, mut session) = loop {
             match probes.next().await {
-                Some((name, Ok(member))) => break (name, member.longest),
-                Some((_, Err(error))) => errors.push(error),
+                Some(Ok(probed)) => break probed,
+                Some(Err(error)) => errors.push(error),
                 None => return Err(combine(errors)),
             }
         };
         let mut others = Vec::new();
         let stragglers = async {
-            while let Some((name, probed)) = probes.next().await {
-                if let Ok(member) = probed {
-                    longest = longest.min(member.longest);
-                    others.push(name);
+            while let Some(probed) = probes.next().await {
+                let Ok((mut name, limit, short)) = probed else {
+                    continue;
+                };
+                longest = longest.min(limit);
+                if short.is_some() {
+                    session = short;
+                    mem::swap(&mut first, &mut name);
                 }
+                others.push(name);
             }
         };
         timeout(self.hedge_delay(), stragglers).await.ok();
-        let connector = connector
-            .clone()
-            .with_session_timeout(SHORT)
-            .with_detached();
-        let session = self.connect_to(first, connector.clone()).await?;
+        let session = match session {
+            Some(session) => session,
+            None => self.connect_to(&first, short.clone()).await?,
+        };
         let shortest = session.session_timeout().min(longest);
-        self.check_members(&connector, session, first, &others)
-            .await?;
-        Ok(Limits { shortest, longest })
+        let connector = short.clone();
+        Ok((
+            Limits { shortest, longest },
+            Unchecked {
+                connector,
+                session,
+                first,
+                others,
+            },
+        ))
     }
 
     /// Opens a session on one member, and closes it again.
@@ -123,31 +153,30 @@ impl Ensemble {
 
     /// Fails if the members are of different ensembles: each would grant the same locks. Only the members of its own
     /// ensemble know a session. One that is late to answer is not checked.
-    async fn check_members(
-        &self,
-        connector: &Connector,
-        session: Client,
-        first: &str,
-        others: &[&str],
-    ) -> Result<(), StoreError> {
-        let (session, mut seen) = (session.into_session(), Instant::now());
-        for member in others {
+    pub(crate) async fn check_members(&self, members: Unchecked) -> Result<(), StoreError> {
+        let Unchecked {
+            connector,
+            session,
+            first,
+            others,
+        } = members;
+        let (connector, first) = (&connector, &first);
+        let (session, seen) = (&session.into_session(), Instant::now());
+        let checks = others.iter().map(|member| async move {
             let connector = connector.clone().with_session(session.clone());
-            let begin = Instant::now();
             let resumed = self.try_connect(connector, self.options.address(member));
             match timeout(self.hedge_delay(), resumed).await {
-                Ok(Ok(_)) => seen = begin,
                 // Unless this machine stalled for so long that the session has expired.
                 Ok(Err(Error::SessionExpired)) if seen.elapsed() < SHORT / 2 => {
-                    return Err(StoreError::permanent(format!(
+                    Err(StoreError::permanent(format!(
                         "{first} and {member} belong to different ensembles of ZooKeeper, so each would grant the \
                          same locks; name the members of one"
-                    )));
+                    )))
                 }
-                _ => {}
+                _ => Ok(()),
             }
-        }
-        Ok(())
+        });
+        try_join_all(checks).await.map(drop)
     }
 
     /// Opens a session of at least this length that moves between all members.

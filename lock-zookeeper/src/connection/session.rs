@@ -13,7 +13,7 @@ use zookeeper_client::{Acls, Client, SessionState};
 use crate::{
     builder::ZooKeeperLockBuilder,
     connection::{
-        ensemble::{Ensemble, Limits},
+        ensemble::{Ensemble, Limits, Unchecked},
         pacing::Pacer,
     },
     error::{repeat_if_disconnected, store_error},
@@ -85,13 +85,16 @@ impl Drop for Slot {
 }
 
 impl Sessions {
-    /// Learns the limits of the ensemble. Sessions are opened when they are needed.
-    pub(crate) async fn open(options: ZooKeeperLockBuilder) -> Result<Self, StoreError> {
+    /// Learns the limits of the ensemble. Sessions are opened when they are needed, and may be used for locks once the
+    /// members are checked.
+    pub(crate) async fn open(
+        options: ZooKeeperLockBuilder,
+    ) -> Result<(Self, Unchecked), StoreError> {
         let ensemble = Ensemble::new(options)?;
-        let limits = ensemble.limits().await?;
+        let (limits, members) = ensemble.limits().await?;
         let (tick, open) = (tick(limits), Arc::default());
         ensemble.runtime().spawn(close_idle(Arc::downgrade(&open)));
-        Ok(Self {
+        let sessions = Self {
             ensemble,
             limits,
             tick,
@@ -99,7 +102,8 @@ impl Sessions {
             open,
             opening: KeyBatcher::default(),
             syncs: Arc::default(),
-        })
+        };
+        Ok((sessions, members))
     }
 
     pub(crate) fn operation_timeout(&self) -> Duration {

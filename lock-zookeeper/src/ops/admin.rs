@@ -220,7 +220,7 @@ impl StoreState {
         }
     }
 
-    /// How long a node has held its lock, or has waited for it if it still does.
+    /// How long a node has held its lock.
     pub(crate) fn age(&self, data: &Data, stat: &Stat) -> Duration {
         let waited = Duration::from_millis(data.waited.unwrap_or(0));
         self.clock.since(stat.ctime).saturating_sub(waited)
@@ -230,7 +230,7 @@ impl StoreState {
         Waiter {
             owner: node.owner,
             asker: data.asker.clone(),
-            waiting_for: self.age(data, stat),
+            waiting_for: self.clock.since(stat.ctime),
         }
     }
 }

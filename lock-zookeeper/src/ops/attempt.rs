@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use futures_util::future::{OptionFuture, join};
+use futures_util::future::{OptionFuture, join, join3};
 use lock_core::{
     Busy, Claim, Membership, Mode, Result, SharedAttempt, StoreError, backend::permits,
 };
@@ -54,24 +54,36 @@ impl StoreState {
         let lock = lock_path(&self.root, &claim.key);
         let id = claim_path(&lock, claim);
         loop {
-            let (claim_node, is_new, queue) = match self.own_node(claim, mode, &id, &lock).await? {
-                OwnNode::Created(claim_node, Some(queue)) => (claim_node, true, queue),
-                // Its session has just created the node, so it is up to date.
-                OwnNode::Created(claim_node, None) => {
-                    let queue = self.read_queue(&claim_node.session, &lock).await?;
-                    (claim_node, true, queue)
-                }
-                OwnNode::Existing(claim_node) => {
-                    if claim_node.is_still_far_back().await.map_err(store_error)?
-                        && let Some(busy) = claim_node.busy.clone()
-                        && self.claims.update(&id, |_| ())
-                    {
-                        return Ok(SharedAttempt::Busy(busy));
+            let (claim_node, is_written, queue) =
+                match self.own_node(claim, mode, &id, &lock).await? {
+                    OwnNode::Created(claim_node, Some(queue)) => (claim_node, true, queue),
+                    // Its session has just created the node, so it is up to date.
+                    OwnNode::Created(claim_node, None) => {
+                        let queue = self.read_queue(&claim_node.session, &lock).await?;
+                        (claim_node, true, queue)
                     }
-                    let queue = self.current_queue(&claim_node, &lock).await?;
-                    (claim_node, false, queue)
-                }
-            };
+                    OwnNode::Existing(mut claim_node)
+                        if claim_node.expects_turn && !claim_node.is_held =>
+                    {
+                        match self
+                            .write_and_read(claim, &id, &lock, &mut claim_node)
+                            .await?
+                        {
+                            Some(queue) => (claim_node, true, queue),
+                            None => continue,
+                        }
+                    }
+                    OwnNode::Existing(claim_node) => {
+                        if claim_node.is_still_far_back().await.map_err(store_error)?
+                            && let Some(busy) = claim_node.busy.clone()
+                            && self.claims.update(&id, |_| ())
+                        {
+                            return Ok(SharedAttempt::Busy(busy));
+                        }
+                        let queue = self.current_queue(&claim_node, &lock).await?;
+                        (claim_node, false, queue)
+                    }
+                };
             if !claim_node.is_held {
                 foreign::check(&claim_node.session, &lock, &queue).await?;
             }
@@ -84,7 +96,7 @@ impl StoreState {
                 if !downgrade(&claim_node.session, &lock, &queue, claim, mode).await? {
                     continue;
                 }
-                self.confirm(claim, &claim_node, &queue, is_new).await?
+                self.confirm(claim, &claim_node, &queue, is_written).await?
             } else if is_there && queue.admits(claim, mode) {
                 self.notify_next(&lock, &queue);
                 let entering = self.entering(claim, mode, claim_node, queue);
@@ -113,6 +125,38 @@ impl StoreState {
         self.claims
             .hold(id, entered.data, entered.version)
             .then_some(membership)
+    }
+
+    /// Sends the write of [`confirm`](Self::confirm) together with the read that decides, which saves a round trip.
+    /// `None` if the node has changed or is gone.
+    ///
+    /// The read is executed after the write, so it is up to date. If the claim must wait on, the write does no harm: the
+    /// version of a waiter's node is only a hint to those behind it.
+    async fn write_and_read(
+        &self,
+        claim: &Claim,
+        id: &str,
+        lock: &str,
+        claim_node: &mut ClaimNode,
+    ) -> Result<Option<Arc<Queue>>, StoreError> {
+        self.claims.update(id, |node| node.expects_turn = false);
+        let (session, data) = (
+            &claim_node.session,
+            to_bytes(&self.renewed(claim, claim_node)),
+        );
+        let written = session.set_data(&claim_node.path, &data, Some(claim_node.version));
+        let (written, queue) = join(written, read(session, lock)).await;
+        claim_node.version = match written {
+            Ok(stat) => stat.version,
+            Err(Error::NoNode | Error::BadVersion) => return Ok(None),
+            Err(error) => return Err(store_error(error)),
+        };
+        self.claims.update(id, |node| {
+            if node.path == claim_node.path {
+                node.version = node.version.max(claim_node.version);
+            }
+        });
+        Ok(Some(Arc::new(queue.map_err(store_error)?)))
     }
 
     async fn current_queue(
@@ -197,14 +241,30 @@ impl StoreState {
         let options = CreateMode::EphemeralSequential.with_acls(self.sessions.acls());
         let bytes = to_bytes(&data);
         // Claims of this process that may enter together share a later read instead.
-        let lists = mode.is_exclusive() || !self.claims.has_others(lock, id);
+        let has_others = self.claims.has_others(lock, id);
+        let lists = mode.is_exclusive() || !has_others;
+        // Creating a lock that exists fails, but costs the servers as much as a write.
+        let mut creates_lock = !self.created.mark_used(lock) && !has_others;
+        let container = CreateMode::Container.with_acls(self.sessions.acls());
         let sent = clock::now();
         let (created, others) = loop {
-            // Both are sent at the same time, and executed in this order.
+            // All are sent at the same time, and executed in this order.
+            let parent =
+                OptionFuture::from(creates_lock.then(|| session.create(lock, &[], &container)));
             let created = session.create(&path, &bytes, &options);
             let others = OptionFuture::from(lists.then(|| session.get_children(lock)));
-            match join(created, others).await {
-                (Err(Error::NoNode), _) => self.create_lock(&session, lock).await?,
+            let (parent, created, others) = join3(parent, created, others).await;
+            if let Some(Ok(_)) = parent {
+                self.created.insert(lock);
+            }
+            match (created, others) {
+                (Err(Error::NoNode), _) => match parent {
+                    None | Some(Ok(_) | Err(Error::NodeExists)) => creates_lock = true,
+                    Some(Err(Error::NoNode)) => {
+                        self.create_root(&session).await.map_err(store_error)?
+                    }
+                    Some(Err(error)) => return Err(store_error(error)),
+                },
                 (Err(error @ (Error::NoAuth | Error::InvalidAcl)), _) if !may_have_two_nodes => {
                     self.claims.remove(id);
                     return Err(store_error(error));
@@ -227,17 +287,17 @@ impl StoreState {
         Ok(OwnNode::Created(claim_node, queue.map(Arc::new)))
     }
 
-    /// Confirms that the claim's node holds the lock. After a wait this writes to the node, which proves that its
-    /// session is alive: a member that is cut off from the others still answers reads.
+    /// Confirms that the claim's node holds the lock. Unless this attempt has written the node, it does so now,
+    /// which proves that its session is alive: a member that is cut off from the others still answers reads.
     async fn confirm(
         &self,
         claim: &Claim,
         claim_node: &ClaimNode,
         queue: &Queue,
-        is_new: bool,
+        is_written: bool,
     ) -> Result<Option<Entered>, StoreError> {
         let data = self.renewed(claim, claim_node);
-        let version = if is_new {
+        let version = if is_written {
             claim_node.version
         } else {
             let (session, path) = (&claim_node.session, &claim_node.path);

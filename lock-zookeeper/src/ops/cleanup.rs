@@ -1,10 +1,10 @@
 //! Deletes the nodes of locks that are no longer in use.
 //!
 //! The server removes at most 10,000 empty containers a minute (`znode.container.maxPerMinute`), so a process that
-//! locks more new keys than that must remove its own. Doing so on release would triple the cost of the next acquisition.
+//! locks more new keys than that must remove its own. Doing so on release would add two writes to the next acquisition.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -22,14 +22,24 @@ const TRIES: u8 = 5;
 /// Renewals queue behind these requests.
 const MAX_IN_FLIGHT: usize = 64;
 
-/// The paths of the locks that this process has created, with the tries that are left. Other locks may be persistent
-/// nodes of an operator, which clients cannot tell from containers.
+/// What this process knows about the nodes of locks.
 #[derive(Debug, Default)]
-pub(crate) struct CreatedLocks(Mutex<HashMap<String, u8>>);
+pub(crate) struct CreatedLocks {
+    /// The paths of the locks that it has created, with the tries that are left. Other locks may be persistent nodes of
+    /// an operator, which clients cannot tell from containers.
+    own: Mutex<HashMap<String, u8>>,
+    /// The paths of the locks that it has used since the last cleanup.
+    used: Mutex<HashSet<String>>,
+}
 
 impl CreatedLocks {
     pub(crate) fn insert(&self, lock: &str) {
-        self.0.lock().insert(lock.to_owned(), TRIES);
+        self.own.lock().insert(lock.to_owned(), TRIES);
+    }
+
+    /// Records the use of a lock, and returns whether it was used so recently that its node probably exists.
+    pub(crate) fn mark_used(&self, lock: &str) -> bool {
+        !self.used.lock().insert(lock.to_owned())
     }
 }
 
@@ -55,7 +65,7 @@ async fn delete(shared: Arc<StoreState>, locks: &[(String, u8)]) {
     };
     // The server refuses to delete a node that has children.
     let deleted = join_all(locks.iter().map(|(lock, _)| session.delete(lock, None))).await;
-    let mut created = shared.created.0.lock();
+    let mut created = shared.created.own.lock();
     for ((lock, tries), deleted) in locks.iter().zip(deleted) {
         if *tries > 1 && !matches!(deleted, Ok(()) | Err(Error::NoNode)) {
             created.entry(lock.clone()).or_insert(tries - 1);
@@ -65,7 +75,8 @@ async fn delete(shared: Arc<StoreState>, locks: &[(String, u8)]) {
 
 impl StoreState {
     fn take_unused(&self) -> Vec<(String, u8)> {
-        let mut created = self.created.0.lock();
+        *self.created.used.lock() = HashSet::new();
+        let mut created = self.created.own.lock();
         let unused = created.extract_if(|lock, _| !self.claims.has_others(lock, ""));
         unused.collect()
     }

@@ -68,15 +68,22 @@ impl StoreState {
                 foreign::check(&session, &lock, &queue).await?;
             }
             let nodes = queue.holders().iter().chain(queue.waiters());
-            let found = nodes.map(async |node: &Node| {
-                let found = read_data(&session, &format!("{lock}/{}", node.name)).await?;
-                let Some((data, stat)) = found else {
-                    return Ok::<_, StoreError>(None);
-                };
-                let (age, left) = (self.age(&data, &stat), self.remaining(&data, &stat));
-                let seen = (data.asker, age, left);
-                Ok(Some((node.name.clone(), seen)))
-            });
+            let found = nodes
+                .enumerate()
+                .map(async |(index, node): (usize, &Node)| {
+                    let found = read_data(&session, &format!("{lock}/{}", node.name)).await?;
+                    let Some((data, stat)) = found else {
+                        return Ok::<_, StoreError>(None);
+                    };
+                    let age = if index < queue.holders().len() {
+                        self.age(&data, &stat)
+                    } else {
+                        self.clock.since(stat.ctime)
+                    };
+                    let left = self.remaining(&data, &stat);
+                    let seen = (data.asker, age, left);
+                    Ok(Some((node.name.clone(), seen)))
+                });
             let found = join_all(found).await.into_iter();
             let found = found.collect::<Result<Option<HashMap<_, _>>, _>>()?;
             // One of them has just gone.
