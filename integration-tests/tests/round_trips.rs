@@ -21,8 +21,8 @@ fn limits(deployment: Deployment) -> [u64; 5] {
         Deployment::Cluster   => [2, 2, 2, 12, 22],
         Deployment::Redlock   => [3, 4, 3, 13, 42],
         Deployment::Postgres  => [2, 4, 2,  9, 22],
-        Deployment::Etcd      => [2, 2, 1,  7, 22],
-        Deployment::Zookeeper => [4, 2, 3, 14, 62],
+        Deployment::Etcd      => [2, 2, 1,  5, 22],
+        Deployment::Zookeeper => [2, 2, 2,  6, 21],
         _ => unreachable!("{deployment:?} is not measured"),
     }
 }

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use etcd_client::{AlarmAction, AlarmType, GetOptions, KeyValue, StatusResponse};
-use futures_util::future::try_join_all;
+use futures_util::future::{OptionFuture, join3, try_join_all};
 use lock_core::{
     Capabilities, Durability, Finding, Sharing, StoreError, TokenSource, Ttl,
     backend::version_numbers,
@@ -21,27 +21,30 @@ use crate::{
 pub(crate) async fn examine(connection: &Connection) -> Result<Capabilities, StoreError> {
     // etcd grants no lease that is shorter than an election; that is two seconds with its defaults.
     const USUAL: u64 = 2;
-    let min_ttl = match grant(connection, 1).await {
-        Ok(lease) => {
-            revoke(connection, lease.id).await.ok();
-            lease.seconds.max(1)
-        }
+    let lease = match grant(connection, 1).await {
+        Ok(lease) => Some(lease),
         // Locks can still be inspected and released.
-        Err(error) if error.recovery == Recovery::FreeSpace => USUAL,
+        Err(error) if error.recovery == Recovery::FreeSpace => None,
         Err(error) => return Err(error.error),
     };
+    let limit = connection.cluster().operation_timeout();
+    let (_, voters, status) = join3(
+        OptionFuture::from(lease.map(|lease| revoke(connection, lease.id))),
+        // A user may lack the right to ask for these.
+        timeout(limit, voters(connection)),
+        timeout(limit, connection.call(status_of)),
+    )
+    .await;
+    let min_ttl = lease.map_or(USUAL, |lease| lease.seconds.max(1));
     let mut capabilities = Capabilities::new("etcd", TokenSource::Revision, Durability::Disk);
     capabilities.sharing = Sharing::Full;
     capabilities.min_ttl = Ttl::new(Duration::from_secs(min_ttl))
         .map_err(|error| StoreError::permanent(error.to_string()))?;
-    // A user may lack the right to ask.
-    let limit = connection.cluster().operation_timeout();
-    if let Ok(Some(voters)) = timeout(limit, voters(connection)).await
+    if let Ok(Some(voters)) = voters
         && voters.len() >= 3
     {
         capabilities.durability = Durability::Replicated;
     }
-    let status = timeout(limit, connection.call(status_of)).await;
     let status = status.ok().and_then(Result::ok);
     capabilities.warn(versions(status.as_ref().map(StatusResponse::version)));
     Ok(capabilities)
