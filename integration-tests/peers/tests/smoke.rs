@@ -59,7 +59,9 @@ fn every_scenario_has_every_figure_of_everybody() {
                 let what = format!("{store}, {contender}, {scenario}, {metric}");
                 let record = record.unwrap_or_else(|| panic!("{what} is missing:\n{tables}"));
                 let value = record["median"].as_f64().unwrap();
-                let may_be_none = MAY_BE_NONE.contains(&metric);
+                // For another library, a collapse in overload is a result.
+                let may_collapse = metric == "sales_per_second" && others.contains(contender);
+                let may_be_none = MAY_BE_NONE.contains(&metric) || may_collapse;
                 assert!(value.is_finite(), "{what}: {value}");
                 assert!(
                     value > 0.0 || (may_be_none && value == 0.0),
