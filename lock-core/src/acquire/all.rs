@@ -8,16 +8,19 @@ use crate::{
     Error, LockClient, LockGuard, LockKey, LostReason, Mode, OwnerId, Result, RunError, Wait,
     acquire::{
         options::AcquireOptions,
-        run::{Guards, any_lost, conclude, first_lost, spawned, supervise},
+        ordered::acquire_in_order,
+        run::{Guards, any_lost, conclude, spawned, supervise},
     },
-    backend::timeout,
 };
 
 /// A builder for acquiring several locks, returned by [`LockClient::lock_all`].
 ///
-/// Await it or call [`acquire`](Self::acquire) to start. The locks are acquired one at a time in
-/// key order, which prevents deadlocks between clients. Code that acquires some of the same locks
-/// individually must use that order too.
+/// Await it or call [`acquire`](Self::acquire) to start. It waits for the locks in key order, which
+/// prevents deadlocks between clients. Code that acquires some of the same locks individually must
+/// use that order too.
+///
+/// Once it has the first lock, a call that may wait tries the others concurrently, so free locks
+/// take few round trips. If one is busy, it releases the later ones before it waits.
 #[derive(Debug)]
 #[must_use = "nothing is acquired before `.await`, `acquire`, `try_acquire` or `run`"]
 pub struct AcquireAll {
@@ -136,36 +139,7 @@ impl AcquireAll {
         let inner = &self.client.inner;
         let start = |(key, mode)| self.options.start(inner, key, mode);
         let all: Vec<_> = self.keys?.into_iter().map(start).collect::<Result<_>>()?;
-        // Wait for admission to congested locks before acquiring any. Otherwise every arrival would
-        // acquire and release the locks that come before a congested one.
-        let mut passes = Vec::with_capacity(all.len());
-        for one in &all {
-            passes.push(one.pass_if_congested().await?);
-        }
-        let count = all.len();
-        let mut set = GuardSet(Vec::with_capacity(count));
-        for (one, pass) in all.into_iter().zip(passes) {
-            let one = one.resume();
-            let failure = match one.acquire(pass).await {
-                Ok(mut guard) => {
-                    guard.keeps_min_hold = false;
-                    set.0.push(guard);
-                    let is_complete = set.0.len() == count;
-                    is_complete.then(|| set.lost_error()).flatten()
-                }
-                Err(error) => Some(error),
-            };
-            if let Some(error) = failure {
-                // So that a retry does not find the caller's own locks in its way.
-                let limit = one.limit(inner.clock.now());
-                timeout(limit, set.release()).await.ok();
-                return Err(error);
-            }
-        }
-        for guard in &mut set.0 {
-            guard.keeps_min_hold = true;
-        }
-        Ok(set)
+        Ok(GuardSet(acquire_in_order(all).await?))
     }
 
     /// Acquires the locks if all of them are available, without waiting.
@@ -291,12 +265,6 @@ impl GuardSet {
         let errors = released.into_iter().filter_map(Result::err);
         let worst = errors.min_by_key(|error| !matches!(error, Error::Lost { .. }));
         worst.map_or(Ok(()), Err)
-    }
-
-    fn lost_error(&self) -> Option<Error> {
-        let (key, reason) = first_lost(&self.0)?;
-        let key = key.clone();
-        Some(Error::Lost { key, reason })
     }
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod all;
 pub(crate) mod fallible;
 pub(crate) mod once;
 pub(crate) mod options;
+pub(crate) mod ordered;
 pub(crate) mod pending;
 pub(crate) mod retry;
 pub(crate) mod run;

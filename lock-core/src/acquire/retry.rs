@@ -11,7 +11,7 @@ use crate::{
     admission::{Call, Pass},
     backend::{CLAIM_WINDOW, backoff, jitter, timeout},
     client::{Inner, reentry::Entry, shutdown::Phase},
-    metrics::Metrics,
+    metrics::{Acquiring, Metrics},
     watchdog::held::{GrantInfo, LeaseStart, Terms},
 };
 
@@ -30,7 +30,7 @@ const MAX_BACKOFF: Duration = Duration::from_millis(1500);
 type Refusal = Result<Busy, StoreError>;
 
 /// An acquisition that has begun, with its options.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Acquisition<'a> {
     pub(crate) inner: &'a Arc<Inner>,
     pub(crate) key: LockKey,
@@ -57,28 +57,57 @@ impl<'a> Acquisition<'a> {
     /// Acquires the lock. `pass` is the call's admission, if it has waited for that already.
     pub(crate) async fn acquire(&self, pass: Option<Pass<'a>>) -> Result<LockGuard> {
         let acquiring = self.metrics.acquiring(&self.key);
-        let acquired = pin!(async {
-            match self.owner {
-                None => {
-                    let owner = OwnerId::from_u128(self.inner.random_ids.next());
-                    self.compete(owner, self.started, pass, false).await
-                }
-                // Boxed, like everything that a free lock does not need: this future is moved several
-                // times, and should stay small.
-                Some(owner) => Box::pin(self.enter(owner, pass)).await,
-            }
-        });
+        let acquired = pin!(self.acquire_unrecorded(pass));
         let acquired = acquired.instrument(acquiring.span()).await;
         match &acquired {
-            Ok(guard) => acquiring.granted(
-                guard.owner(),
-                guard.token(),
-                guard.attempts(),
-                guard.waited(),
-            ),
+            Ok(guard) => record_grant(acquiring, guard),
             Err(error) => acquiring.failed(error),
         }
         acquired
+    }
+
+    async fn acquire_unrecorded(&self, pass: Option<Pass<'a>>) -> Result<LockGuard> {
+        match self.owner {
+            None => {
+                let owner = OwnerId::from_u128(self.inner.random_ids.next());
+                self.compete(owner, self.started, pass, false).await
+            }
+            // Boxed, like everything that a free lock does not need: this future is moved several
+            // times, and should stay small.
+            Some(owner) => Box::pin(self.enter(owner, pass)).await,
+        }
+    }
+
+    /// Acquires the lock if it is free, without joining the queue. A failure is not recorded in the metrics, since
+    /// [`acquire`](Self::acquire) or [`fail_if_over`](Self::fail_if_over) follows.
+    pub(crate) async fn acquire_if_free(&self) -> Result<LockGuard> {
+        let limit = if self.is_short() {
+            self.inner.options.operation_timeout
+        } else {
+            self.limit(self.started)
+        };
+        let once = Self {
+            wait: Wait::No,
+            ..self.clone()
+        };
+        let acquired = timeout(limit, once.acquire_unrecorded(None)).await;
+        let mut guard = acquired.unwrap_or_else(|_| Err(self.refused(None)))?;
+        guard.wait = self.wait;
+        record_grant(self.metrics.acquiring(&self.key), &guard);
+        Ok(guard)
+    }
+
+    /// Ends the call with an error from [`acquire_if_free`](Self::acquire_if_free), if no time is left to retry.
+    pub(crate) fn fail_if_over(&self, error: Error) -> Result<()> {
+        if self.inner.clock.now() < self.deadline() {
+            return Ok(());
+        }
+        let error = match error {
+            Error::Busy { busy, .. } => self.refused(Some(Ok(*busy))),
+            error => error,
+        };
+        self.metrics.acquiring(&self.key).failed(&error);
+        Err(error)
     }
 
     /// The same acquisition, starting now with what is left of its wait.
@@ -505,6 +534,15 @@ impl<'a> Acquisition<'a> {
     fn failed(&self, error: StoreError) -> Error {
         Error::store("acquire", &self.key, error)
     }
+}
+
+fn record_grant(acquiring: Acquiring, guard: &LockGuard) {
+    acquiring.granted(
+        guard.owner(),
+        guard.token(),
+        guard.attempts(),
+        guard.waited(),
+    );
 }
 
 /// What an acquisition remembers between attempts.

@@ -274,6 +274,7 @@ macro_rules! __with_behaviours {
 
             several::several_locks_are_held_together,
             several::a_set_that_is_refused_leaves_nothing,
+            several::a_waiting_set_holds_no_later_lock,
             several::a_set_is_lost_with_its_first_lock,
         }
     };

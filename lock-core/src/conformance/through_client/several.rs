@@ -6,9 +6,9 @@ use futures_util::future::join_all;
 
 use crate::conformance::{
     PATIENCE, Subject,
-    actor::{LONG, client, key, poll_times},
+    actor::{LONG, client, key, poll_times, until},
 };
-use crate::{Error, LostReason};
+use crate::{Error, Fairness, LostReason};
 
 /// Clients that name the same locks in different orders all get them, exclusively. Clause 1.
 pub async fn several_locks_are_held_together(subject: &dyn Subject) {
@@ -70,6 +70,32 @@ pub async fn a_set_that_is_refused_leaves_nothing(subject: &dyn Subject) {
         .release()
         .await
         .expect("they were held");
+}
+
+/// While a set waits for one lock, it holds none of the later ones, whatever its `min_hold`.
+pub async fn a_waiting_set_holds_no_later_lock(subject: &dyn Subject) {
+    let mut keys = ["a", "b", "c", "d"].map(|name| key(&format!("waiting-{name}")));
+    keys.sort();
+    let (client, rival) = (client(subject).await, client(subject).await);
+    let busy = rival.lock(&keys[2]).ttl(LONG).acquire().await;
+    let busy = busy.expect("it is free");
+    let set = client.lock_all(&keys).ttl(LONG).min_hold(LONG);
+    let in_order = async {
+        let is_queued = async || {
+            let info = rival.inspect(&keys[2]).await.expect("an answer");
+            info.is_some_and(|info| !info.waiters.is_empty())
+        };
+        if rival.capabilities().fairness == Fairness::Fifo {
+            until("the set waits", is_queued).await;
+        }
+        let later = rival.lock(&keys[3]).ttl(LONG).wait(PATIENCE).acquire();
+        let later = later.await.expect("the set does not hold it");
+        busy.release().await.expect("it was held");
+        later.release().await.expect("it was held");
+    };
+    let (set, ()) = tokio::join!(set.wait(PATIENCE).acquire(), in_order);
+    let set = set.expect("its turn comes");
+    assert!(set.iter().map(|guard| guard.key()).eq(&keys));
 }
 
 /// The loss of one lock is the loss of the set. Clause 6.
