@@ -21,7 +21,6 @@ use crate::{
 ///
 /// When the server cannot be reached, refuses the user, or is too old.
 pub(crate) async fn examine(connection: &Connection) -> Result<(Capabilities, bool), StoreError> {
-    connection.ready().await?;
     let answers = Answers::ask(connection).await?;
     let setup = answers.setup();
     if setup.is_too_old() {
@@ -172,13 +171,22 @@ struct Answers {
 impl Answers {
     async fn ask(connection: &Connection) -> Result<Self, StoreError> {
         let setting = async |name: &str| answer(connection, &["CONFIG", "GET", name]).await;
+        // Concurrent, so that they take one round trip.
+        let (hello, info, save, fsync, lazy, policy) = tokio::try_join!(
+            answer(connection, &["HELLO"]),
+            answer(connection, &["INFO"]),
+            setting("save"),
+            setting("appendfsync"),
+            setting("no-appendfsync-on-rewrite"),
+            setting("maxmemory-policy"),
+        )?;
         Ok(Self {
-            hello: answer(connection, &["HELLO"]).await?,
-            info: answer(connection, &["INFO"]).await?,
-            save: setting("save").await?,
-            fsync: setting("appendfsync").await?,
-            lazy: setting("no-appendfsync-on-rewrite").await?,
-            policy: setting("maxmemory-policy").await?,
+            hello,
+            info,
+            save,
+            fsync,
+            lazy,
+            policy,
             acks: connection.server().acks(),
             is_node: connection.server().is_node(),
         })

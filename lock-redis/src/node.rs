@@ -35,12 +35,16 @@ impl Node {
         waiters: Waiters,
     ) -> Result<Self, StoreError> {
         let connection = Connection::new(server);
-        let (mut capabilities, is_single) = health::examine(&connection).await?;
+        connection.ready().await?;
+        let (examined, can_notify) = tokio::join!(
+            health::examine(&connection),
+            health::can_notify(&connection, &options.prefix)
+        );
+        let ((mut capabilities, is_single), can_notify) = (examined?, can_notify?);
         if let Some(voter) = connection.server().voter() {
             capabilities.max_ttl = Ttl::new(voter.max_ttl).unwrap_or(Ttl::MAX);
             capabilities.max_ttl_setting = Some("`redis.max_ttl`");
         }
-        let can_notify = health::can_notify(&connection, &options.prefix).await?;
         let scripts = Arc::new(Scripts::new(options.claim_window, options.token_retention));
         let may_batch = Arc::new(AtomicBool::new(is_single));
         let format = Format {
