@@ -17,10 +17,10 @@ use uuid::Uuid;
 fn limits(deployment: Deployment) -> [u64; 5] {
     match deployment {
         // New name, reader, handover, connect, `lock_all`.
-        Deployment::Redis     => [2, 2, 2, 10, 22],
-        Deployment::Cluster   => [2, 2, 2, 12, 22],
-        Deployment::Redlock   => [3, 4, 3, 13, 42],
-        Deployment::Postgres  => [2, 4, 2,  9, 22],
+        Deployment::Redis     => [2, 2, 2,  4,  5],
+        Deployment::Cluster   => [2, 2, 2,  6,  5],
+        Deployment::Redlock   => [3, 4, 3,  7,  5],
+        Deployment::Postgres  => [2, 2, 2,  5,  5],
         Deployment::Etcd      => [2, 2, 1,  7, 22],
         Deployment::Zookeeper => [4, 2, 3, 14, 62],
         _ => unreachable!("{deployment:?} is not measured"),

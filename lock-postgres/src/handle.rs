@@ -57,10 +57,11 @@ impl PostgresLock {
         let mut basic = Capabilities::new("postgres", TokenSource::ServerClock, Durability::Disk);
         basic.in_order = true;
         let connector = Arc::new(Connector::new(&builder, basic.min_ttl));
-        if builder.schema_mode == SchemaMode::Ensure {
-            connector.ensure_schema().await.map_err(connect)?;
-        }
-        let mut session = connector.connect().await.map_err(connect)?;
+        let session = match builder.schema_mode {
+            SchemaMode::Ensure => connector.connect_and_ensure_schema().await,
+            SchemaMode::Check => connector.connect().await,
+        };
+        let mut session = session.map_err(connect)?;
         topology::check(&connector).await.map_err(connect)?;
         let waiters = Arc::new(Waiters::default());
         let background = Background {

@@ -60,7 +60,7 @@ const STEPS: [&str; 3] = [
 ];
 
 /// The newest version of the functions that this program knows.
-const VERSION: i32 = STEPS.len() as i32;
+pub(crate) const VERSION: i32 = STEPS.len() as i32;
 
 /// The version that added shared locks.
 const SHARING: i32 = 3;

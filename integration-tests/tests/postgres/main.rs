@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
 
+mod commits;
 mod conflicts;
 mod conformance;
 mod connection;

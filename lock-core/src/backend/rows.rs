@@ -58,6 +58,17 @@ pub trait Rows: fmt::Debug + Send + Sync + 'static {
         focus: Option<Focus>,
     ) -> Result<(LockState, Self::Version), StoreError>;
 
+    /// Loads a lock as it is before `changes`. A store may save a round trip by writing their expected result in the
+    /// same request. So it also returns whether an earlier copy of the request may have been applied.
+    async fn load_for(
+        &self,
+        key: &LockKey,
+        changes: &[Change],
+    ) -> Result<(LockState, Self::Version, bool), StoreError> {
+        let (state, version) = self.load(key, Some(Focus::of(changes))).await?;
+        Ok((state, version, false))
+    }
+
     /// Writes the holders if the row is unchanged, and notifies the waiters that may enter. Also returns whether
     /// an earlier copy of the request may have been applied.
     async fn store_if_unchanged(
@@ -143,6 +154,11 @@ impl<R: Rows> RowEngine<R> {
 }
 
 impl Focus {
+    /// The waiters that matter for these changes.
+    pub fn of(changes: &[Change]) -> Self {
+        Self::on(changes.iter().filter_map(entering))
+    }
+
     /// The waiters that matter for attempts of these claims.
     pub fn on<'a>(claims: impl Iterator<Item = &'a Claim> + Clone) -> Self {
         let reentrant = claims.clone().filter(|claim| !claim.is_only_hold());
@@ -178,8 +194,8 @@ async fn apply<R: Rows>(
     let begin = Instant::now();
     let mut may_be_applied = false;
     for tries in 1.. {
-        let focus = Focus::on(changes.iter().filter_map(entering));
-        let (mut state, version) = rows.load(key, Some(focus)).await?;
+        let (mut state, version, repeated) = rows.load_for(key, changes).await?;
+        may_be_applied |= repeated;
         let before = state.group.clone();
         let outcomes: Vec<_> = changes.iter().map(|change| state.change(change)).collect();
         if state.group == before {

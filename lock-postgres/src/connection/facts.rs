@@ -17,6 +17,8 @@ pub(crate) struct ServerFacts {
     pub(crate) started: String,
     /// The version of the functions that are used; `None` if tables are missing.
     pub(crate) version: Option<i32>,
+    /// Whether nothing is left to create.
+    pub(crate) has_whole_schema: bool,
     /// The UNLOGGED tables of distlock, which a crash empties.
     pub(crate) unlogged: Vec<String>,
     /// Whether an operator has made the server, the database or the role read-only.
@@ -69,6 +71,7 @@ impl Probe {
 
     fn read(row: &PgRow) -> Result<Self, sqlx::Error> {
         let lock_table: Option<i64> = row.try_get("lock_table")?;
+        let version = row.try_get("schema_version")?;
         Ok(Self {
             facts: ServerFacts {
                 fsync: row.try_get("fsync")?,
@@ -76,7 +79,9 @@ impl Probe {
                 synchronous_commit: row.try_get("synchronous_commit")?,
                 synchronous_standbys: row.try_get("synchronous_standbys")?,
                 started: row.try_get("started")?,
-                version: row.try_get("schema_version")?,
+                version,
+                has_whole_schema: version == Some(schema::VERSION)
+                    && row.try_get("has_first_functions")?,
                 read_only: row.try_get("read_only")?,
                 unlogged: row.try_get("unlogged")?,
             },
@@ -147,6 +152,8 @@ fn query(pooled: bool) -> String {
                 AND to_regclass('public.distlock_process') IS NOT NULL
                 AND to_regclass('public.distlock_floor') IS NOT NULL
             THEN {} END AS schema_version,
+            to_regproc('public.distlock_tell_v1') IS NOT NULL
+                AND to_regproc('public.distlock_run_v1') IS NOT NULL AS has_first_functions,
             extract(epoch FROM pg_postmaster_start_time())::text AS started",
         schema::newest_version()
     )

@@ -4,7 +4,10 @@
 
 use std::sync::Arc;
 
-use crate::{connection::request::Request, schema::Names};
+use crate::{
+    connection::{commit::DEFER, request::Request},
+    schema::Names,
+};
 
 pub(crate) struct FastPath {
     acquire: Arc<str>,
@@ -41,7 +44,7 @@ impl FastPath {
         // The row is looked up from its newest version backwards, as in the function. If another session has just
         // changed it, this statement does not see the new version, but the function does: each statement in a
         // volatile function has its own snapshot. https://www.postgresql.org/docs/current/xfunc-volatility.html
-        let statement = |change: &str, answer: &str, holds: u8| {
+        let statement = |change: &str, answer: &str, holds: u8, defer: &str| {
             names.sql(&format!(
                 "WITH done AS (
                     UPDATE public.distlock_lock l SET {change}
@@ -52,15 +55,16 @@ impl FastPath {
                 )
                 SELECT '{answer}' AS answer, token AS r_token, {holds} AS r_holds, NULL AS r_owner,
                     NULL AS r_label, NULL AS r_host, NULL AS r_pid, NULL AS held_us, NULL AS remaining_us,
-                    NULL AS place, NULL AS queued, NULL AS wake, NULL AS r_revocation
+                    NULL AS place, NULL AS queued, NULL AS wake, NULL AS r_revocation,
+                    {defer} AS deferred
                     FROM done
                 UNION ALL
                 SELECT run.* FROM ({run}) run WHERE NOT EXISTS (SELECT FROM done)"
             ))
         };
         Self {
-            acquire: statement(ACQUIRE, "granted", 1),
-            release: statement(RELEASE, "released", 0),
+            acquire: statement(ACQUIRE, "granted", 1, "NULL"),
+            release: statement(RELEASE, "released", 0, DEFER),
             requests: 0,
         }
     }

@@ -2,7 +2,7 @@
 
 use super::{Connector, DIRECT, POOLED, ServerFacts, Session, facts::Probe};
 use crate::{
-    connection::fast_path::FastPath,
+    connection::{commit, fast_path::FastPath},
     error::{sqlstate, store_error},
     schema::{self},
 };
@@ -136,10 +136,7 @@ impl Connector {
         if let Some(level) = self.setting("synchronous_commit") {
             facts.synchronous_commit = level.to_owned();
         }
-        let run = format!(
-            "SELECT * FROM {}($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)",
-            schema::run(facts.version.unwrap_or(1))
-        );
+        let run = commit::batch_statement(schema::run(facts.version.unwrap_or(1)));
         Ok(Session {
             connection,
             pooled,

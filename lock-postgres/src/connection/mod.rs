@@ -1,5 +1,6 @@
 //! Opens sessions on the primary.
 
+pub(crate) mod commit;
 pub(crate) mod facts;
 pub(crate) mod fast_path;
 pub(crate) mod login;
@@ -24,7 +25,7 @@ pub(crate) use self::{
     session::{Backend, Session, one},
 };
 use crate::{
-    builder::{Pooler, PostgresLockBuilder},
+    builder::{Pooler, PostgresLockBuilder, SynchronousCommit},
     connection::primary::{Primary, Timeline},
     schema::{self, LOCK_TIMEOUT, Names},
 };
@@ -38,6 +39,8 @@ pub(crate) struct Connector {
     pub(crate) request_timeout: Duration,
     pub(crate) process: Uuid,
     pub(crate) min_ttl: Ttl,
+    /// Whether commits that grant nothing may return before they are durable; see `commit`.
+    pub(crate) may_defer_commits: bool,
     lock_table: AtomicU32,
 }
 
@@ -84,6 +87,7 @@ impl Connector {
             request_timeout: builder.request_timeout,
             process: Uuid::new_v4(),
             min_ttl,
+            may_defer_commits: builder.synchronous_commit == SynchronousCommit::ServerDefault,
             lock_table: AtomicU32::new(0),
         }
     }
@@ -109,7 +113,20 @@ impl Connector {
 
     /// Opens a session on the primary, and checks the schema.
     pub(crate) async fn connect(&self) -> Result<Session, StoreError> {
-        let mut session = self.open().await?;
+        self.checked(self.open().await?).await
+    }
+
+    /// Like [`connect`](Self::connect), but first creates the missing tables and functions.
+    pub(crate) async fn connect_and_ensure_schema(&self) -> Result<Session, StoreError> {
+        let session = self.open().await?;
+        if session.facts.has_whole_schema {
+            return self.checked(session).await;
+        }
+        self.ensure_schema_in(session).await?;
+        self.connect().await
+    }
+
+    async fn checked(&self, mut session: Session) -> Result<Session, StoreError> {
         if session.facts.version.is_none() {
             // Its error names what is missing.
             let checked = schema::check(&mut session.connection, &self.names);
@@ -127,7 +144,10 @@ impl Connector {
 
     /// Creates the missing tables and functions.
     pub(crate) async fn ensure_schema(&self) -> Result<(), StoreError> {
-        let mut session = self.open().await?;
+        self.ensure_schema_in(self.open().await?).await
+    }
+
+    async fn ensure_schema_in(&self, mut session: Session) -> Result<(), StoreError> {
         let limit = self.request_timeout.max(Duration::from_secs(30));
         let created = schema::ensure(&mut session.connection, &session.begin, &self.names);
         match timeout(limit, created).await {

@@ -9,6 +9,7 @@ use sqlx::{AssertSqlSafe, Connection, PgConnection, Row, postgres::PgRow};
 use super::{Connector, ServerFacts};
 use crate::{
     connection::{
+        commit,
         fast_path::FastPath,
         request::{Columns, Reply, Request},
     },
@@ -61,6 +62,9 @@ impl Session {
             ([request], Some(fast_path)) if simple => fast_path.statement(request),
             _ => None,
         };
+        let may_defer = connector.may_defer_commits
+            && !self.facts.synchronous_standbys
+            && requests.iter().all(|it| commit::may_defer(it));
         let statement = fast_path.unwrap_or_else(|| self.run.clone());
         let query = sqlx::query(AssertSqlSafe(statement))
             .persistent(!self.pooled)
@@ -74,7 +78,8 @@ impl Session {
             .bind(columns.labels)
             .bind(columns.hosts)
             .bind(columns.pids)
-            .bind(columns.alone);
+            .bind(columns.alone)
+            .bind(may_defer);
         let rows = if self.pooled {
             let begin = AssertSqlSafe(self.begin.clone());
             let mut transaction = self.connection.begin_with(begin).await?;

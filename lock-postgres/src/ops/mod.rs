@@ -4,5 +4,6 @@ pub(crate) mod admin;
 pub(crate) mod batcher;
 pub(crate) mod exclusive;
 pub(crate) mod shared;
+mod shortcut;
 pub(crate) mod statements;
 pub(crate) mod task;

@@ -15,12 +15,16 @@ use lock_core::{
         Change, Focus, KeyBatcher, LockState, Modes, Outcome, RowEngine, Rows, Update, Written,
     },
 };
+use sqlx::{Row, postgres::PgRow};
 
 use crate::{
     PostgresLock,
     error::store_error,
-    ops::statements::{Load, SetLimit, SetMode, WriteAll},
-    ops::task::ConnectionTask,
+    ops::{
+        shortcut::shortcut,
+        statements::{Load, Read, SetLimit, SetMode, WriteAll},
+        task::ConnectionTask,
+    },
     record::{self, Version, Write},
 };
 
@@ -31,13 +35,21 @@ const MAX_NOTIFIED: usize = 8;
 const NOTIFY_TRIES: usize = 3;
 
 type Answer<T> = Result<T, StoreError>;
-type Loaded = Answer<(LockState, Version)>;
+/// A lock, and whether the statement was sent before.
+type Loaded = Answer<(LockState, Seen, bool)>;
+
+/// The row of a lock as it was loaded.
+pub(crate) struct Seen {
+    version: Version,
+    /// Whether the same statement has written the result; see [`shortcut`].
+    is_written: bool,
+}
 
 /// Reads and writes the rows of shared locks. Concurrent reads share a statement, and so do writes.
 #[derive(Debug)]
 pub(crate) struct GroupRows {
     task: Arc<ConnectionTask>,
-    loads: KeyBatcher<(), (LockKey, Option<Focus>), Loaded>,
+    loads: KeyBatcher<(), Read, Loaded>,
     writes: KeyBatcher<(), Write, Answer<(Written, bool)>>,
 }
 
@@ -49,28 +61,53 @@ impl GroupRows {
             writes: KeyBatcher::default(),
         })
     }
+
+    async fn read(&self, read: Read) -> Loaded {
+        let task = self.task.clone();
+        let serve = move |reads| load_all(task.clone(), reads);
+        self.loads.send((), read, serve).await?
+    }
 }
 
 #[async_trait]
 impl Rows for GroupRows {
-    type Version = Version;
+    type Version = Seen;
 
-    async fn load(&self, key: &LockKey, focus: Option<Focus>) -> Loaded {
-        let task = self.task.clone();
-        let serve = move |locks| load_all(task.clone(), locks);
-        self.loads.send((), (key.clone(), focus), serve).await?
+    async fn load(&self, key: &LockKey, focus: Option<Focus>) -> Answer<(LockState, Seen)> {
+        let read = Read {
+            key: key.clone(),
+            focus,
+            shortcut: None,
+        };
+        let (state, seen, _) = self.read(read).await?;
+        Ok((state, seen))
+    }
+
+    async fn load_for(&self, key: &LockKey, changes: &[Change]) -> Loaded {
+        let shortcut = shortcut(key, changes);
+        let may_write = shortcut.is_some();
+        let read = Read {
+            key: key.clone(),
+            focus: Some(Focus::of(changes)),
+            shortcut,
+        };
+        let (state, seen, repeated) = self.read(read).await?;
+        Ok((state, seen, repeated && may_write))
     }
 
     async fn store_if_unchanged(
         &self,
         key: &LockKey,
-        was: Version,
+        seen: Seen,
         Update { state, entered, .. }: Update<'_>,
     ) -> Answer<(Written, bool)> {
+        if seen.is_written {
+            return Ok((Written::Done, false));
+        }
         let notified = state.next().take(MAX_NOTIFIED).map(|next| next.hold);
         let write = Write {
             key: key.clone(),
-            was,
+            was: seen.version,
             group: state.group.clone(),
             entered,
             notified: notified.collect(),
@@ -85,20 +122,31 @@ impl Rows for GroupRows {
     }
 }
 
-async fn load_all(
-    task: Arc<ConnectionTask>,
-    locks: Vec<(LockKey, Option<Focus>)>,
-) -> Answer<Vec<Loaded>> {
-    let mut answers = Vec::with_capacity(locks.len());
-    for locks in locks.chunks(task.batch_limit) {
-        let rows = task.send(Load(locks.to_vec())).await?.rows;
-        if rows.len() != locks.len() {
+async fn load_all(task: Arc<ConnectionTask>, mut reads: Vec<Read>) -> Answer<Vec<Loaded>> {
+    let mut answers = Vec::with_capacity(reads.len());
+    while !reads.is_empty() {
+        let count = reads.len().min(task.batch_limit);
+        let statement = Load {
+            process: task.connector.process,
+            reads: reads.drain(..count).collect(),
+        };
+        let found = task.send(statement).await?;
+        if found.rows.len() != count {
             return Err(StoreError::permanent("distlock_floor has no row"));
         }
-        answers.extend(
-            rows.iter()
-                .map(|row| record::read(row).map_err(store_error)),
-        );
+        let read = |row: &PgRow| {
+            let (state, version) = record::read(row)?;
+            let is_written = row.try_get::<Option<bool>, _>("is_written")? == Some(true);
+            Ok((
+                state,
+                Seen {
+                    version,
+                    is_written,
+                },
+                found.repeated,
+            ))
+        };
+        answers.extend(found.rows.iter().map(|row| read(row).map_err(store_error)));
     }
     Ok(answers)
 }

@@ -3,6 +3,7 @@
 use crate::{
     connection::{Session, session::Statement},
     error::sqlstate,
+    ops::shortcut,
     record::{Write, uuid, uuids},
     schema::Names,
 };
@@ -16,12 +17,23 @@ use std::num::NonZeroU32;
 use uuid::Uuid;
 
 /// Reads locks, with the same waiters as [`View`](crate::ops::admin::View). There is a row for each, in this order.
-pub(crate) struct Load(pub(crate) Vec<(LockKey, Option<Focus>)>);
+pub(crate) struct Load {
+    pub(crate) process: Uuid,
+    pub(crate) reads: Vec<Read>,
+}
+
+pub(crate) struct Read {
+    pub(crate) key: LockKey,
+    pub(crate) focus: Option<Focus>,
+    /// What to write if the lock is as expected; see [`shortcut`].
+    pub(crate) shortcut: Option<serde_json::Value>,
+}
 
 /// `$1` keys, `$2` how many waiters to read from the front of each queue (NULL: all), `$3` the holds and `$4` the
-/// owners of further waiters to read.
+/// owners of further waiters to read, `$5` the shortcuts.
 const LOAD: &str = "
-    SELECT (extract(epoch FROM c.t) * 1000000)::bigint AS now, greatest(l.token, f.token) AS last_token,
+    SELECT asked.n, asked.key, asked.shortcut,
+        (extract(epoch FROM c.t) * 1000000)::bigint AS now, greatest(l.token, f.token) AS last_token,
         l.version, l.token, l.owner, l.holds, l.label, l.host, l.pid,
         (extract(epoch FROM l.since) * 1000000)::bigint AS since,
         (extract(epoch FROM l.expires) * 1000000)::bigint AS expires, l.revocation, l.members,
@@ -58,26 +70,39 @@ const LOAD: &str = "
         coalesce(l.waiters, 0) AS queued
     FROM (SELECT clock_timestamp() AS t OFFSET 0) c
     CROSS JOIN public.distlock_floor f
-    CROSS JOIN unnest($1::text[], $2::bigint[]) WITH ORDINALITY asked (key, front, n)
+    CROSS JOIN unnest($1::text[], $2::bigint[], $5::text[]) WITH ORDINALITY asked (key, front, shortcut, n)
     LEFT JOIN LATERAL (SELECT *, ctid::text || xmin::text AS version FROM public.distlock_lock
         WHERE key >= asked.key AND key <= asked.key ORDER BY key DESC LIMIT 1) l ON true
-    WHERE f.id
-    ORDER BY asked.n";
+    WHERE f.id";
 
 #[async_trait]
 impl Statement for Load {
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
-        let keys = self.0.iter().map(|(key, _)| key.as_str());
-        let focus = || self.0.iter().map(|(_, focus)| focus.as_ref());
+        let keys = self.reads.iter().map(|read| read.key.as_str());
+        let focus = || self.reads.iter().map(|read| read.focus.as_ref());
         let fronts = focus().map(|focus| focus.map(|_| FRONT as i64));
         let holds = focus().flatten().flat_map(|focus| uuids(&focus.holds));
         let owners = focus().flatten().flat_map(|focus| &focus.owners);
         let owners = owners.map(|owner| Uuid::from_u128(owner.as_u128()));
-        let query = sqlx::query(AssertSqlSafe(names.sql(LOAD)))
+        let shortcuts = self.reads.iter().map(|read| read.shortcut.as_ref());
+        let shortcuts = shortcuts.map(|it| it.map_or_else(|| "{}".to_owned(), ToString::to_string));
+        // In the order of the keys, as in `WRITE`.
+        let sql = format!(
+            r#"SELECT * FROM (
+                SELECT loaded.*, {} AS is_written
+                FROM ({LOAD} OFFSET 0) loaded CROSS JOIN json_to_record(loaded.shortcut::json) s ({})
+                ORDER BY loaded.key COLLATE "C" OFFSET 0) done
+            ORDER BY done.n"#,
+            shortcut::WRITE,
+            shortcut::FIELDS
+        );
+        let query = sqlx::query(AssertSqlSafe(names.sql(&sql)))
             .bind(keys.collect::<Vec<_>>())
             .bind(fronts.collect::<Vec<_>>())
             .bind(holds.collect::<Vec<_>>())
-            .bind(owners.collect::<Vec<_>>());
+            .bind(owners.collect::<Vec<_>>())
+            .bind(shortcuts.collect::<Vec<_>>())
+            .bind(self.process);
         session.rows(query).await
     }
 }
