@@ -3,14 +3,16 @@
 mod cluster;
 mod etcd;
 mod pair;
+mod redlock;
 mod sentinel;
+mod zookeeper;
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use sqlx::Connection;
 
 use super::{Deployment, Servers};
-use crate::servers::{redis::RedisServer, zookeeper::ZooKeeper};
+use crate::servers::redis::RedisServer;
 
 /// A kind of maintenance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
@@ -42,7 +44,8 @@ impl Deployment {
             ReplaceNode, RollingRestart,
         };
         match self {
-            Self::Redis | Self::Redlock | Self::Zookeeper => &[RollingRestart],
+            Self::Redis => &[RollingRestart],
+            Self::Redlock | Self::Zookeeper => &[RollingRestart, ReplaceNode],
             Self::Sentinel => &[Failover, RollingRestart, ReplaceNode],
             Self::Cluster => &[
                 Failover,
@@ -85,12 +88,12 @@ impl Servers {
                 block_on(etcd::maintain(members, maintenance, round, checkpoint));
             }
             (Self::Redis(server), RollingRestart) => restart(server, &mut || {}),
-            (Self::Redlock(servers), RollingRestart) => {
-                for server in servers {
-                    restart(server, checkpoint);
-                }
+            (Self::Redlock(servers), _) => {
+                redlock::maintain(servers, maintenance, round, checkpoint)
             }
-            (Self::Zookeeper(ensemble), RollingRestart) => restart_ensemble(ensemble, checkpoint),
+            (Self::Zookeeper(members), _) => {
+                zookeeper::maintain(members, maintenance, round, checkpoint)
+            }
             (Self::Postgres(server), RollingRestart) => {
                 server.stop();
                 server.launch();
@@ -111,17 +114,6 @@ fn restart(server: &mut RedisServer, while_down: Checkpoint<'_>) {
     server.terminate();
     while_down();
     server.launch();
-}
-
-/// Restarts the leader last, so that there is only one election.
-fn restart_ensemble(ensemble: &mut ZooKeeper, checkpoint: Checkpoint<'_>) {
-    let (leader, size) = (ensemble.leader(), ensemble.addresses().len());
-    for member in (1..=size).map(|offset| (leader + offset) % size) {
-        // It has no orderly shutdown.
-        ensemble.kill(member);
-        checkpoint();
-        ensemble.launch(member);
-    }
 }
 
 fn unsupported(maintenance: Maintenance) -> ! {
