@@ -314,7 +314,7 @@ impl GroupMember {
     }
 
     /// When the first of its leases ends.
-    pub(super) fn next_expiry(&self) -> Moment {
+    pub fn next_expiry(&self) -> Moment {
         let writes = self.write_leases.values().copied();
         writes.fold(self.expires, Moment::min)
     }

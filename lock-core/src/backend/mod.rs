@@ -19,9 +19,11 @@ pub use grant::change_grant;
 pub use group::{Group, GroupMember, fits, larger, next, shared_asker, sole_member};
 pub use key_batcher::KeyBatcher;
 pub use modes::{Modes, may_be_upgrade};
-pub use rows::{FRONT, Focus, RowEngine, Rows, Update, Written};
+pub use rows::{FRONT, Focus, RowEngine, Rows, Update, Written, conflict_pause, outcome_unknown};
 pub use setting::{DEFAULT_PREFIX, NameRule, Setting};
-pub use state::{Change, GroupRecord, LockState, Outcome, Permits, Queued, permits};
+pub use state::{
+    Change, GroupRecord, LockState, Outcome, Permits, Queued, millis, moment, permits,
+};
 pub use text::{end_of_prefix, version_numbers};
 pub use time::{backoff, jitter, timeout};
 

@@ -181,7 +181,8 @@ fn is_override(change: &Change) -> bool {
     matches!(change, Change::Remove(_) | Change::RequestRelease(..))
 }
 
-fn outcome_unknown() -> StoreError {
+/// The error for a request that was resent, and whose second copy found nothing to change.
+pub fn outcome_unknown() -> StoreError {
     StoreError::transient("the connection broke during the request, which may have been applied")
 }
 
@@ -247,7 +248,7 @@ async fn apply<R: Rows>(
 
 /// The pause after a conflict. A change that has lost several times retries at once, so that it does not fall
 /// behind new ones. If even that keeps failing, a transaction has probably locked the row.
-fn conflict_pause(tries: u32) -> Option<Duration> {
+pub fn conflict_pause(tries: u32) -> Option<Duration> {
     match tries {
         ..=3 => Some(jitter(Duration::from_millis(2) * tries)),
         4..=20 => None,

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{FRONT, Group, GroupMember, fits, next};
 use crate::{
-    Asker, Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, Membership, Mode, Moment,
-    OwnerId, Ttl, Waiter,
+    Asker, Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey,
+    Membership, Mode, Moment, OwnerId, Ttl, Waiter,
 };
 
 /// A lock at one moment.
@@ -77,7 +77,7 @@ pub enum Outcome {
 }
 
 /// A claim in the queue. Times are milliseconds since 1970.
-#[derive(Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 pub struct Queued {
     /// Its number in the order of the queue.
     pub seq: i64,
@@ -127,11 +127,13 @@ struct MemberRecord {
 /// Added to the store's time, which is rounded down: no lease must end early.
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-fn moment(millis: i64) -> Moment {
+/// The moment so many milliseconds after 1970.
+pub fn moment(millis: i64) -> Moment {
     Moment::from_nanos(u64::try_from(millis).unwrap_or(0).saturating_mul(1_000_000))
 }
 
-fn millis(moment: Moment) -> i64 {
+/// The milliseconds since 1970.
+pub fn millis(moment: Moment) -> i64 {
     (moment.as_nanos() / 1_000_000) as i64
 }
 
@@ -153,9 +155,13 @@ impl GroupRecord {
     /// The record of a group; `None` when the lock is held exclusively.
     pub fn of(group: &Group) -> Option<Self> {
         let mut holds = group.members.iter().flat_map(|part| &part.holds);
-        if holds.all(|(_, mode)| mode.is_exclusive()) {
-            return None;
-        }
+        holds
+            .any(|(_, mode)| !mode.is_exclusive())
+            .then(|| Self::new(group))
+    }
+
+    /// The record of any holders, including an exclusive one.
+    pub fn new(group: &Group) -> Self {
         let member = |part: &GroupMember| MemberRecord {
             owner: part.owner,
             holds: part
@@ -174,10 +180,10 @@ impl GroupRecord {
             revocation: (part.revocation != group.revocation)
                 .then(|| part.revocation.clone().unwrap_or_default()),
         };
-        Some(Self {
+        Self {
             founder: group.founder,
             members: group.members.iter().map(member).collect(),
-        })
+        }
     }
 
     /// Gives a grant its members. It must already have the release request of its row.
@@ -255,6 +261,26 @@ impl LockState {
         self.waiters.iter()
     }
 
+    /// The front of the queue.
+    pub fn waiters(&self) -> &[Queued] {
+        &self.waiters
+    }
+
+    /// Adds a waiter to a queue that was read completely. One that is in it already keeps its position.
+    pub fn enqueue(&mut self, new: Queued) {
+        let is_same = |it: &&mut Queued| (it.owner, it.hold) == (new.owner, new.hold);
+        match self.waiters.iter_mut().find(is_same) {
+            Some(old) => (old.permits, old.alive_until) = (new.permits, new.alive_until),
+            None => self.waiters.push(new),
+        }
+    }
+
+    /// Removes a waiter.
+    pub fn dequeue(&mut self, owner: OwnerId, hold: HoldId) {
+        self.waiters
+            .retain(|it| (it.owner, it.hold) != (owner, hold));
+    }
+
     /// Makes a change, if it can be made.
     pub fn change(&mut self, change: &Change) -> Outcome {
         let changed = match change {
@@ -320,7 +346,12 @@ impl LockState {
         let group = self
             .group
             .get_or_insert_with(|| Group::new(token, claim.owner, now));
-        Some(group.enter(claim, mode, ttl, token, now))
+        let membership = group.enter(claim, mode, ttl, token, now);
+        if membership.token == token {
+            // A later change of the same batch may start another grant.
+            self.next_token = FencingToken::new(token.as_u64().saturating_add(1)).unwrap_or(token);
+        }
+        Some(membership)
     }
 
     fn renew(&mut self, claim: &Claim, mode: Mode, ttl: Ttl) -> Option<Membership> {
@@ -385,6 +416,19 @@ impl LockState {
         let ends = members.map(GroupMember::next_expiry);
         let ends = ends.chain(self.queue().next().map(|first| moment(first.alive_until)));
         Some(ends.min()?.since(self.now) + MILLISECOND)
+    }
+
+    /// The holder and the waiters, as an operator sees them; `None` if there are none.
+    pub fn lock_info(&self, key: &LockKey) -> Option<LockInfo> {
+        let group = self.group.as_ref();
+        let holder = group.and_then(|group| group.holder(self.now + MILLISECOND));
+        let waiters = self.info().waiters.into_iter();
+        let waiters: Vec<_> = waiters.map(|it| it.waiter).collect();
+        (holder.is_some() || !waiters.is_empty()).then(|| LockInfo {
+            key: key.clone(),
+            holder,
+            waiters,
+        })
     }
 
     /// All holders and waiters, as an operator sees them.
