@@ -1,6 +1,6 @@
 CARGO ?= cargo
 
-DEPLOYMENTS = redis sentinel cluster redlock postgres pair etcd etcd3 zookeeper sqlite
+DEPLOYMENTS = redis sentinel cluster redlock postgres pair mysql etcd etcd3 zookeeper sqlite
 
 .PHONY: help demo test versions proofs released load campaign maintenance endurance mutants lint features doc bench peers wear
 
@@ -14,7 +14,7 @@ test: ## install what the tests need and run them; STORE=redis runs those of one
 	.ci/packages
 	.ci/test
 
-versions: ## the stores' tests on other servers: REDIS_SERVER=, VALKEY_SERVER=, POSTGRES_BIN=, ETCD_SERVER=
+versions: ## the stores' tests on other servers: REDIS_SERVER=, VALKEY_SERVER=, POSTGRES_BIN=, MYSQL8_SERVER=, MYSQL9_SERVER=, MARIADB_SERVER=, ETCD_SERVER=
 	.ci/packages
 	.ci/versions
 
@@ -54,7 +54,7 @@ endurance: ## 10,000 dropped acquires, 1,000 pauses and 100,000 names on each st
 mutants: ## change the code, one place at a time: does a test notice? takes days; see docs/reliability.md
 	mkdir -p target/mutants
 	-$(CARGO) mutants --package lock-core --output target/mutants/core $(MUTANTS)
-	-for store in redis postgres etcd sqlite zookeeper; do \
+	-for store in redis postgres mysql etcd sqlite zookeeper; do \
 		$(CARGO) mutants --package lock-$$store --output target/mutants/$$store $(MUTANTS) \
 			--test-package lock-$$store,integration-tests -- --lib --test $$store; \
 	done

@@ -1,5 +1,5 @@
 //! Distributed mutexes, read-write locks and semaphores for async Rust, backed by Redis, Postgres,
-//! etcd, ZooKeeper or a SQLite file.
+//! MySQL, etcd, ZooKeeper or a SQLite file.
 //!
 //! Locks are fair (FIFO) leases. A background thread renews them while you hold them, they expire if
 //! your process crashes, and each grant carries a fencing token. [`LockClient`] is the entry point,
@@ -67,12 +67,13 @@
 //! | Redis Cluster | `redis-cluster://h1,h2` | `redis` |
 //! | Redlock | `redlock://h1,h2,h3` | `redis` |
 //! | Postgres | `postgres://host/db`, `postgresql://host/db` | `postgres` |
+//! | MySQL, MariaDB | `mysql://host/db`, `mariadb://host/db` | `mysql` (not part of `full`) |
 //! | etcd | `etcd://h1,h2,h3` | `etcd` |
 //! | ZooKeeper | `zk://h1,h2,h3` | `zookeeper` |
 //!
-//! The `tls` feature enables `rediss:`, `valkeys:`, `etcds:`, `zks:` and TLS for Postgres. The
-//! `config` feature adds `LockConfig`, which loads settings from files and the environment. To set
-//! client-wide defaults in code, combine [`open`] with [`LockClient::builder`]:
+//! The `tls` feature enables `rediss:`, `valkeys:`, `etcds:`, `zks:` and TLS for Postgres and MySQL.
+//! The `config` feature adds `LockConfig`, which loads settings from files and the environment. To
+//! set client-wide defaults in code, combine [`open`] with [`LockClient::builder`]:
 //!
 //! ```
 //! use std::time::Duration;

@@ -33,7 +33,7 @@ async fn sqlite_is_shared_through_its_file() {
 
 #[tokio::test]
 async fn an_unknown_scheme_lists_the_known_ones() {
-    for url in ["mysql://h", "", "k", "//", "memory", "http:"] {
+    for url in ["mongodb://h", "", "k", "//", "memory", "http:"] {
         let error = open(url).await.unwrap_err();
         assert!(
             matches!(error, Error::InvalidConfig { .. }),
@@ -64,7 +64,7 @@ async fn a_redis_that_is_not_there_is_named() {
 #[tokio::test]
 async fn secrets_stay_out_of_errors() {
     for url in [
-        "mysql://u:geheim@h",
+        "mongodb://u:geheim@h",
         "geheim",
         "geheim:x",
         "memory:geheim",

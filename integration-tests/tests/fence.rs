@@ -7,7 +7,9 @@ use std::{sync::Arc, time::Duration};
 use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp, TxnOpResponse};
 use integration_tests::{
     protected::Protected,
-    servers::{etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer},
+    servers::{
+        etcd::EtcdCluster, mysql::MySqlServer, postgres::PostgresServer, redis::RedisServer,
+    },
     taker::Taker,
 };
 use lock_core::{Error, Fenced, FencingToken, LockKey, OwnerId, StoreErrorKind, Ticket};
@@ -72,6 +74,11 @@ async fn a_late_write_is_refused(url: &str) {
 #[tokio::test]
 async fn a_late_write_to_postgres_is_refused() {
     a_late_write_is_refused(&PostgresServer::start().url()).await;
+}
+
+#[tokio::test]
+async fn a_late_write_to_mysql_is_refused() {
+    a_late_write_is_refused(&MySqlServer::start().url()).await;
 }
 
 #[tokio::test]

@@ -41,7 +41,7 @@ const COMMAND_LINE: Layers = &[
 fn no_module_imports_from_a_higher_layer() {
     let mut upward = check("lock-core", CORE);
     upward.extend(check("lock-cli", COMMAND_LINE));
-    for store in ["etcd", "postgres", "redis", "sqlite", "zookeeper"] {
+    for store in ["etcd", "mysql", "postgres", "redis", "sqlite", "zookeeper"] {
         upward.extend(check(&format!("lock-{store}"), STORE));
     }
     assert!(upward.is_empty(), "{}", upward.join("\n"));

@@ -190,7 +190,7 @@ enum Token {
 const TTL: Ttl = ttl(20);
 const LONGER: Ttl = ttl(38);
 
-/// How long Redis and Postgres keep the position of a waiter that sends nothing, as those here do.
+/// How long Redis, Postgres and MySQL keep the position of a waiter that sends nothing, as those here do.
 const CLAIM_WINDOW: Duration = Duration::from_secs(2);
 
 const OLDER_GRANT: &str = "an older grant";

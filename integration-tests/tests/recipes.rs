@@ -5,7 +5,9 @@
 use distlock::{Error, StoreErrorKind};
 use integration_tests::{
     claims::queued,
-    servers::{etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer},
+    servers::{
+        etcd::EtcdCluster, mysql::MySqlServer, postgres::PostgresServer, redis::RedisServer,
+    },
 };
 
 #[tokio::test]
@@ -33,8 +35,8 @@ async fn a_server_has_its_time_where_tokio_has_none() {
     let folder = tempfile::tempdir().unwrap();
     let file = format!("sqlite://{}/locks.db", folder.path().display());
     let (redis, postgres) = (RedisServer::start(), PostgresServer::start());
-    let etcd = EtcdCluster::one();
-    for url in [file, redis.url(), postgres.url(), etcd.url()] {
+    let (etcd, mysql) = (EtcdCluster::one(), MySqlServer::start());
+    for url in [file, redis.url(), postgres.url(), etcd.url(), mysql.url()] {
         let locks = distlock::connect(&url).await.unwrap();
         let guard = locks.acquire("k").await.unwrap();
         let busy = locks.try_acquire("k").await;

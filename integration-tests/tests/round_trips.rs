@@ -7,6 +7,7 @@ use std::time::Duration;
 use distlock::LockClient;
 use integration_tests::{
     deployment::{Deployment, Network},
+    servers::mysql::MySqlServer,
     test_deployments,
 };
 use tokio::time::{sleep, timeout};
@@ -21,6 +22,10 @@ fn limits(deployment: Deployment) -> [u64; 5] {
         Deployment::Cluster   => [2, 2, 2,  6,  5],
         Deployment::Redlock   => [3, 4, 3,  7,  5],
         Deployment::Postgres  => [2, 2, 2,  5,  5],
+        Deployment::Mysql if MySqlServer::is_mariadb()
+                              => [2, 2, 5,  6,  5],
+        // MySQL offers TLS by default.
+        Deployment::Mysql     => [2, 2, 5,  8,  5],
         Deployment::Etcd      => [2, 2, 1,  5,  5],
         Deployment::Zookeeper => [2, 2, 2,  6,  5],
         _ => unreachable!("{deployment:?} is not measured"),

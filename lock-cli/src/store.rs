@@ -127,7 +127,9 @@ impl Store {
     pub(crate) fn title(&self, names: &str) -> String {
         let mut title = self.name();
         for setting in &self.settings.in_force {
-            if setting.origin.is_some() && ["prefix", "postgres.schema"].contains(&setting.key) {
+            if setting.origin.is_some()
+                && ["prefix", "postgres.schema", "mysql.schema"].contains(&setting.key)
+            {
                 title += &format!(", {} {}", setting.key, setting.value);
             }
         }

@@ -105,7 +105,7 @@ fn what_cannot_be_used_is_refused_first() {
     let folder = tempdir().unwrap();
     let refused = [
         (
-            &["--store", "mysql://me:secret@host"][..],
+            &["--store", "mongodb://me:secret@host"][..],
             "must begin with",
         ),
         (&["--seconds", "0"], "0 is not in 1..=3600"),

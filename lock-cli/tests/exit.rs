@@ -78,7 +78,7 @@ fn outcomes_can_be_told_apart() {
             204,
             "/proc/x.db",
         ),
-        ("--store mysql://h run k -- echo", 205, "`sqlite:`"),
+        ("--store mongodb://h run k -- echo", 205, "`sqlite:`"),
         (
             "--store sqlite://host/x run k -- echo",
             205,
@@ -145,7 +145,7 @@ fn errors_are_one_json_object() {
             204,
             "store_refused",
         ),
-        ("--json --store mysql://h list", 205, "usage"),
+        ("--json --store mongodb://h list", 205, "usage"),
         ("--json run k --bogus -- echo", 205, "usage"),
         ("--json release other --force", 206, "not_held"),
         ("--json release k --token 1", 207, "other_token"),
@@ -203,7 +203,7 @@ fn secrets_stay_out_of_errors() {
     let place = Place::new();
     for url in [
         "etcd://u:geheim@host/x",
-        "mysql://u:geheim@host/x",
+        "mongodb://u:geheim@host/x",
         "geheim",
         "u:geheim@host",
         "memory:geheim",

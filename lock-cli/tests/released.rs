@@ -54,7 +54,7 @@ const COMMANDS: &[(&str, i32)] = &[
     ("run free --ttl 0s -- true", 205),
     ("run free --owner me -- true", 205),
     ("--exit-code-base 0 list", 205),
-    ("--store mysql://h list", 205),
+    ("--store mongodb://h list", 205),
     ("man nonsense", 205),
     // Codes that are moved.
     ("--exit-code-base 90 run held --no-wait -- true", 90),
@@ -209,7 +209,7 @@ fn benchmarks_have_their_options() {
     let place = Place::new();
     for (args, expected) in [
         ("bench --help", 0),
-        ("bench --store mysql://h --seconds 1 --only pairs", 205),
+        ("bench --store mongodb://h --seconds 1 --only pairs", 205),
         (
             "bench --smoke --only reentry --store memory: --json a --html b --markdown c",
             0,

@@ -72,7 +72,7 @@ async fn secrets_stay_secret() {
     for wrong in [
         "redis://me:hunter2@h:x",
         "hunter2",
-        "mysql://hunter2",
+        "mongodb://hunter2",
         "etcd://me:hunter2@",
     ] {
         let error = LockConfig::new(wrong).connect().await.unwrap_err();

@@ -18,7 +18,7 @@ fn an_invalid_url_is_named_with_its_source() {
     for (url, part) in [
         ("\"redis://h\"", "quotes"),
         ("${REDIS_URL}", "variable"),
-        ("mysql://h", "`redis:`"),
+        ("mongodb://h", "`redis:`"),
         ("sqlite://locks.db", "three slashes"),
         ("redis://h # prod", "comment"),
         ("postgres://h/d # prod", "comment"),
@@ -113,6 +113,7 @@ async fn the_section_of_the_store_is_used() {
     feature = "redis",
     feature = "postgres",
     feature = "etcd",
+    feature = "mysql",
     feature = "sqlite",
     feature = "zookeeper",
     feature = "tls"
@@ -141,6 +142,14 @@ async fn the_stores_accept_all_valid_settings() {
         (
             "etcd://127.0.0.1:1",
             "operation_timeout = '1ms'\nlease_pool = 0",
+        ),
+        (
+            "mysql://u@127.0.0.1:1/d",
+            "operation_timeout = '100ms'\npoll_interval = '2ms'\nsweep_interval = '1ms'\nkeep_idle = '1m'",
+        ),
+        (
+            "mariadb://u@127.0.0.1:1",
+            "schema = 'd'\nschema_mode = 'check'\npoll_interval = '1s'\nsweep_interval = 'never'",
         ),
         ("zk://127.0.0.1:1", "operation_timeout = '1ms'"),
         (

@@ -127,7 +127,7 @@ async fn other_urls_are_refused_before_anything_is_sent() {
     for url in [
         "",
         "127.0.0.1",
-        "mysql://h",
+        "mongodb://h",
         "http://h",
         "memory:x",
         "redis://h:x",

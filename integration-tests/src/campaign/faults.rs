@@ -98,9 +98,9 @@ pub enum Kind {
     /// locks of a Redis cluster move to another node
     MoveSlots,
 
-    /// somebody locks the Postgres table against writes
+    /// somebody locks the SQL table against writes
     LockTable,
-    /// the Postgres table is vacuumed
+    /// the SQL table is vacuumed or rebuilt
     VacuumTable,
 
     /// the history of etcd is compacted
@@ -184,7 +184,7 @@ impl Kind {
             Deployment::Sentinel => [&clients[..], &server, &[FailOver]].concat(),
             Deployment::Cluster => [&clients[..], &server, &[FailOver, MoveSlots]].concat(),
             Deployment::Pair => [&clients[..], &server, &[FailOver]].concat(),
-            Deployment::Postgres => [
+            Deployment::Postgres | Deployment::Mysql => [
                 &clients[..],
                 &network,
                 &server,

@@ -11,6 +11,7 @@ use crate::{
     servers::{
         cluster::RedisCluster,
         etcd::EtcdCluster,
+        mysql::MySqlServer,
         postgres::PostgresServer,
         redis::RedisServer,
         sentinel::Watched,
@@ -56,8 +57,8 @@ const LOGGED: [&str; 6] = [
 ];
 
 impl Servers {
-    /// Starts servers that detect failures within a second and keep their data when killed. A single Redis or
-    /// Postgres runs on `clock`.
+    /// Starts servers that detect failures within a second and keep their data when killed. A single Redis,
+    /// Postgres or MySQL runs on `clock`.
     pub(super) fn start_for_faults(deployment: Deployment, clock: &ShiftedClock) -> Self {
         match deployment {
             Deployment::Redis => {
@@ -72,6 +73,7 @@ impl Servers {
                 server.move_to(clock);
                 Self::Postgres(server)
             }
+            Deployment::Mysql => Self::Mysql(MySqlServer::on(clock)),
             Deployment::Etcd => Self::Etcd(EtcdCluster::one()),
             Deployment::Etcd3 => Self::Etcd(EtcdCluster::divisible()),
             Deployment::Zookeeper => Self::Zookeeper(ZooKeeper::with(3, &[SHORT_TICKS, NO_LIMITS])),
@@ -99,6 +101,10 @@ impl Servers {
                 let now = "SELECT (extract(epoch FROM clock_timestamp()) * 1e6)::bigint";
                 server.value::<i64>(now).await
             }
+            Self::Mysql(server) => {
+                let now = "SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))";
+                server.number(now).await
+            }
             _ => return None,
         };
         Some(micros / 1000 - wall_millis())
@@ -113,6 +119,7 @@ impl Servers {
             Self::Cluster(cluster) => cluster.masters[member].pause(),
             Self::Postgres(server) => server.pause(),
             Self::Pair(pair) => pair.primary.pause(),
+            Self::Mysql(server) => server.process().into_iter().for_each(Process::pause),
             Self::Etcd(cluster) => cluster.pause(member),
             Self::Zookeeper(ensemble) => ensemble.pause(member),
             Self::Redlock(servers) => servers[member].pause(),
@@ -132,6 +139,7 @@ impl Servers {
             }
             Self::Postgres(server) => server.resume(),
             Self::Pair(pair) => pair.primary.resume(),
+            Self::Mysql(server) => server.process().into_iter().for_each(Process::resume),
             Self::Etcd(cluster) => cluster.resume(member),
             Self::Zookeeper(ensemble) => ensemble.resume(member),
             Self::Redlock(servers) => servers[member].resume(),
@@ -152,6 +160,7 @@ impl Servers {
             Self::Cluster(cluster) => cluster.masters[member].kill(),
             Self::Postgres(server) => server.kill(),
             Self::Pair(pair) => pair.primary.kill(),
+            Self::Mysql(server) => server.kill(),
             Self::Etcd(cluster) => cluster.kill(member),
             Self::Zookeeper(ensemble) => ensemble.kill(member),
             Self::Redlock(servers) => servers[member].kill(),
@@ -170,6 +179,7 @@ impl Servers {
             }
             Self::Postgres(server) => server.launch(),
             Self::Pair(pair) => pair.primary.launch(),
+            Self::Mysql(server) => server.launch(),
             Self::Etcd(cluster) => cluster.restart(member),
             Self::Zookeeper(ensemble) => ensemble.launch(member),
             Self::Redlock(servers) => servers[member].launch(),
@@ -185,6 +195,7 @@ impl Servers {
             Self::Cluster(cluster) => cluster.masters[member].process(),
             Self::Postgres(server) => server.process(),
             Self::Pair(pair) => pair.primary.process(),
+            Self::Mysql(server) => server.process(),
             Self::Etcd(cluster) => cluster.process(member),
             Self::Zookeeper(ensemble) => ensemble.process(member),
             Self::Redlock(servers) => servers[member].process(),

@@ -135,6 +135,24 @@ impl Site {
                 server.sql("VACUUM FULL distlock_lock").await;
                 1
             }
+            (Servers::Mysql(server), Kind::EndSessions) => server.end_sessions().await,
+            (Servers::Mysql(server), Kind::ReadOnly) => {
+                server.sql("SET GLOBAL read_only = ON").await;
+                sleep(time).await;
+                server.sql("SET GLOBAL read_only = OFF").await;
+                1
+            }
+            (Servers::Mysql(server), Kind::LockTable) => {
+                let sql = format!(
+                    "LOCK TABLES distlock_lock READ; SELECT SLEEP({}); UNLOCK TABLES",
+                    time.as_secs_f64()
+                );
+                server.sql(&sql).await.len() as u64
+            }
+            (Servers::Mysql(server), Kind::VacuumTable) => {
+                server.sql("OPTIMIZE TABLE distlock_lock").await;
+                1
+            }
             (Servers::Etcd(cluster), Kind::Compact) => until_done(|| cluster.compact()).await,
             (Servers::Etcd(cluster), Kind::Defragment) => {
                 let member = fault.dice as usize % cluster.size();

@@ -3,16 +3,18 @@
 use std::error::Error;
 
 use etcd_client::{Client, TxnOp};
-use lock_core::{Result, Ticket};
+use lock_core::{Fenced, FencingToken, Result, Ticket};
 use lock_etcd::TxnFence;
 use lock_postgres::RowFence;
 use lock_redis::{ScriptFence, redis};
-use sqlx::{Connection, PgConnection};
+use sqlx::{Connection, MySqlConnection, PgConnection};
 
 /// One value that is only written through a fence.
 pub enum Protected {
     /// A column of a row.
     Postgres(PgConnection),
+    /// A column of a row, behind the recipe in the manual.
+    Mysql(MySqlConnection),
     /// A key of Redis.
     Redis(redis::aio::MultiplexedConnection),
     /// A key of etcd.
@@ -20,8 +22,8 @@ pub enum Protected {
 }
 
 impl Protected {
-    /// The value in the server of a `postgres://`, `redis://` or `etcd://` URL; made when it is
-    /// not there.
+    /// The value in the server of a `postgres://`, `mysql://`, `redis://` or `etcd://` URL; made
+    /// when it is not there.
     ///
     /// # Errors
     ///
@@ -39,6 +41,17 @@ impl Protected {
                 .execute(&mut connection)
                 .await?;
                 Self::Postgres(connection)
+            }
+            Some(("mysql", _)) => {
+                let mut connection = MySqlConnection::connect(url).await?;
+                let create = "CREATE TABLE stock (id BIGINT PRIMARY KEY, items TEXT NOT NULL)";
+                // An earlier call may have created it.
+                if sqlx::raw_sql(create).execute(&mut connection).await.is_ok() {
+                    for sql in ["INSERT INTO stock VALUES (42, 'none')", recipe("ALTER")] {
+                        sqlx::raw_sql(sql).execute(&mut connection).await?;
+                    }
+                }
+                Self::Mysql(connection)
             }
             Some(("redis", _)) => {
                 let client = redis::Client::open(url)?;
@@ -73,6 +86,26 @@ impl Protected {
                     .await?;
                 transaction.commit().await?;
             }
+            Self::Mysql(connection) => {
+                let mut transaction = connection.begin().await?;
+                let (token, owner) = (ticket.token.as_u64(), ticket.owner.to_string());
+                let (newest, its_owner): (u64, String) = sqlx::query_as(recipe("SELECT"))
+                    .bind(42)
+                    .fetch_one(&mut *transaction)
+                    .await?;
+                if newest > token || newest == token && its_owner != owner {
+                    transaction.rollback().await?;
+                    let newest = FencingToken::new(newest).ok_or("no token")?;
+                    return Err(lock_core::Error::from(Fenced::new(ticket, newest)).into());
+                }
+                let update = sqlx::query(recipe("UPDATE")).bind(value).bind(token);
+                update
+                    .bind(owner)
+                    .bind(42)
+                    .execute(&mut *transaction)
+                    .await?;
+                transaction.commit().await?;
+            }
             Self::Redis(connection) => {
                 let set = ScriptFence::new("return redis.call('SET', KEYS[1], ARGV[1])");
                 let (fence, key) = ("protected:fence", "protected");
@@ -98,6 +131,10 @@ impl Protected {
                 let value = sqlx::query_scalar("SELECT value FROM protected WHERE id = 42");
                 value.fetch_one(connection).await?
             }
+            Self::Mysql(connection) => {
+                let value = sqlx::query_scalar("SELECT items FROM stock WHERE id = 42");
+                value.fetch_one(connection).await?
+            }
             Self::Redis(connection) => {
                 let mut get = redis::cmd("GET");
                 let value: Option<String> = get.arg("protected").query_async(connection).await?;
@@ -112,4 +149,12 @@ impl Protected {
             }
         })
     }
+}
+
+/// The statement of MySQL's fencing recipe that starts with `verb`.
+fn recipe(verb: &str) -> &'static str {
+    let page = include_str!("../../../docs/stores/mysql.md");
+    let mut lines = page.lines().skip_while(|line| *line != "## Fencing");
+    let statement = lines.find(|line| line.starts_with(verb));
+    statement.expect("a statement").trim_end_matches(';')
 }

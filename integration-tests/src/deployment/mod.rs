@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{maintenance::Maintenance, network::Network, servers::Servers};
 use crate::servers::{
-    Shared, cluster::RedisCluster, etcd::EtcdCluster, pair::PostgresPair, postgres::PostgresServer,
-    redis::RedisServer, sentinel::Watched, zookeeper::ZooKeeper,
+    Shared, cluster::RedisCluster, etcd::EtcdCluster, mysql::MySqlServer, pair::PostgresPair,
+    postgres::PostgresServer, redis::RedisServer, sentinel::Watched, zookeeper::ZooKeeper,
 };
 
 /// A store in one of the topologies that it supports.
@@ -32,6 +32,8 @@ pub enum Deployment {
     Postgres,
     /// A Postgres primary with a synchronous standby
     Pair,
+    /// One MariaDB or MySQL server
+    Mysql,
     /// One etcd member
     Etcd,
     /// Three etcd members
@@ -70,6 +72,7 @@ impl Deployment {
                 pair.make_synchronous();
                 Servers::Pair(pair)
             }
+            Self::Mysql => Servers::Mysql(MySqlServer::start()),
             Self::Etcd => Servers::Etcd(EtcdCluster::with(1, &STOCK_ETCD)),
             Self::Etcd3 => Servers::Etcd(EtcdCluster::with(3, &STOCK_ETCD)),
             Self::Zookeeper => Servers::Zookeeper(ZooKeeper::of(3)),
@@ -91,7 +94,7 @@ impl Deployment {
         match self {
             Self::Redis | Self::Sentinel | Self::Cluster => (Sharing::Full, ServerClock, Volatile),
             Self::Redlock => (Sharing::Readers, ServerClock, Replicated),
-            Self::Postgres | Self::Sqlite => (Sharing::Full, ServerClock, Disk),
+            Self::Postgres | Self::Mysql | Self::Sqlite => (Sharing::Full, ServerClock, Disk),
             Self::Pair => (Sharing::Full, ServerClock, Replicated),
             Self::Etcd => (Sharing::Full, Revision, Disk),
             Self::Etcd3 | Self::Zookeeper => (Sharing::Full, Revision, Replicated),
@@ -122,7 +125,8 @@ macro_rules! test_deployments {
         $($crate::test_deployments!(@filter ($) $test $($($exception)+)*);)+
         $crate::test_deployments!(@modules [$($(#[$attribute])* $test)+]
             redis Redis, redis_sentinel Sentinel, redis_cluster Cluster, redis_redlock Redlock,
-            postgres Postgres, postgres_pair Pair, etcd Etcd, etcd3 Etcd3, zookeeper Zookeeper, sqlite Sqlite
+            postgres Postgres, postgres_pair Pair, mysql Mysql, etcd Etcd, etcd3 Etcd3,
+            zookeeper Zookeeper, sqlite Sqlite
         );
     };
     // Defines a macro with the test's name that drops its item for an excepted deployment.

@@ -6,8 +6,8 @@ use sqlx::{Connection, SqliteConnection, sqlite::SqliteConnectOptions};
 use tempfile::TempDir;
 
 use crate::servers::{
-    cluster::RedisCluster, etcd::EtcdCluster, pair::PostgresPair, postgres::PostgresServer,
-    redis::RedisServer, sentinel::Watched, zookeeper::ZooKeeper,
+    cluster::RedisCluster, etcd::EtcdCluster, mysql::MySqlServer, pair::PostgresPair,
+    postgres::PostgresServer, redis::RedisServer, sentinel::Watched, zookeeper::ZooKeeper,
 };
 
 /// The servers of a [`Deployment`](super::Deployment). They are killed when this is dropped.
@@ -20,6 +20,7 @@ pub enum Servers {
     Redlock([RedisServer; 3]),
     Postgres(PostgresServer),
     Pair(PostgresPair),
+    Mysql(MySqlServer),
     Etcd(EtcdCluster),
     Zookeeper(ZooKeeper),
     Sqlite(TempDir),
@@ -46,6 +47,7 @@ impl Servers {
                 addresses.sort();
                 addresses
             }
+            Self::Mysql(server) => vec![server.address()],
             Self::Etcd(cluster) => cluster.addresses(),
             Self::Zookeeper(ensemble) => ensemble.addresses(),
             Self::Sqlite(_) => Vec::new(),
@@ -63,6 +65,7 @@ impl Servers {
             Self::Postgres(_) | Self::Pair(_) => {
                 format!("postgres://postgres@{addresses}/postgres")
             }
+            Self::Mysql(_) => format!("mysql://admin@{addresses}/test"),
             Self::Etcd(_) => format!("etcd://{addresses}"),
             Self::Zookeeper(_) => format!("zk://{addresses}"),
             Self::Sqlite(_) => format!("sqlite://{}", self.file().display()),
@@ -105,6 +108,13 @@ impl Servers {
             Self::Pair(pair) => {
                 let version: String = pair.primary.value("SHOW server_version").await;
                 format!("Postgres {version} with a synchronous standby")
+            }
+            Self::Mysql(server) => {
+                let version = server.sql("SELECT @@version").await.concat();
+                match version.split_once("-MariaDB") {
+                    Some((number, _)) => format!("MariaDB {number}"),
+                    None => format!("MySQL {version}"),
+                }
             }
             Self::Etcd(cluster) => {
                 let status = cluster.admin().await.status().await;

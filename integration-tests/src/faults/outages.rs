@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use lock_core::{DistributedLock, Error, LockClient, LostReason, Result};
 use lock_etcd::EtcdLock;
+use lock_mysql::MySqlLock;
 use lock_postgres::PostgresLock;
 use lock_redis::RedisLock;
 use lock_zookeeper::ZooKeeperLock;
@@ -43,6 +44,12 @@ async fn open(url: &str, limit: Duration) -> Result<Arc<dyn DistributedLock>> {
         }
         Some("postgres") => Arc::new(
             PostgresLock::builder(url)?
+                .operation_timeout(limit)
+                .connect()
+                .await?,
+        ),
+        Some("mysql") => Arc::new(
+            MySqlLock::builder(url)?
                 .operation_timeout(limit)
                 .connect()
                 .await?,

@@ -1,8 +1,10 @@
 //! Servers that belong to one test run: a free port, loopback only, a temporary data directory,
 //! stopped by whoever started them.
 
+pub mod authority;
 pub mod cluster;
 pub mod etcd;
+pub mod mysql;
 pub mod pair;
 pub mod pgbouncer;
 mod ports;

@@ -32,7 +32,7 @@ pub enum Maintenance {
     InterruptedReshard,
     /// All nodes restart at new addresses, as pods do
     NewAddresses,
-    /// etcd's compaction and defragmentation, or VACUUM
+    /// etcd's compaction and defragmentation, VACUUM, or OPTIMIZE TABLE
     Defragment,
 }
 
@@ -55,7 +55,7 @@ impl Deployment {
                 InterruptedReshard,
                 NewAddresses,
             ],
-            Self::Postgres | Self::Etcd => &[RollingRestart, Defragment],
+            Self::Postgres | Self::Mysql | Self::Etcd => &[RollingRestart, Defragment],
             Self::Pair => &[Failover, BlueGreen, RollingRestart, ReplaceNode, Defragment],
             Self::Etcd3 => &[Failover, RollingRestart, ReplaceNode, Defragment],
             Self::Sqlite => &[Defragment],
@@ -99,6 +99,15 @@ impl Servers {
                 server.launch();
             }
             (Self::Postgres(server), Defragment) => pair::vacuum(server),
+            (Self::Mysql(server), RollingRestart) => {
+                server.stop();
+                server.launch();
+            }
+            (Self::Mysql(server), Defragment) => block_on(async {
+                server
+                    .sql("OPTIMIZE TABLE distlock_lock, distlock_waiter")
+                    .await;
+            }),
             (Self::Sqlite(_), Defragment) => block_on(async {
                 let mut file = self.connect().await;
                 let done = sqlx::raw_sql("VACUUM").execute(&mut file).await;

@@ -1,50 +1,12 @@
 //! Encrypted connections.
 
-use std::{process::Command, sync::Arc};
+use std::sync::Arc;
 
-use integration_tests::servers::postgres::PostgresServer;
+use integration_tests::servers::{authority::Authority, postgres::PostgresServer};
 use lock_core::{DistributedLock, Error, StoreErrorKind};
 use lock_postgres::PostgresLock;
-use tempfile::TempDir;
 
 use crate::support::{busy, claim, granted, queued, secs, until};
-
-/// An authority, and what it has signed, as files.
-struct Authority(TempDir);
-
-impl Authority {
-    fn new() -> Self {
-        let authority = Self(tempfile::tempdir().unwrap());
-        authority
-            .openssl("req -x509 -nodes -days 2 -subj /CN=authority -keyout ca.key -out ca.pem");
-        authority
-    }
-
-    /// The certificate of a server that is 127.0.0.1, and its key.
-    fn sign(&self) -> (Vec<u8>, Vec<u8>) {
-        std::fs::write(self.0.path().join("names"), "subjectAltName=IP:127.0.0.1").unwrap();
-        self.openssl("req -new -nodes -subj /CN=server -keyout server.key -out server.csr");
-        let sign = "x509 -req -days 2 -in server.csr -CA ca.pem -CAkey ca.key -set_serial 2";
-        self.openssl(&format!("{sign} -extfile names -out server.pem"));
-        let read = |name| std::fs::read(self.0.path().join(name)).unwrap();
-        (read("server.pem"), read("server.key"))
-    }
-
-    fn certificate(&self) -> String {
-        self.0.path().join("ca.pem").display().to_string()
-    }
-
-    fn openssl(&self, arguments: &str) {
-        let mut command = Command::new("openssl");
-        command.current_dir(self.0.path());
-        command.args(arguments.split(' '));
-        if arguments.starts_with("req") {
-            command.args(["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]);
-        }
-        let done = command.output().expect("openssl runs");
-        assert!(done.status.success(), "openssl {arguments}: {done:?}");
-    }
-}
 
 /// Whether each connection of the store is encrypted, and how many there are.
 async fn encrypted(server: &PostgresServer) -> (i64, i64) {

@@ -1,0 +1,47 @@
+//! Certificates for servers.
+
+use std::process::Command;
+
+use tempfile::TempDir;
+
+/// A CA, and what it has signed, as files.
+#[derive(Debug)]
+pub struct Authority(TempDir);
+
+impl Authority {
+    /// Creates a CA.
+    #[expect(clippy::new_without_default, reason = "it runs a program")]
+    pub fn new() -> Self {
+        let authority = Self(tempfile::tempdir().expect("a temporary file"));
+        authority
+            .openssl("req -x509 -nodes -days 2 -subj /CN=authority -keyout ca.key -out ca.pem");
+        authority
+    }
+
+    /// The certificate of a server that is 127.0.0.1, and its key.
+    pub fn sign(&self) -> (Vec<u8>, Vec<u8>) {
+        std::fs::write(self.0.path().join("names"), "subjectAltName=IP:127.0.0.1")
+            .expect("a temporary file");
+        self.openssl("req -new -nodes -subj /CN=server -keyout server.key -out server.csr");
+        let sign = "x509 -req -days 2 -in server.csr -CA ca.pem -CAkey ca.key -set_serial 2";
+        self.openssl(&format!("{sign} -extfile names -out server.pem"));
+        let read = |name| std::fs::read(self.0.path().join(name)).expect("a temporary file");
+        (read("server.pem"), read("server.key"))
+    }
+
+    /// The path of the CA's certificate.
+    pub fn certificate(&self) -> String {
+        self.0.path().join("ca.pem").display().to_string()
+    }
+
+    fn openssl(&self, arguments: &str) {
+        let mut command = Command::new("openssl");
+        command.current_dir(self.0.path());
+        command.args(arguments.split(' '));
+        if arguments.starts_with("req") {
+            command.args(["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]);
+        }
+        let done = command.output().expect("openssl runs");
+        assert!(done.status.success(), "openssl {arguments}: {done:?}");
+    }
+}

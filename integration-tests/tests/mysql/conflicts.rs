@@ -1,0 +1,141 @@
+//! Row locks and deadlocks, which must not end a lease.
+
+use futures_util::future::join_all;
+use integration_tests::{
+    claims::{claim, eventually, grant_of, granted, with_ttl},
+    servers::mysql::MySqlServer,
+};
+use lock_core::{Attempt, DistributedLock, Release, Renewal};
+use sqlx::{AssertSqlSafe, MySqlConnection};
+
+use crate::support::{Place, builder};
+
+const HOUR: u64 = 3_600_000;
+
+async fn run(connection: &mut MySqlConnection, sql: &str) {
+    sqlx::raw_sql(AssertSqlSafe(sql))
+        .execute(connection)
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn a_row_that_a_transaction_has_locked_stops_no_other_renewal() {
+    let place = Place::shared();
+    let store = place.store().await;
+    let claims = ["a", "b", "c"].map(|key| with_ttl(claim(key), HOUR));
+    join_all(claims.iter().map(|claim| granted(&store, claim))).await;
+    let mut foreign = place.server.admin().await;
+    let lock = format!(
+        "BEGIN; SELECT 1 FROM {}_lock WHERE name = 'b' FOR UPDATE",
+        place.prefix
+    );
+    run(&mut foreign, &lock).await;
+    for _ in 0..2 {
+        let [a, b, c] = &store.renew_all(&claims).await[..] else {
+            panic!("three results");
+        };
+        assert!(
+            matches!(
+                (a, c),
+                (Ok(Renewal::Renewed { .. }), Ok(Renewal::Renewed { .. }))
+            ),
+            "{a:?} {c:?}"
+        );
+        assert!(b.as_ref().unwrap_err().is_transient());
+    }
+    run(&mut foreign, "ROLLBACK").await;
+    assert!(matches!(
+        store.renew(&claims[1]).await,
+        Ok(Renewal::Renewed { .. })
+    ));
+}
+
+/// InnoDB rolls back the transaction that has written less, which is the renewal.
+#[tokio::test]
+async fn a_renewal_that_loses_a_deadlock_is_repeated() {
+    let server = MySqlServer::start();
+    let store = builder(&server.url()).connect().await.unwrap();
+    let claims = ["a", "b"].map(|key| with_ttl(claim(key), HOUR));
+    join_all(claims.iter().map(|claim| granted(&store, claim))).await;
+    let mut foreign = server.admin().await;
+    run(&mut foreign, "CREATE TABLE ballast (n INT) ENGINE = InnoDB").await;
+    let lock = |key| format!("SELECT 1 FROM distlock_lock WHERE name = '{key}' FOR UPDATE");
+    let ballast = ["(1)"; 100].join(",");
+    run(
+        &mut foreign,
+        &format!("BEGIN; INSERT INTO ballast VALUES {ballast}; {}", lock("b")),
+    )
+    .await;
+    let count = async |status: &str| {
+        let rows = sqlx::raw_sql(AssertSqlSafe(format!("SHOW GLOBAL STATUS LIKE '{status}'")));
+        let row = rows.fetch_one(&mut server.admin().await).await.unwrap();
+        sqlx::Row::get_unchecked::<String, _>(&row, 1)
+    };
+    let close_the_cycle = async {
+        eventually("the renewal waits", async || {
+            count("Innodb_row_lock_waits").await != "0"
+        })
+        .await;
+        run(&mut foreign, &format!("{}; ROLLBACK", lock("a"))).await;
+    };
+    let (renewals, ()) = tokio::join!(store.renew_all(&claims), close_the_cycle);
+    // On a slow machine the renewal stops waiting first, which is transient.
+    assert!(
+        !renewals
+            .iter()
+            .any(|it| matches!(it, Ok(Renewal::Gone { .. }))),
+        "{renewals:?}"
+    );
+    assert!(
+        renewals
+            .iter()
+            .filter_map(|it| it.as_ref().err())
+            .all(|it| it.is_transient()),
+        "{renewals:?}"
+    );
+    for renewal in store.renew_all(&claims).await {
+        assert!(
+            matches!(renewal, Ok(Renewal::Renewed { .. })),
+            "{renewal:?}"
+        );
+    }
+}
+
+/// An upsert counts the same for a row that it has inserted and one that it has left alone.
+#[tokio::test]
+async fn a_batch_is_answered_for_each_lock() {
+    let place = Place::shared();
+    let (store, other) = (place.store().await, place.store().await);
+    let (released, held) = (claim("released"), claim("held"));
+    let last = granted(&other, &released).await.token;
+    other.release(&released).await.unwrap();
+    granted(&other, &held).await;
+
+    let claims = ["new", "held", "released"].map(claim);
+    let attempts = join_all(claims.iter().map(|claim| store.try_acquire(claim))).await;
+    let attempts: Vec<_> = attempts.into_iter().map(Result::unwrap).collect();
+    assert!(
+        matches!(attempts[..2], [Attempt::Granted(_), Attempt::Busy(_)]),
+        "{attempts:?}"
+    );
+    assert!(grant_of(attempts[2].clone()).token > last);
+    let releases = join_all(claims.iter().map(|claim| store.release(claim))).await;
+    let releases: Vec<_> = releases.into_iter().map(Result::unwrap).collect();
+    let done = Release::Released { holds: 0 };
+    assert_eq!(releases, [done, Release::NotHeld, done]);
+    assert_eq!(other.release(&held).await.unwrap(), done);
+}
+
+#[tokio::test]
+async fn two_grants_in_one_batch_have_different_tokens() {
+    let place = Place::shared();
+    let store = place.store().await;
+    let (first, second) = (claim("k"), claim("k"));
+    let (earlier, _, later) = tokio::join!(
+        granted(&store, &first),
+        store.release(&first),
+        granted(&store, &second)
+    );
+    assert!(later.token > earlier.token);
+}

@@ -1,0 +1,42 @@
+//! The suite of every store, and random histories against the model.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use integration_tests::{
+    model::{HandOver, compare},
+    servers::mysql::MySqlServer,
+    shared_model,
+};
+use lock_core::{DistributedLock, conformance::Subject};
+
+use crate::support::{Place, builder};
+
+/// All behaviors share the default tables.
+struct Stock(Arc<MySqlServer>);
+
+#[async_trait]
+impl Subject for Stock {
+    async fn open(&self) -> Arc<dyn DistributedLock> {
+        Arc::new(builder(&self.0.url()).connect().await.unwrap())
+    }
+}
+
+mod stock {
+    use super::{MySqlServer, Stock};
+
+    lock_core::conformance_tests!(Stock(MySqlServer::shared()));
+}
+
+#[tokio::test]
+async fn mysql_answers_as_the_model_does() {
+    let place = Place::shared();
+    let (store, other) = (place.store().await, place.store().await);
+    compare(&store, &other, HandOver::Reserves, 30, 4).await;
+}
+
+#[tokio::test]
+async fn mysql_shares_locks_as_the_model_does() {
+    let place = Place::shared();
+    shared_model::compare(&place.store().await, 12, 3).await;
+}

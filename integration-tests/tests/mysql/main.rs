@@ -1,0 +1,12 @@
+//! The MySQL store against a private server: Debian's MariaDB, or the one that `make versions` names.
+
+#![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
+
+mod conflicts;
+mod conformance;
+mod connection;
+mod scale;
+mod server;
+mod setup;
+mod support;
+mod sweeping;

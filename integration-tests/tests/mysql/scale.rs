@@ -1,0 +1,62 @@
+//! Connections and statements for many locks.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use integration_tests::{
+    claims::{busy, claim, granted, queuing, with_ttl},
+    proxy::Proxy,
+};
+use lock_core::{DistributedLock, LockClient, Release, Renewal};
+
+use crate::support::Place;
+
+#[tokio::test]
+async fn a_thousand_locks_and_waiters_need_two_connections() {
+    let place = Place::shared();
+    let proxy = Proxy::start(place.server.address()).await.unwrap();
+    let url = format!("mysql://admin@{}/test", proxy.address());
+    let store = Arc::new(place.builder_at(&url).connect().await.unwrap());
+    let locks = LockClient::new(store.clone());
+    let names: Vec<_> = (0..1000).map(|n| format!("k{n}")).collect();
+    let guards = join_all(
+        names
+            .iter()
+            .map(async |name| locks.acquire(name).await.unwrap()),
+    )
+    .await;
+    let waiters: Vec<_> = (0..1000).map(|_| queuing("k0")).collect();
+    let refusals = join_all(waiters.iter().map(|claim| busy(&*store, claim))).await;
+    assert!(refusals.iter().all(|busy| busy.position.is_some()));
+    assert!(guards.iter().all(|guard| guard.is_held()));
+    assert!(proxy.opened() <= 2, "{}", proxy.opened());
+}
+
+/// Each statement gives the rows that it writes one random version.
+#[tokio::test]
+async fn concurrent_requests_share_one_statement() {
+    let place = Place::shared();
+    let store = place.store().await;
+    let statements = async || {
+        place
+            .sql("SELECT DISTINCT version FROM PREFIX_lock")
+            .await
+            .len()
+    };
+    let claims: Vec<_> = (0..20)
+        .map(|n| with_ttl(claim(&format!("k{n}")), 600_000))
+        .collect();
+    join_all(claims.iter().map(|claim| granted(&store, claim))).await;
+    assert_eq!(statements().await, 1);
+    for renewal in store.renew_all(&claims).await {
+        assert!(
+            matches!(renewal, Ok(Renewal::Renewed { .. })),
+            "{renewal:?}"
+        );
+    }
+    assert_eq!(statements().await, 1);
+    for release in join_all(claims.iter().map(|claim| store.release(claim))).await {
+        assert_eq!(release.unwrap(), Release::Released { holds: 0 });
+    }
+    assert_eq!(statements().await, 1);
+}

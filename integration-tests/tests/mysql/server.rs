@@ -1,0 +1,126 @@
+//! Server settings that break other MySQL locks.
+
+use std::sync::Arc;
+
+use integration_tests::{
+    claims::{PATIENCE, busy, claim, granted, queuing},
+    servers::mysql::MySqlServer,
+};
+use lock_core::{DistributedLock, Release, Renewal, Severity, StoreErrorKind::Transient};
+use tokio::time::timeout;
+
+use crate::support::{builder, refused};
+
+#[tokio::test]
+async fn session_defaults_change_nothing() {
+    let mode = if MySqlServer::is_mariadb() {
+        "--sql-mode=ANSI,TRADITIONAL,NO_BACKSLASH_ESCAPES,ONLY_FULL_GROUP_BY,SIMULTANEOUS_ASSIGNMENT"
+    } else {
+        "--sql-mode=ANSI,TRADITIONAL,NO_BACKSLASH_ESCAPES"
+    };
+    let server = MySqlServer::with(&[
+        mode,
+        "--autocommit=0",
+        "--transaction-isolation=SERIALIZABLE",
+        "--character-set-server=latin1",
+        "--group-concat-max-len=4",
+        "--innodb-flush-log-at-trx-commit=2",
+    ]);
+    let connect = async || builder(&server.url()).connect().await.unwrap();
+    let (store, other) = (connect().await, connect().await);
+    let (first, second) = (claim("ключ"), queuing("ключ"));
+    let mut last = None;
+    // The second round finds the row.
+    for _ in 0..2 {
+        assert!(Some(granted(&store, &first).await.token) > last);
+        assert_eq!(busy(&other, &second).await.position, Some(1));
+        store.release(&first).await.unwrap();
+        last = Some(granted(&other, &second).await.token);
+        assert_eq!(
+            other.release(&second).await.unwrap(),
+            Release::Released { holds: 0 }
+        );
+    }
+    granted(&store, &first).await;
+    store.close().await.unwrap();
+    busy(&other, &claim("ключ")).await;
+
+    let findings = other.examine().await.unwrap();
+    let warnings = findings
+        .iter()
+        .filter(|it| it.severity >= Severity::Warning);
+    assert_eq!(
+        warnings.map(|it| it.subject).collect::<Vec<_>>(),
+        ["persistence"]
+    );
+}
+
+/// Each session's clock stands still at one of the two moments when it is 02:30 in Central Europe.
+#[tokio::test]
+async fn the_repeated_autumn_hour_changes_nothing() {
+    const SUMMER: u64 = 1_792_888_200;
+    let zone = vec![("TZ", "CET-1CEST,M3.5.0,M10.5.0/3".into())];
+    let server = MySqlServer::with_environment(&[], zone);
+    // `init_connect` does not apply to administrators.
+    server
+        .sql("CREATE USER app; GRANT ALL ON test.* TO app")
+        .await;
+    for time in [SUMMER, SUMMER + 3600] {
+        let set = format!("SET timestamp = {time}");
+        assert_eq!(
+            server
+                .sql(&format!("{set}, time_zone = SYSTEM; SELECT TIME(NOW())"))
+                .await,
+            ["02:30:00"]
+        );
+        server
+            .sql(&format!("SET GLOBAL init_connect = '{set}'"))
+            .await;
+        let store = builder(&server.url().replace("admin", "app"))
+            .connect()
+            .await
+            .unwrap();
+        let token = granted(&store, &claim("k")).await.token;
+        assert_eq!(token.as_u64(), time * 1_000_000);
+        busy(&store, &claim("k")).await;
+    }
+}
+
+#[tokio::test]
+async fn a_read_only_server_grants_nothing_even_to_an_administrator() {
+    let server = MySqlServer::start();
+    let store = Arc::new(builder(&server.url()).connect().await.unwrap());
+    let held = claim("held");
+    granted(&*store, &held).await;
+    let mut changed = Box::pin(store.server_changed());
+    assert!(futures_util::poll!(&mut changed).is_pending());
+    let rows = async || server.sql("SELECT version FROM distlock_lock").await;
+    let before = rows().await;
+
+    // Each handle has connected while the server still accepted writes.
+    let mut handles = Vec::new();
+    for _ in 0..3 {
+        handles.push(store.dedicated().await.unwrap());
+        handles.last().unwrap().inspect(&held.key).await.unwrap();
+    }
+    server.sql("SET GLOBAL read_only = ON").await;
+    for error in [
+        handles[0].try_acquire(&claim("free")).await.unwrap_err(),
+        handles[1].renew(&held).await.unwrap_err(),
+        handles[2].release(&held).await.unwrap_err(),
+    ] {
+        assert!(
+            error.is_transient() && error.to_string().contains("read-only"),
+            "{error}"
+        );
+    }
+    refused(builder(&server.url()), Transient, "primary").await;
+    assert_eq!(rows().await, before);
+
+    server.sql("SET GLOBAL read_only = OFF").await;
+    assert!(matches!(
+        handles[1].renew(&held).await,
+        Ok(Renewal::Renewed { .. })
+    ));
+    timeout(PATIENCE, changed).await.unwrap();
+}

@@ -1,0 +1,64 @@
+//! What these tests share.
+
+use std::sync::Arc;
+
+use integration_tests::{claims::PATIENCE, servers::mysql::MySqlServer};
+use lock_core::{Error, HoldId, StoreErrorKind};
+use lock_mysql::{MySqlLock, MySqlLockBuilder};
+
+/// A prefix of one's own on the server that most tests share.
+pub(crate) struct Place {
+    pub(crate) server: Arc<MySqlServer>,
+    pub(crate) prefix: String,
+}
+
+impl Place {
+    pub(crate) fn shared() -> Self {
+        Self {
+            server: MySqlServer::shared(),
+            prefix: format!("p{:x}", HoldId::random().as_u128() as u64),
+        }
+    }
+
+    pub(crate) fn builder(&self) -> MySqlLockBuilder {
+        self.builder_at(&self.server.url())
+    }
+
+    pub(crate) fn builder_at(&self, url: &str) -> MySqlLockBuilder {
+        builder(url).prefix(&self.prefix)
+    }
+
+    pub(crate) async fn store(&self) -> MySqlLock {
+        self.builder().connect().await.unwrap()
+    }
+
+    /// Runs statements in which `PREFIX` stands for the prefix.
+    pub(crate) async fn sql(&self, statements: &str) -> Vec<String> {
+        self.server
+            .sql(&statements.replace("PREFIX", &self.prefix))
+            .await
+    }
+}
+
+/// A machine that does much else answers late.
+pub(crate) fn builder(url: &str) -> MySqlLockBuilder {
+    MySqlLock::builder(url).unwrap().operation_timeout(PATIENCE)
+}
+
+/// Checks that connecting fails with this kind of error and this advice, and returns the message.
+pub(crate) async fn refused(
+    builder: MySqlLockBuilder,
+    kind: StoreErrorKind,
+    advice: &str,
+) -> String {
+    let error = builder.connect().await.unwrap_err();
+    let Error::Store { source, .. } = &error else {
+        panic!("{error:?}");
+    };
+    let message = format!("{error} {error:?} {source}");
+    assert!(
+        source.kind() == kind && message.contains(advice),
+        "{message}"
+    );
+    message
+}

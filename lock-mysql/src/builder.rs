@@ -1,0 +1,200 @@
+//! The builder of a store.
+
+use std::{fmt, time::Duration};
+
+use lock_core::{
+    Error, Result,
+    backend::{Boxed, DEFAULT_PREFIX},
+};
+use serde::Deserialize;
+use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
+
+use crate::{MySqlLock, settings};
+
+/// A builder for a [`MySqlLock`].
+///
+/// # Examples
+///
+/// ```no_run
+/// use std::time::Duration;
+/// use lock_mysql::MySqlLock;
+///
+/// # async fn example() -> lock_core::Result<()> {
+/// let store = MySqlLock::builder("mysql://app@db/shop")?
+///     .prefix("billing")
+///     .operation_timeout(Duration::from_secs(2))
+///     .connect()
+///     .await?;
+/// # Ok(()) }
+/// ```
+#[must_use]
+#[derive(Clone)]
+pub struct MySqlLockBuilder {
+    server: Server,
+    schema: Option<String>,
+    pub(crate) prefix: String,
+    pub(crate) schema_mode: SchemaMode,
+    pub(crate) operation_timeout: Duration,
+    pub(crate) poll_interval: Duration,
+    pub(crate) sweep_interval: Option<Duration>,
+    pub(crate) keep_idle: Duration,
+}
+
+/// The source of the address and the credentials. It has no `Debug`, since that of sqlx's options shows passwords.
+#[derive(Clone)]
+pub(crate) enum Server {
+    At(Box<MySqlConnectOptions>),
+    Of(MySqlPool),
+}
+
+/// Whether [`connect`](MySqlLockBuilder::connect) creates the tables or only checks them.
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SchemaMode {
+    /// Creates missing tables, and sends no DDL if both exist.
+    #[default]
+    Ensure,
+    /// Fails if a table is missing.
+    Check,
+}
+
+impl MySqlLockBuilder {
+    pub(crate) fn new(server: Server) -> Self {
+        Self {
+            server,
+            schema: None,
+            prefix: DEFAULT_PREFIX.to_owned(),
+            schema_mode: SchemaMode::Ensure,
+            operation_timeout: settings::OPERATION_TIMEOUT.default,
+            poll_interval: settings::POLL_INTERVAL.default,
+            sweep_interval: Some(settings::SWEEP_INTERVAL.default),
+            keep_idle: settings::KEEP_IDLE.default,
+        }
+    }
+
+    /// Sets the database for the lock tables, in place of the one in the URL or the pool.
+    ///
+    /// It must exist. Locks in different databases are isolated.
+    pub fn schema(mut self, database: impl Into<String>) -> Self {
+        self.schema = Some(database.into());
+        self
+    }
+
+    /// Sets the prefix of the table names. The default is `distlock`.
+    pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.prefix = prefix.into();
+        self
+    }
+
+    /// Sets whether to create missing tables. The default is [`SchemaMode::Ensure`].
+    pub fn schema_mode(mut self, mode: SchemaMode) -> Self {
+        self.schema_mode = mode;
+        self
+    }
+
+    /// Sets the timeout for one request to the server, including connecting, from 100 ms to 1 hour.
+    /// The default is 5 s.
+    ///
+    /// A connection whose request times out is closed.
+    pub fn operation_timeout(mut self, limit: Duration) -> Self {
+        self.operation_timeout = limit;
+        self
+    }
+
+    /// Sets the longest pause between two checks of an awaited lock, from 2 ms to 1 s. The default
+    /// is 100 ms.
+    ///
+    /// A lock that has recently changed hands is checked more often.
+    pub fn poll_interval(mut self, interval: Duration) -> Self {
+        self.poll_interval = interval;
+        self
+    }
+
+    /// Sets how often this process deletes the rows of idle locks, from 1 ms to 366 days, or `None`
+    /// for never. The default is 60 s.
+    ///
+    /// This affects only the size of the tables.
+    pub fn sweep_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
+        self.sweep_interval = interval.into();
+        self
+    }
+
+    /// Sets how long to keep a row after its lock was last held, from 1 minute to 10 years. The
+    /// default is 10 minutes.
+    ///
+    /// Tokens keep increasing if the server's clock is set back by less than this.
+    pub fn keep_idle(mut self, age: Duration) -> Self {
+        self.keep_idle = age;
+        self
+    }
+
+    /// Connects, and creates or checks the tables.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::InvalidConfig`] if an option is out of range, or no database is named.
+    /// * [`Error::Store`] if the server is unreachable, rejects the user or is read-only, or if a
+    ///   table is missing, belongs to another program or does not use InnoDB.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the tables may have been created.
+    pub async fn connect(self) -> Result<MySqlLock> {
+        self.check()?;
+        self.connect_boxed().await
+    }
+
+    fn connect_boxed(self) -> Boxed<Result<MySqlLock>> {
+        Box::pin(async {
+            MySqlLock::open(self).await.map_err(|source| Error::Store {
+                operation: "connect",
+                key: None,
+                source,
+            })
+        })
+    }
+
+    fn check(&self) -> Result<()> {
+        settings::PREFIX.check("prefix", &self.prefix)?;
+        settings::OPERATION_TIMEOUT.check(self.operation_timeout)?;
+        settings::POLL_INTERVAL.check(self.poll_interval)?;
+        settings::KEEP_IDLE.check(self.keep_idle)?;
+        if let Some(interval) = self.sweep_interval {
+            settings::SWEEP_INTERVAL.check(interval)?;
+        }
+        if let Some(schema) = &self.schema {
+            settings::SCHEMA.check("schema", schema)?;
+        }
+        if self.options().get_database().is_none() {
+            let what = "no database is named for the lock tables; write mysql://USER@HOST/DATABASE";
+            return Err(Error::InvalidConfig { what: what.into() });
+        }
+        Ok(())
+    }
+
+    /// Returns the current options for a new connection. Those of a pool can change.
+    pub(crate) fn options(&self) -> MySqlConnectOptions {
+        let options = match &self.server {
+            Server::At(options) => (**options).clone(),
+            Server::Of(pool) => (*pool.connect_options()).clone(),
+        };
+        match &self.schema {
+            Some(schema) => options.database(schema),
+            None => options,
+        }
+    }
+}
+
+impl fmt::Debug for MySqlLockBuilder {
+    /// Without the password.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let options = self.options();
+        f.debug_struct("MySqlLockBuilder")
+            .field("host", &options.get_host())
+            .field("port", &options.get_port())
+            .field("database", &options.get_database())
+            .field("prefix", &self.prefix)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,293 @@
+//! Merges requests into as few statements as possible, and splits the results.
+
+use std::{collections::HashMap, sync::Arc};
+
+use lock_core::{Claim, LockKey, Mode, StoreError};
+use tokio::sync::oneshot;
+
+use super::{Executed, Output, Shortcut, Snapshot, Tried};
+use crate::{
+    error::read_only,
+    statements::{QueueChange, Statements, new_version},
+};
+
+pub(super) type Reply<T> = oneshot::Sender<Result<T, StoreError>>;
+type ShortcutRequest = (Claim, Mode, Reply<Tried>);
+type LoadRequest = (Vec<LockKey>, Reply<Arc<Snapshot>>);
+
+#[derive(Debug)]
+pub(super) enum Request {
+    Shortcut(Shortcut, ShortcutRequest),
+    /// With or without the askers of waiters.
+    Load(bool, LoadRequest),
+    Queue(QueueChange, Reply<Executed>),
+    Script(Option<LockKey>, Vec<String>, Reply<Executed>),
+}
+
+impl Request {
+    pub(super) fn is_canceled(&self) -> bool {
+        match self {
+            Self::Shortcut(_, (.., reply)) => reply.is_closed(),
+            Self::Load(_, (_, reply)) => reply.is_closed(),
+            Self::Queue(_, reply) | Self::Script(.., reply) => reply.is_closed(),
+        }
+    }
+}
+
+/// Statements, and the requests that they serve.
+pub(super) struct Batch {
+    pub(super) statements: Vec<String>,
+    /// Whether it was sent before, on a connection that broke.
+    pub(super) is_repeated: bool,
+    callers: Callers,
+}
+
+enum Callers {
+    Shortcut(Shortcut, Vec<ShortcutRequest>),
+    Load(Vec<LoadRequest>),
+    Queue(Vec<Reply<Executed>>),
+    Script {
+        row: Option<LockKey>,
+        has_probe: bool,
+        reply: Reply<Executed>,
+    },
+}
+
+/// Merges requests. Reads come last, so that they see the writes.
+///
+/// A row that `is_locked` by another session is left out of shortcuts and probed before it is written, so that it
+/// stalls the connection only once.
+pub(super) fn merge(
+    requests: Vec<Request>,
+    sql: &Statements,
+    is_locked: impl Fn(&LockKey) -> bool,
+) -> Vec<Batch> {
+    let (mut shortcuts, mut scripts, mut loads) = (Vec::new(), Vec::new(), Vec::new());
+    let mut queues = Vec::new();
+    for request in requests {
+        match request {
+            Request::Shortcut(_, (claim, _, reply)) if is_locked(&claim.key) => {
+                let _ = reply.send(Ok(Tried::Missed {
+                    may_be_applied: false,
+                }));
+            }
+            Request::Shortcut(shortcut, request) => add(&mut shortcuts, shortcut, request),
+            Request::Load(with_askers, request) => add(&mut loads, with_askers, request),
+            Request::Queue(change, reply) => queues.push((change, reply)),
+            Request::Script(row, statements, reply) => {
+                let probe = row
+                    .as_ref()
+                    .filter(|key| is_locked(key))
+                    .map(|key| sql.probe(key));
+                let has_probe = probe.is_some();
+                let statements = probe.into_iter().chain(statements).collect();
+                scripts.push(Batch::new(
+                    statements,
+                    Callers::Script {
+                        row,
+                        has_probe,
+                        reply,
+                    },
+                ));
+            }
+        }
+    }
+    let shortcuts = shortcuts
+        .into_iter()
+        .map(|(shortcut, requests)| Batch::shortcut(sql, shortcut, requests));
+    let loads = loads.into_iter().map(|(with_askers, requests)| {
+        let keys = requests.iter().flat_map(|(keys, _)| keys);
+        Batch::new(vec![sql.load(keys, with_askers)], Callers::Load(requests))
+    });
+    let queues = (!queues.is_empty()).then(|| Batch::queues(sql, queues));
+    shortcuts
+        .chain(scripts)
+        .chain(queues)
+        .chain(loads)
+        .collect()
+}
+
+fn add<K: PartialEq, T>(groups: &mut Vec<(K, Vec<T>)>, kind: K, item: T) {
+    match groups.iter_mut().find(|(other, _)| *other == kind) {
+        Some((_, items)) => items.push(item),
+        None => groups.push((kind, vec![item])),
+    }
+}
+
+impl Batch {
+    fn new(statements: Vec<String>, callers: Callers) -> Self {
+        Self {
+            statements,
+            is_repeated: false,
+            callers,
+        }
+    }
+
+    fn shortcut(sql: &Statements, shortcut: Shortcut, mut requests: Vec<ShortcutRequest>) -> Self {
+        // All sessions lock rows in the same order.
+        requests.sort_unstable_by(|(a, ..), (b, ..)| a.key.as_str().cmp(b.key.as_str()));
+        let claims: Vec<_> = requests
+            .iter()
+            .map(|(claim, mode, _)| (claim, *mode))
+            .collect();
+        let version = new_version();
+        let mut statements = vec![match shortcut {
+            Shortcut::Grant(ttl) => sql.grant(&claims, ttl, version),
+            Shortcut::Renew(ttl) => sql.renew(&claims, ttl, version),
+            Shortcut::Release => sql.release(&claims, version),
+        }];
+        if shortcut != Shortcut::Release || claims.len() > 1 {
+            statements.push(sql.written(&claims, version));
+        }
+        Self::new(statements, Callers::Shortcut(shortcut, requests))
+    }
+
+    fn queues(sql: &Statements, requests: Vec<(QueueChange, Reply<Executed>)>) -> Self {
+        let (changes, replies): (Vec<_>, _) = requests.into_iter().unzip();
+        let statements = sql.change_queues(&changes.iter().collect::<Vec<_>>(), false);
+        Self::new(statements, Callers::Queue(replies))
+    }
+
+    /// The locks whose rows it writes.
+    pub(super) fn rows(&self) -> Vec<&LockKey> {
+        match &self.callers {
+            Callers::Shortcut(_, requests) => {
+                requests.iter().map(|(claim, ..)| &claim.key).collect()
+            }
+            Callers::Load(_) | Callers::Queue(_) => Vec::new(),
+            Callers::Script { row, .. } => row.iter().collect(),
+        }
+    }
+
+    pub(super) fn is_canceled(&self) -> bool {
+        match &self.callers {
+            Callers::Shortcut(_, requests) => requests.iter().all(|(.., reply)| reply.is_closed()),
+            Callers::Load(requests) => requests.iter().all(|(_, reply)| reply.is_closed()),
+            Callers::Queue(replies) => replies.iter().all(Reply::is_closed),
+            Callers::Script { reply, .. } => reply.is_closed(),
+        }
+    }
+
+    /// Answers the callers with the output of each statement. Returns `false` if the server is read-only.
+    pub(super) fn answer(self, mut outputs: Vec<Output>) -> bool {
+        let is_repeated = self.is_repeated;
+        match self.callers {
+            Callers::Shortcut(shortcut, requests) => {
+                answer_shortcut(shortcut, requests, &outputs, is_repeated)
+            }
+            Callers::Script {
+                has_probe, reply, ..
+            } => {
+                outputs.drain(..usize::from(has_probe));
+                let _ = reply.send(Ok(Executed {
+                    outputs,
+                    is_repeated,
+                }));
+            }
+            Callers::Queue(replies) => {
+                for reply in replies {
+                    let outputs = vec![Output::default()];
+                    let _ = reply.send(Ok(Executed {
+                        outputs,
+                        is_repeated,
+                    }));
+                }
+            }
+            Callers::Load(requests) => {
+                let snapshot = snapshot(outputs.pop().unwrap_or_default());
+                for (_, reply) in requests {
+                    let _ = reply.send(snapshot.clone());
+                }
+                return snapshot.is_ok();
+            }
+        }
+        true
+    }
+
+    /// Answers the callers after `done` statements, when the next one met a concurrent write or a locked row.
+    pub(super) fn answer_contended(self, done: usize, is_conflict: bool, error: &StoreError) {
+        let is_repeated = self.is_repeated;
+        match self.callers {
+            Callers::Shortcut(_, requests) => {
+                let may_be_applied = is_repeated || done > 0;
+                for (.., reply) in requests {
+                    let _ = reply.send(Ok(Tried::Missed { may_be_applied }));
+                }
+            }
+            Callers::Script {
+                has_probe, reply, ..
+            } if is_conflict && done <= usize::from(has_probe) => {
+                let _ = reply.send(Ok(Executed {
+                    outputs: Vec::new(),
+                    is_repeated,
+                }));
+            }
+            Callers::Queue(replies) if is_conflict && done == 0 => {
+                for reply in replies {
+                    let outputs = Vec::new();
+                    let _ = reply.send(Ok(Executed {
+                        outputs,
+                        is_repeated,
+                    }));
+                }
+            }
+            _ => self.fail(error),
+        }
+    }
+
+    pub(super) fn fail(self, error: &StoreError) {
+        match self.callers {
+            Callers::Shortcut(_, requests) => {
+                for (.., reply) in requests {
+                    let _ = reply.send(Err(error.clone()));
+                }
+            }
+            Callers::Load(requests) => {
+                for (_, reply) in requests {
+                    let _ = reply.send(Err(error.clone()));
+                }
+            }
+            Callers::Queue(replies) => {
+                for reply in replies {
+                    let _ = reply.send(Err(error.clone()));
+                }
+            }
+            Callers::Script { reply, .. } => drop(reply.send(Err(error.clone()))),
+        }
+    }
+}
+
+/// A grant rests on reading its own version, never on a count: an upsert counts 1 for a row that it has inserted, and
+/// also for one that it has left unchanged.
+fn answer_shortcut(
+    shortcut: Shortcut,
+    requests: Vec<ShortcutRequest>,
+    outputs: &[Output],
+    is_repeated: bool,
+) {
+    let count = outputs.first().map_or(0, |output| output.count as usize);
+    let written = outputs.iter().flat_map(|output| &output.rows);
+    let written: HashMap<_, _> = written.map(|row| (row.bytes(0), row)).collect();
+    let is_release = shortcut == Shortcut::Release;
+    let has_released_all = is_release && count == requests.len();
+    // Another session may have changed a row between the write and the read.
+    let may_be_applied = is_repeated || count > written.len();
+    for (claim, _, reply) in requests {
+        let _ = reply.send(match written.get(claim.key.as_str().as_bytes()) {
+            Some(row) if !is_release => row.token(1).map(Tried::Held),
+            None if !has_released_all => Ok(Tried::Missed { may_be_applied }),
+            _ => Ok(Tried::Released),
+        });
+    }
+}
+
+fn snapshot(output: Output) -> Result<Arc<Snapshot>, StoreError> {
+    let mut rows = HashMap::<_, Vec<_>>::new();
+    for row in output.rows {
+        rows.entry(row.bytes(0).to_vec()).or_default().push(row);
+    }
+    let clock = rows.get(&b""[..]).and_then(|rows| rows.last());
+    let clock = clock.filter(|clock| clock.bytes(2) == b"1");
+    let now_micros = clock.ok_or_else(read_only)?.number(1)?;
+    Ok(Arc::new(Snapshot { now_micros, rows }))
+}

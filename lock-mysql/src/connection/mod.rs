@@ -1,0 +1,175 @@
+//! The connection of a handle. One task owns it, and sends all waiting requests in one round trip.
+
+mod batch;
+mod session;
+mod task;
+
+use std::{collections::HashMap, sync::Arc};
+
+use lock_core::{Claim, FencingToken, LockKey, Mode, StoreError, Ttl, backend::timeout};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::JoinHandle,
+};
+
+pub(crate) use self::session::{Connector, Output};
+use self::{
+    batch::{Reply, Request},
+    task::Task,
+};
+use crate::{
+    record::{Loaded, Row},
+    statements::QueueChange,
+};
+
+/// A change that takes one statement for any number of locks, provided that each has at most one hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shortcut {
+    Grant(Ttl),
+    Renew(Ttl),
+    Release,
+}
+
+/// The result of a [`Shortcut`] for one lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Tried {
+    /// It has granted or renewed the lock, which has this token.
+    Held(FencingToken),
+    Released,
+    /// The request needs the general path.
+    Missed {
+        may_be_applied: bool,
+    },
+}
+
+/// Some locks at one moment.
+#[derive(Debug)]
+pub(crate) struct Snapshot {
+    now_micros: i64,
+    rows: HashMap<Vec<u8>, Vec<Row>>,
+}
+
+impl Snapshot {
+    pub(crate) fn lock(&self, key: &LockKey) -> Result<Loaded, StoreError> {
+        let rows = self.rows.get(key.as_str().as_bytes());
+        Loaded::parse(self.now_micros, rows.map_or(&[], Vec::as_slice))
+    }
+}
+
+/// The result of some statements.
+#[derive(Debug)]
+pub(crate) struct Executed {
+    /// One for each statement; none if the first one lost a conflict.
+    pub(crate) outputs: Vec<Output>,
+    /// Whether they were resent after a broken connection, and so may have been applied before.
+    pub(crate) is_repeated: bool,
+}
+
+/// Sends requests in the order of their arrival. A request whose future is dropped may still be sent, but not after a
+/// later one.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) connector: Arc<Connector>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+enum State {
+    Unused,
+    Running(mpsc::UnboundedSender<Request>, JoinHandle<()>),
+    Closed,
+}
+
+impl Connection {
+    /// Connects with the first request, on its runtime.
+    pub(crate) fn new(connector: Arc<Connector>) -> Self {
+        Self {
+            connector,
+            state: Mutex::new(State::Unused),
+        }
+    }
+
+    /// Tries a shortcut. There must be no other one in flight for the same lock.
+    pub(crate) async fn try_shortcut(
+        &self,
+        shortcut: Shortcut,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<Tried, StoreError> {
+        self.send(|reply| Request::Shortcut(shortcut, (claim.clone(), mode, reply)))
+            .await
+    }
+
+    /// Reads locks. Fails if the server is read-only, since a replica may be behind.
+    pub(crate) async fn load(
+        &self,
+        keys: Vec<LockKey>,
+        with_askers: bool,
+    ) -> Result<Arc<Snapshot>, StoreError> {
+        self.send(|reply| Request::Load(with_askers, (keys, reply)))
+            .await
+    }
+
+    /// Changes the queue of a lock whose row stays as it is.
+    pub(crate) async fn change_queue(&self, change: QueueChange) -> Result<Executed, StoreError> {
+        self.send(|reply| Request::Queue(change, reply)).await
+    }
+
+    /// Runs statements, each in its own transaction, up to the first that fails. They must be safe to resend.
+    ///
+    /// `row` is the lock whose row they write, if any.
+    pub(crate) async fn execute(
+        &self,
+        row: Option<&LockKey>,
+        statements: Vec<String>,
+    ) -> Result<Executed, StoreError> {
+        self.send(|reply| Request::Script(row.cloned(), statements, reply))
+            .await
+    }
+
+    /// Runs one statement and returns its result, which is empty after a conflict.
+    pub(crate) async fn query(&self, statement: String) -> Result<Output, StoreError> {
+        let mut executed = self.execute(None, vec![statement]).await?;
+        Ok(executed.outputs.pop().unwrap_or_default())
+    }
+
+    async fn send<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, StoreError> {
+        let (reply, answer) = oneshot::channel();
+        // A request that cannot be queued drops its sender, which is reported below.
+        drop(self.sender()?.send(request(reply)));
+        match timeout(self.connector.options.operation_timeout, answer).await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(_)) => Err(StoreError::transient(
+                "the runtime that sent this request has shut down",
+            )),
+            Err(_) => Err(self.connector.no_answer()),
+        }
+    }
+
+    /// Starts the task if there is none, or if it has ended with its runtime.
+    fn sender(&self) -> Result<mpsc::UnboundedSender<Request>, StoreError> {
+        let mut state = self.state.lock();
+        match &*state {
+            State::Closed => return Err(StoreError::closed()),
+            State::Running(sender, _) if !sender.is_closed() => return Ok(sender.clone()),
+            _ => {}
+        }
+        let (sender, requests) = mpsc::unbounded_channel();
+        let task = tokio::spawn(Task::new(self.connector.clone()).run(requests));
+        *state = State::Running(sender.clone(), task);
+        Ok(sender)
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        matches!(*self.state.lock(), State::Closed)
+    }
+
+    /// Rejects new requests. Returns the task, which ends after those that it has.
+    pub(crate) fn close(&self) -> Option<JoinHandle<()>> {
+        match std::mem::replace(&mut *self.state.lock(), State::Closed) {
+            State::Running(_, task) => Some(task),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Logging in, and running statements.
+
+use futures_util::TryStreamExt;
+use lock_core::StoreError;
+use metrics::counter;
+use parking_lot::Mutex;
+use sqlx::{
+    AssertSqlSafe, ConnectOptions, Connection, Either, Executor, MySqlConnection, Row as _,
+};
+use tokio::sync::watch;
+
+use crate::{
+    MySqlLockBuilder,
+    error::{read_only, store_error},
+    record::Row,
+    statements::{Statements, WRITABLE},
+};
+
+/// The largest `group_concat_max_len` that MariaDB accepts. A queue is read as one value.
+const MAX_VALUE_LEN: u32 = 1 << 30;
+
+/// What the handles of one store share.
+#[derive(Debug)]
+pub(crate) struct Connector {
+    pub(crate) options: MySqlLockBuilder,
+    pub(crate) statements: Statements,
+    /// Signaled when a connection reaches another server than the previous one.
+    pub(crate) server_changes: watch::Sender<()>,
+    /// The last server that accepted writes; empty after it has refused one.
+    server: Mutex<Option<String>>,
+}
+
+/// The result of one statement.
+#[derive(Debug, Default)]
+pub(crate) struct Output {
+    pub(crate) rows: Vec<Row>,
+    /// The number of rows that a write has matched.
+    pub(crate) count: u64,
+}
+
+pub(super) struct Session(MySqlConnection);
+
+impl Connector {
+    pub(crate) fn new(options: MySqlLockBuilder) -> Self {
+        Self {
+            statements: Statements::new(&options.prefix),
+            options,
+            server_changes: watch::Sender::new(()),
+            server: Mutex::new(None),
+        }
+    }
+
+    /// Connects to a server that accepts writes. Each call resolves its address again.
+    pub(super) async fn connect(&self) -> Result<Session, StoreError> {
+        // Nothing depends on the session's time zone, character set or `sql_mode`, and Vitess rejects the statement
+        // with which sqlx would set the last.
+        let options = self.options.options();
+        let options = options
+            .pipes_as_concat(false)
+            .no_engine_substitution(false)
+            .timezone(None)
+            .set_names(false)
+            .found_rows(true)
+            .disable_statement_logging();
+        #[cfg(feature = "tls")]
+        install_crypto_provider(&options);
+        let mut session = Session(options.connect().await.map_err(store_error)?);
+        counter!("distlock_connections_total", "store" => "mysql", "for" => "requests")
+            .increment(1);
+        // READ COMMITTED takes no gap locks, with which writes to different locks would deadlock.
+        let setup = format!(
+            "SET SESSION autocommit=1,innodb_lock_wait_timeout=1,lock_wait_timeout={},group_concat_max_len={};\
+             SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED;\
+             SELECT {WRITABLE},CONCAT_WS(':',@@hostname,@@port,@@server_id)",
+            self.options.operation_timeout.as_secs() + 1,
+            MAX_VALUE_LEN,
+        );
+        let mut outputs = Vec::new();
+        session
+            .run(setup, &mut outputs)
+            .await
+            .map_err(store_error)?;
+        let row = outputs.last().and_then(|output| output.rows.first());
+        let Some(row) = row.filter(|row| row.bytes(0) == b"1") else {
+            self.found_read_only();
+            session.close().await;
+            return Err(read_only());
+        };
+        let server = row.text(1);
+        if self
+            .server
+            .lock()
+            .replace(server.clone())
+            .is_some_and(|last| last != server)
+        {
+            self.server_changes.send_replace(());
+        }
+        Ok(session)
+    }
+
+    /// Makes the next server count as another one, even if it has the same name.
+    pub(super) fn found_read_only(&self) {
+        *self.server.lock() = Some(String::new());
+    }
+
+    pub(crate) fn no_answer(&self) -> StoreError {
+        let limit = self.options.operation_timeout;
+        StoreError::transient(format!("the server did not answer within {limit:?}"))
+    }
+}
+
+/// In the mode `verify_ca`, sqlx builds its verifier with the process's default provider, and rustls panics if two
+/// are compiled in and none is installed.
+#[cfg(feature = "tls")]
+fn install_crypto_provider(options: &sqlx::mysql::MySqlConnectOptions) {
+    if matches!(options.get_ssl_mode(), sqlx::mysql::MySqlSslMode::VerifyCa) {
+        // This fails if the application has installed its own.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+    }
+}
+
+impl Session {
+    /// Sends statements in one packet, and collects their results. The server stops at the first that fails.
+    pub(super) async fn run(
+        &mut self,
+        sql: String,
+        outputs: &mut Vec<Output>,
+    ) -> Result<(), sqlx::Error> {
+        let mut results = self.0.fetch_many(sqlx::raw_sql(AssertSqlSafe(sql)));
+        let mut rows = Vec::new();
+        while let Some(result) = results.try_next().await? {
+            match result {
+                Either::Left(done) => outputs.push(Output {
+                    rows: std::mem::take(&mut rows),
+                    count: done.rows_affected(),
+                }),
+                Either::Right(row) => {
+                    let value = |column| {
+                        let value: Option<Vec<u8>> = row.try_get_unchecked(column)?;
+                        Ok(value.unwrap_or_default())
+                    };
+                    let values: Result<_, sqlx::Error> = (0..row.len()).map(value).collect();
+                    rows.push(Row(values?));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Says goodbye, so that the server logs no aborted connection.
+    pub(super) async fn close(self) {
+        let _ = self.0.close().await;
+    }
+}

@@ -1,0 +1,164 @@
+//! The task that owns a connection, and replaces it when it breaks.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use lock_core::{LockKey, StoreError, backend::timeout};
+use metrics::counter;
+use tokio::{sync::mpsc::UnboundedReceiver, task::yield_now};
+
+use super::{
+    batch::{Batch, Request, merge},
+    session::{Connector, Session},
+};
+use crate::error::{Failure, store_error};
+
+/// The most requests that are merged.
+const MAX_REQUESTS: usize = 256;
+/// The size at which a packet takes no more statements. The smallest default of `max_allowed_packet` is 16 MiB.
+const MAX_PACKET: usize = 1 << 20;
+/// How long a row counts as locked by another session, unless a write shows otherwise.
+const SUSPECT_FOR: Duration = Duration::from_secs(60);
+/// After so long without a reply, a firewall may have dropped the connection silently.
+const QUIET: Duration = Duration::from_secs(5);
+/// How long such a connection may take to answer before it is replaced.
+const QUIET_LIMIT: Duration = Duration::from_secs(1);
+
+pub(super) struct Task {
+    connector: Arc<Connector>,
+    session: Option<Session>,
+    /// When the server last answered.
+    answered_at: Instant,
+    /// The rows of the statements that timed out on a row lock, and when.
+    locked: HashMap<LockKey, Instant>,
+}
+
+impl Task {
+    pub(super) fn new(connector: Arc<Connector>) -> Self {
+        Self {
+            connector,
+            session: None,
+            answered_at: Instant::now(),
+            locked: HashMap::new(),
+        }
+    }
+
+    pub(super) async fn run(mut self, mut queue: UnboundedReceiver<Request>) {
+        let limit = self.connector.options.operation_timeout;
+        while let Some(first) = queue.recv().await {
+            // Every ready task runs once, so that concurrent requests share a round trip.
+            yield_now().await;
+            let more = std::iter::from_fn(|| queue.try_recv().ok());
+            let mut requests: Vec<_> = [first].into_iter().chain(more).take(MAX_REQUESTS).collect();
+            requests.retain(|request| !request.is_canceled());
+            self.locked.retain(|_, since| since.elapsed() < SUSPECT_FOR);
+            let is_locked = |key: &LockKey| self.locked.contains_key(key);
+            let mut batches = merge(requests, &self.connector.statements, is_locked).into();
+            let sent = timeout(limit, self.send_all(&mut batches)).await;
+            if let Err(error) = sent.unwrap_or_else(|_| Err(self.connector.no_answer())) {
+                batches.into_iter().for_each(|batch| batch.fail(&error));
+            }
+        }
+        if let Some(session) = self.session {
+            let _ = timeout(limit, session.close()).await;
+        }
+    }
+
+    /// Answers the batches, and leaves those that an error concerns. If it is dropped, so is the connection.
+    async fn send_all(&mut self, batches: &mut VecDeque<Batch>) -> Result<(), StoreError> {
+        // The server or the network may have ended an idle connection long ago.
+        let mut may_reconnect = self.session.is_some();
+        while !batches.is_empty() {
+            let mut session = match self.session.take() {
+                Some(session) => session,
+                None => {
+                    let session = self.connector.connect().await?;
+                    self.answered_at = Instant::now();
+                    session
+                }
+            };
+            batches.retain(|batch| !batch.is_canceled());
+            match self.send_packet(&mut session, batches).await {
+                Ok(true) => self.session = Some(session),
+                Ok(false) => {
+                    self.connector.found_read_only();
+                    session.close().await;
+                }
+                Err(_) if may_reconnect => may_reconnect = false,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the first batches in one round trip. Returns whether the server accepts writes, or an error if the
+    /// connection broke.
+    async fn send_packet(
+        &mut self,
+        session: &mut Session,
+        batches: &mut VecDeque<Batch>,
+    ) -> Result<bool, StoreError> {
+        let (mut sql, mut sent) = (String::new(), 0);
+        while let Some(batch) = batches.get(sent).filter(|_| sql.len() < MAX_PACKET) {
+            for statement in &batch.statements {
+                sql.extend([statement, ";"]);
+            }
+            sent += 1;
+        }
+        if sql.pop().is_none() {
+            return Ok(true);
+        }
+        let mut outputs = Vec::new();
+        let running = session.run(sql, &mut outputs);
+        let result = if self.answered_at.elapsed() < QUIET {
+            running.await
+        } else {
+            let silent = |_| Err(io::Error::from(io::ErrorKind::TimedOut).into());
+            timeout(QUIET_LIMIT, running).await.unwrap_or_else(silent)
+        };
+        self.answered_at = Instant::now();
+        let (mut outputs, mut is_writable) = (outputs.into_iter(), true);
+        while let Some(batch) =
+            batches.pop_front_if(|batch| batch.statements.len() <= outputs.len())
+        {
+            if !self.locked.is_empty() {
+                for key in batch.rows() {
+                    self.locked.remove(key);
+                }
+            }
+            let own = outputs.by_ref().take(batch.statements.len()).collect();
+            is_writable &= batch.answer(own);
+            sent -= 1;
+        }
+        let Err(error) = result else {
+            return Ok(is_writable);
+        };
+        let (failure, error) = (Failure::of(&error), store_error(error));
+        if failure == Failure::Broken {
+            for batch in batches.iter_mut().take(sent) {
+                batch.is_repeated = true;
+            }
+            return Err(error);
+        }
+        // The server has not started the batches behind this one.
+        let batch = batches.pop_front().ok_or_else(|| error.clone())?;
+        match failure {
+            Failure::Conflict => {
+                counter!("distlock_conflicts_total", "store" => "mysql").increment(1);
+                batch.answer_contended(outputs.len(), true, &error);
+            }
+            Failure::Locked => {
+                let rows = batch.rows().into_iter();
+                self.locked
+                    .extend(rows.map(|key| (key.clone(), Instant::now())));
+                batch.answer_contended(outputs.len(), false, &error);
+            }
+            _ => batch.fail(&error),
+        }
+        Ok(is_writable && failure != Failure::ReadOnly)
+    }
+}

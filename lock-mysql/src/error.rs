@@ -1,0 +1,134 @@
+//! Maps the errors of the server to those of lock-core. The numbers are from the error references of MySQL and
+//! MariaDB.
+
+use std::io;
+
+use lock_core::{
+    StoreError,
+    StoreErrorKind::{self, Permanent, Transient},
+};
+use sqlx::mysql::MySqlDatabaseError;
+
+const READ_ONLY: &str = "the server is read-only or not ready for writes; connect to the primary";
+
+/// What a failed statement means for its request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// It lost against a concurrent write, and was rolled back.
+    Conflict,
+    /// Another session has locked a row or a table.
+    Locked,
+    /// The server accepts no writes. Its address may lead to another one by now.
+    ReadOnly,
+    /// The connection is unusable, and the statement may have been applied.
+    Broken,
+    /// The server rejected it for another reason.
+    Rejected,
+}
+
+impl Failure {
+    pub(crate) fn of(error: &sqlx::Error) -> Self {
+        let Some(error) = server_error(error) else {
+            return Self::Broken;
+        };
+        match error.number() {
+            // Changed row, duplicate key, deadlock; and a failed certification in Galera or group replication.
+            1020 | 1062 | 1213 | 1180 | 3101 => Self::Conflict,
+            // The second is MySQL's answer to NOWAIT.
+            1205 | 3572 => Self::Locked,
+            // The last is a Galera node outside the primary component.
+            1290 | 1792 | 1836 | 1047 => Self::ReadOnly,
+            // Killed by MariaDB; closed by MySQL after `wait_timeout`.
+            1927 | 4031 => Self::Broken,
+            _ if error.code().is_some_and(|state| state.starts_with("08")) => Self::Broken,
+            _ => Self::Rejected,
+        }
+    }
+}
+
+fn server_error(error: &sqlx::Error) -> Option<&MySqlDatabaseError> {
+    error.as_database_error()?.try_downcast_ref()
+}
+
+/// Converts an error of the driver. None of its messages contains a password.
+pub(crate) fn store_error(error: sqlx::Error) -> StoreError {
+    let (kind, message) = match (&error, server_error(&error)) {
+        (_, Some(server)) => {
+            let (kind, advice) = meaning(server.number(), Failure::of(&error));
+            (kind, format!("{advice}: {}", server.message()))
+        }
+        // The driver has no error kind for it.
+        (sqlx::Error::Io(error), _)
+            if error.kind() == io::ErrorKind::InvalidData
+                && error.to_string().contains("certificate") =>
+        {
+            (Permanent, format!("the server cannot be trusted: {error}"))
+        }
+        (sqlx::Error::Io(error), _) => (Transient, format!("cannot reach the server: {error}")),
+        (sqlx::Error::Protocol(message), _) if message.contains("authentication plugin") => (
+            Permanent,
+            format!("{message}; give the user caching_sha2_password or mysql_native_password"),
+        ),
+        (sqlx::Error::Protocol(_), _) => (Transient, format!("the connection broke: {error}")),
+        // `caching_sha2_password` needs either of them until the server has cached the user.
+        (sqlx::Error::Configuration(cause), _) if cause.to_string().contains("RSA") => (
+            Permanent,
+            "the server wants the password encrypted; enable distlock's `tls` feature and do not set \
+             ssl-mode=disabled, or enable sqlx's `mysql-rsa` feature"
+                .to_owned(),
+        ),
+        _ => (Permanent, error.to_string()),
+    };
+    StoreError::new(kind, message).with_source(error)
+}
+
+fn meaning(number: u16, failure: Failure) -> (StoreErrorKind, &'static str) {
+    match (number, failure) {
+        (1045 | 1130 | 1698, _) => (
+            Permanent,
+            "the server refuses the user; check name, password and host",
+        ),
+        (1049, _) => (
+            Permanent,
+            "the database is missing; create it with CREATE DATABASE",
+        ),
+        (1044 | 1142 | 1143, _) => (
+            Permanent,
+            "the user lacks a permission (as an administrator run lock-mysql/sql/schema.sql, then GRANT \
+             SELECT, INSERT, UPDATE, DELETE on both tables)",
+        ),
+        (1054 | 1146, _) => (
+            Permanent,
+            "a table of distlock is missing or was altered; run lock-mysql/sql/schema.sql",
+        ),
+        (1153, _) => (
+            Permanent,
+            "the lock has too many holders; raise max_allowed_packet",
+        ),
+        (1665, _) => (Permanent, "set binlog_format to ROW or MIXED"),
+        (3159, _) => (
+            Permanent,
+            "the server requires TLS; enable distlock's `tls` feature",
+        ),
+        (1040 | 1203 | 1226, _) => (Transient, "too many connections or requests"),
+        (1021 | 1037 | 1038 | 1041 | 1114 | 1135, _) => {
+            (Transient, "the server is out of resources")
+        }
+        (1317 | 1969 | 3024, _) => (Transient, "canceled by an administrator or a time limit"),
+        (_, Failure::Conflict) => (Transient, "there was a conflict with another session"),
+        (_, Failure::Locked) => (Transient, "another session has locked the row or the table"),
+        (_, Failure::ReadOnly) => (Transient, READ_ONLY),
+        (_, Failure::Broken) => (Transient, "the server ended the connection"),
+        (_, Failure::Rejected) => (Permanent, "the server rejects a statement"),
+    }
+}
+
+pub(crate) fn read_only() -> StoreError {
+    StoreError::transient(READ_ONLY)
+}
+
+pub(crate) fn foreign(what: &str) -> StoreError {
+    StoreError::permanent(format!(
+        "{what} was not written by this version of distlock; delete the row, or choose another prefix"
+    ))
+}

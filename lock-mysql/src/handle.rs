@@ -1,0 +1,118 @@
+//! A handle to the database: its connection, its waiters and its background tasks.
+
+use std::sync::Arc;
+
+use lock_core::{
+    Capabilities, Durability, LockKey, Sharing, StoreError, TokenSource, backend::KeyBatcher,
+};
+use tokio::task::{AbortHandle, JoinHandle};
+
+use crate::{
+    MySqlLockBuilder,
+    connection::{Connection, Connector},
+    health,
+    ops::{self, Reply, Request},
+    schema, sweeper,
+    wait::Waiters,
+};
+
+/// A store that keeps locks in a MySQL or MariaDB database.
+///
+/// It uses one connection, and one more for each [`dedicated`](lock_core::DistributedLock::dedicated)
+/// handle, such as the watchdog's, regardless of the number of locks and waiters.
+///
+/// # Examples
+///
+/// ```no_run
+/// use std::sync::Arc;
+/// use lock_core::LockClient;
+/// use lock_mysql::MySqlLock;
+///
+/// # async fn example() -> lock_core::Result<()> {
+/// let store = MySqlLock::connect("mysql://app@localhost/shop").await?;
+/// let client = LockClient::new(Arc::new(store));
+/// let guard = client.acquire("orders/42").await?;
+/// guard.release().await?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct MySqlLock {
+    pub(crate) connection: Arc<Connection>,
+    pub(crate) waiters: Arc<Waiters>,
+    pub(crate) capabilities: Capabilities,
+    /// The waiters of the handle that this one is dedicated to.
+    origin: Option<Arc<Waiters>>,
+    batches: KeyBatcher<LockKey, Request, Reply>,
+    sweeper: Option<AbortHandle>,
+}
+
+impl MySqlLock {
+    pub(crate) async fn open(options: MySqlLockBuilder) -> Result<Self, StoreError> {
+        let mut capabilities =
+            Capabilities::new("mysql", TokenSource::ServerClock, Durability::Disk);
+        capabilities.sharing = Sharing::Full;
+        capabilities.in_order = true;
+        let (mode, sweep_interval) = (options.schema_mode, options.sweep_interval);
+        let mut store = Self::new(Arc::new(Connector::new(options)), capabilities);
+        schema::prepare(&store.connection, mode).await?;
+        store
+            .capabilities
+            .warn(health::of_server(&store.connection).await?);
+        for warning in &store.capabilities.warnings {
+            tracing::warn!("{warning}");
+        }
+        let sweep = |interval| tokio::spawn(sweeper::run(store.connection.clone(), interval));
+        store.sweeper = sweep_interval.map(|interval| sweep(interval).abort_handle());
+        Ok(store)
+    }
+
+    /// Returns a handle with a connection of its own.
+    pub(crate) fn another(&self) -> Self {
+        let mut store = Self::new(self.connection.connector.clone(), self.capabilities.clone());
+        store.origin = Some(self.waiters.clone());
+        store
+    }
+
+    fn new(connector: Arc<Connector>, capabilities: Capabilities) -> Self {
+        let connection = Arc::new(Connection::new(connector));
+        Self {
+            waiters: Arc::new(Waiters::new(connection.clone())),
+            connection,
+            capabilities,
+            origin: None,
+            batches: KeyBatcher::default(),
+            sweeper: None,
+        }
+    }
+
+    /// Applies a request, together with the others that this handle has for the same lock.
+    pub(crate) async fn send(&self, key: &LockKey, request: Request) -> Result<Reply, StoreError> {
+        let (connection, waiters, lock) =
+            (self.connection.clone(), self.waiters.clone(), key.clone());
+        let serve = move |requests: Vec<Request>| {
+            let (connection, waiters, key) = (connection.clone(), waiters.clone(), lock.clone());
+            async move { ops::apply(&connection, &waiters, &key, &requests).await }
+        };
+        let is_release = request.is_release();
+        let reply = self.batches.send(key.clone(), request, serve).await?;
+        // The watchdog releases the guards that were dropped.
+        if let Some(origin) = self.origin.as_ref().filter(|_| is_release) {
+            origin.poll_now(key);
+        }
+        Ok(reply)
+    }
+
+    /// Stops the background tasks. Returns that of the connection, which ends after its last request.
+    pub(crate) fn stop(&self) -> Option<JoinHandle<()>> {
+        let task = self.connection.close();
+        self.waiters.clear();
+        self.sweeper.iter().for_each(AbortHandle::abort);
+        task
+    }
+}
+
+impl Drop for MySqlLock {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}

@@ -1,0 +1,262 @@
+//! The values in the tables.
+//!
+//! A lock with a single hold has it in the column `holder`, its lease in `since` and `expires`, and only the asker in
+//! `state`, so that one statement can grant, renew or release it. Any other lock has all its members in `state`.
+
+use std::{
+    collections::BTreeMap,
+    num::NonZeroU32,
+    str::{self, FromStr},
+    sync::{Arc, LazyLock},
+};
+
+use lock_core::{
+    Asker, Claim, FencingToken, HoldId, Mode, OwnerId, StoreError,
+    backend::{
+        Group, GroupMember, GroupRecord, LockState, Permits, Queued, millis, moment, permits,
+    },
+};
+use serde::{Deserialize, Serialize};
+
+use crate::error::foreign;
+
+/// Identifies a hold or a waiter. The hold alone does not: a request of another owner must not affect it.
+pub(crate) type Id = (OwnerId, HoldId);
+
+pub(crate) fn id(claim: &Claim) -> Id {
+    (claim.owner, claim.hold)
+}
+
+/// A row of a result, as the text protocol delivers it. NULL is empty.
+#[derive(Debug)]
+pub(crate) struct Row(pub(crate) Vec<Vec<u8>>);
+
+impl Row {
+    pub(crate) fn bytes(&self, column: usize) -> &[u8] {
+        self.0.get(column).map_or(&[], Vec::as_slice)
+    }
+
+    pub(crate) fn text(&self, column: usize) -> String {
+        String::from_utf8_lossy(self.bytes(column)).into_owned()
+    }
+
+    pub(crate) fn number<T: FromStr>(&self, column: usize) -> Result<T, StoreError> {
+        let text = str::from_utf8(self.bytes(column)).ok();
+        let number = text.and_then(|text| text.parse().ok());
+        number.ok_or_else(|| foreign("a number"))
+    }
+
+    pub(crate) fn token(&self, column: usize) -> Result<FencingToken, StoreError> {
+        FencingToken::new(self.number(column)?).ok_or_else(|| foreign("a token"))
+    }
+}
+
+/// The columns of a lock, besides its name and version.
+#[derive(Debug, Default)]
+pub(crate) struct LockRecord {
+    /// The token of the last grant, or 0.
+    pub(crate) token: u64,
+    pub(crate) since: i64,
+    /// When the last lease ends, or ended.
+    pub(crate) expires: i64,
+    /// The limit override, or 0.
+    pub(crate) permit_limit: u32,
+    pub(crate) holder: Vec<u8>,
+    pub(crate) state: Vec<u8>,
+}
+
+/// The `state` of a lock that has more than a single hold.
+#[derive(Serialize, Deserialize)]
+struct GroupState {
+    revocation: Option<Arc<str>>,
+    group: GroupRecord,
+}
+
+impl LockRecord {
+    /// Describes a lock. `last_token` stays in the row if nothing holds it.
+    pub(crate) fn of(lock: &LockState, last_token: u64) -> Self {
+        let permit_limit = lock.limit.map_or(0, NonZeroU32::get);
+        let Some(group) = &lock.group else {
+            return Self {
+                token: last_token,
+                expires: millis(lock.now),
+                permit_limit,
+                ..Self::default()
+            };
+        };
+        let (holder, state) = match single_hold(group) {
+            Some((member, hold, mode)) => (holder((member.owner, hold), mode), json(&member.asker)),
+            None => {
+                let (revocation, group) = (group.revocation.clone(), GroupRecord::new(group));
+                (Vec::new(), json(&GroupState { revocation, group }))
+            }
+        };
+        Self {
+            token: group.token.as_u64(),
+            since: millis(group.since),
+            expires: millis(group.expires()),
+            permit_limit,
+            holder,
+            state,
+        }
+    }
+
+    fn group(&self) -> Option<Group> {
+        let (token, since) = (FencingToken::new(self.token)?, moment(self.since));
+        if self.holder.is_empty() {
+            let state: GroupState = serde_json::from_slice(&self.state).ok()?;
+            let mut group = Group::new(token, OwnerId::GROUP, since);
+            group.revocation = state.revocation;
+            state.group.restore(&mut group);
+            return Some(group);
+        }
+        let (owner, rest) = self.holder.split_first_chunk()?;
+        let (hold, mode) = rest.split_first_chunk()?;
+        let owner = OwnerId::from_u128(u128::from_be_bytes(*owner));
+        let mode = match mode {
+            [] => None,
+            mode => permits_of(u64::from_be_bytes(mode.try_into().ok()?))?,
+        };
+        let mode = mode.map_or(Mode::Exclusive, |(permits, limit)| {
+            Mode::shared(permits, limit)
+        });
+        let mut group = Group::new(token, owner, since);
+        group.members.push(GroupMember {
+            owner,
+            holds: vec![(HoldId::from_u128(u128::from_be_bytes(*hold)), mode)],
+            asker: serde_json::from_slice(&self.state).ok()?,
+            since,
+            expires: moment(self.expires),
+            write_leases: BTreeMap::new(),
+            revocation: None,
+        });
+        Some(group)
+    }
+}
+
+/// Returns the only hold of a group, if the columns can describe all of the group.
+fn single_hold(group: &Group) -> Option<(&GroupMember, HoldId, Mode)> {
+    let [member] = &group.members[..] else {
+        return None;
+    };
+    let [(hold, mode)] = member.holds[..] else {
+        return None;
+    };
+    let is_founder = (member.owner, member.since) == (group.founder, group.since);
+    (is_founder && group.revocation.is_none()).then_some((member, hold, mode))
+}
+
+/// A lock as it was read.
+#[derive(Debug)]
+pub(crate) struct Loaded {
+    pub(crate) state: LockState,
+    /// `None` if it has no row.
+    pub(crate) version: Option<i64>,
+    pub(crate) last_token: u64,
+    /// All live rows of the queue, including any whose request holds the lock already.
+    pub(crate) queued: Vec<Id>,
+    /// The `place` for the next waiter.
+    pub(crate) next_place: i64,
+}
+
+impl Loaded {
+    /// Parses the rows that [`Statements::load`](crate::statements::Statements::load) returns for one lock.
+    pub(crate) fn parse(now_micros: i64, rows: &[Row]) -> Result<Self, StoreError> {
+        let (mut record, mut version, mut waiters) = (LockRecord::default(), None, Vec::new());
+        for row in rows {
+            if row.bytes(1).is_empty() {
+                let entries = str::from_utf8(row.bytes(7)).unwrap_or_default().split(' ');
+                let entries: Option<_> = entries.map(waiter).collect();
+                waiters = entries.ok_or_else(|| foreign("a waiter of the lock"))?;
+                continue;
+            }
+            version = Some(row.number(1)?);
+            record = LockRecord {
+                token: row.number(2)?,
+                since: row.number(3)?,
+                expires: row.number(4)?,
+                permit_limit: row.number(5)?,
+                holder: row.bytes(6).to_vec(),
+                state: row.bytes(7).to_vec(),
+            };
+        }
+        let group = match record.state[..] {
+            [] => None,
+            _ => Some(
+                record
+                    .group()
+                    .ok_or_else(|| foreign("the state of the lock"))?,
+            ),
+        };
+        waiters.sort_unstable_by_key(|it: &Queued| (it.seq, it.hold));
+        let next_place = now_micros.max(waiters.last().map_or(0, |it| it.seq.saturating_add(1)));
+        let queued = waiters.iter().map(|it| (it.owner, it.hold)).collect();
+        let next_token = FencingToken::new((record.token + 1).max(now_micros as u64));
+        let next_token = next_token.ok_or_else(|| foreign("the token of the lock"))?;
+        let (now, limit) = (
+            moment(now_micros / 1000),
+            NonZeroU32::new(record.permit_limit),
+        );
+        Ok(Self {
+            state: LockState::new(now, next_token, group, waiters, 0, limit),
+            version,
+            last_token: record.token,
+            queued,
+            next_place,
+        })
+    }
+}
+
+/// Parses `ID,MODE,place,alive_until`, followed by `,since,ASKER` for operators. Capitals are hexadecimal.
+fn waiter(entry: &str) -> Option<Queued> {
+    /// Stands in for an asker that was not read.
+    static UNREAD: LazyLock<Option<Arc<Asker>>> =
+        LazyLock::new(|| Asker::new(None, "?".to_owned(), 0).ok().map(Arc::new));
+    let mut fields = entry.split(',');
+    let (owner, hold) = fields.next()?.split_at_checked(32)?;
+    Some(Queued {
+        owner: OwnerId::from_u128(u128::from_str_radix(owner, 16).ok()?),
+        hold: HoldId::from_u128(u128::from_str_radix(hold, 16).ok()?),
+        permits: match fields.next()? {
+            "" => None,
+            mode => permits_of(u64::from_str_radix(mode, 16).ok()?)?,
+        },
+        seq: fields.next()?.parse().ok()?,
+        alive_until: fields.next()?.parse().ok()?,
+        since: fields.next().map_or(Ok(0), str::parse).ok()?,
+        asker: match fields.next() {
+            Some(asker) => serde_json::from_slice(&unhex(asker)?).ok()?,
+            None => UNREAD.clone()?,
+        },
+        position: None,
+    })
+}
+
+fn unhex(text: &str) -> Option<Vec<u8>> {
+    let byte = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
+    (0..text.len()).step_by(2).map(byte).collect()
+}
+
+/// The column `holder`: an ID and a mode.
+pub(crate) fn holder(id: Id, mode: Mode) -> Vec<u8> {
+    [id_bytes(id), mode_bytes(permits(mode))].concat()
+}
+
+pub(crate) fn id_bytes((owner, hold): Id) -> Vec<u8> {
+    [owner.as_u128().to_be_bytes(), hold.as_u128().to_be_bytes()].concat()
+}
+
+/// Permits and limit, or nothing for the exclusive mode.
+pub(crate) fn mode_bytes(permits: Permits) -> Vec<u8> {
+    let numbers = permits.into_iter().flat_map(<[NonZeroU32; 2]>::from);
+    numbers.flat_map(|it| it.get().to_be_bytes()).collect()
+}
+
+fn permits_of(mode: u64) -> Option<Permits> {
+    let (permits, limit) = ((mode >> 32) as u32, mode as u32);
+    Some(Some((NonZeroU32::new(permits)?, NonZeroU32::new(limit)?)))
+}
+
+pub(crate) fn json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).unwrap_or_else(|_| unreachable!("all keys of records are strings"))
+}

@@ -1,0 +1,108 @@
+//! Checks the tables, and creates missing ones. It never alters a table that exists.
+
+use lock_core::StoreError;
+
+use crate::{SchemaMode, connection::Connection};
+
+const SCHEMA: &str = include_str!("../sql/schema.sql");
+
+/// The suffix of each table, its columns and its primary key, in the order of [`SCHEMA`].
+const TABLES: [(&str, &str, &str); 2] = [
+    (
+        "lock",
+        "name varbinary(255), version bigint, token bigint, since bigint, expires bigint, permit_limit bigint, \
+         holder varbinary(40), state mediumblob",
+        "name",
+    ),
+    (
+        "waiter",
+        "name varbinary(255), id binary(32), mode varbinary(8), place bigint, since bigint, alive_until bigint, \
+         asker blob",
+        "name, id",
+    ),
+];
+
+/// Makes sure that both tables exist and are suitable.
+pub(crate) async fn prepare(connection: &Connection, mode: SchemaMode) -> Result<(), StoreError> {
+    let prefix = &connection.connector.options.prefix;
+    let mut missing = missing_tables(connection).await?;
+    // `IF NOT EXISTS` needs the CREATE permission even if the table exists.
+    if mode == SchemaMode::Ensure && !missing.is_empty() {
+        let statements = SCHEMA.split("CREATE TABLE").skip(1).map(|definition| {
+            let definition = definition.trim_end().trim_end_matches(';');
+            format!(
+                "CREATE TABLE{}",
+                definition.replace("`distlock_", &format!("`{prefix}_"))
+            )
+        });
+        let is_missing = |statement: &String| {
+            missing
+                .iter()
+                .any(|table| statement.contains(&format!("`{table}`")))
+        };
+        connection
+            .execute(None, statements.filter(is_missing).collect())
+            .await?;
+        missing = missing_tables(connection).await?;
+    }
+    match missing.first() {
+        None => Ok(()),
+        Some(table) => Err(StoreError::permanent(format!(
+            "the table {table} is missing, or the user has no permission for it; run lock-mysql/sql/schema.sql, \
+             then GRANT SELECT, INSERT, UPDATE, DELETE on both tables"
+        ))),
+    }
+}
+
+/// Returns the names of the missing tables.
+///
+/// # Errors
+///
+/// Fails if a table exists but is unsuitable.
+pub(crate) async fn missing_tables(connection: &Connection) -> Result<Vec<String>, StoreError> {
+    let prefix = &connection.connector.options.prefix;
+    let names = TABLES.map(|(suffix, ..)| format!("{prefix}_{suffix}"));
+    let statements = names.iter().flat_map(|name| describe(name)).collect();
+    let outputs = connection.execute(None, statements).await?.outputs;
+    let values = outputs
+        .iter()
+        .map(|it| it.rows.first().map(|row| row.text(0)).unwrap_or_default());
+    let values: Vec<_> = values.collect();
+    let mut missing = Vec::new();
+    for ((name, (_, columns, key)), found) in
+        names.into_iter().zip(TABLES).zip(values.as_chunks().0)
+    {
+        let [engine, found_columns, found_key] = found;
+        // Another process may have created it between these statements.
+        if engine.is_empty() {
+            missing.push(name);
+        } else if (columns, key) != (found_columns, found_key) {
+            return Err(StoreError::permanent(format!(
+                "the table {name} belongs to another program or was altered: it has the columns ({found_columns}) \
+                 and the key ({found_key}), not those of lock-mysql/sql/schema.sql; choose another prefix"
+            )));
+        } else if engine != "InnoDB" {
+            return Err(StoreError::permanent(format!(
+                "the table {name} uses the engine {engine}, which can lose locks; run ALTER TABLE {name} ENGINE = InnoDB"
+            )));
+        }
+    }
+    Ok(missing)
+}
+
+/// The statements that return the engine, the columns and the primary key of a table.
+fn describe(table: &str) -> [String; 3] {
+    let of_table = format!("WHERE TABLE_SCHEMA=DATABASE() AND TABLE_NAME='{table}'");
+    [
+        format!("SELECT COALESCE(ENGINE,TABLE_TYPE) FROM information_schema.TABLES {of_table}"),
+        // MariaDB shows a display width.
+        format!(
+            "SELECT GROUP_CONCAT(COLUMN_NAME,' ',REPLACE(COLUMN_TYPE,'bigint(20)','bigint') \
+             ORDER BY ORDINAL_POSITION SEPARATOR ', ') FROM information_schema.COLUMNS {of_table}"
+        ),
+        format!(
+            "SELECT GROUP_CONCAT(COLUMN_NAME,IF(SUB_PART IS NULL,'',' in part') ORDER BY SEQ_IN_INDEX SEPARATOR ', ') \
+             FROM information_schema.STATISTICS {of_table} AND INDEX_NAME='PRIMARY'"
+        ),
+    ]
+}

@@ -1,0 +1,311 @@
+//! The SQL for locks and waiters.
+//!
+//! Statements are sent as text, so that several fit in one round trip and none has to be prepared. They contain only
+//! numbers and hexadecimal literals, whose meaning depends on no character set and no `sql_mode`.
+
+use std::{fmt, time::Duration};
+
+use lock_core::{
+    Claim, HoldId, LockKey, Mode, Ttl,
+    backend::{Queued, end_of_prefix},
+};
+
+use crate::record::{Id, LockRecord, holder, id, id_bytes, json, mode_bytes};
+
+/// The start of the statement in microseconds. `UNIX_TIMESTAMP(NOW(6))` is ambiguous in the repeated autumn hour.
+pub(crate) const NOW_MICROS: &str = "TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TIMESTAMP(6))";
+/// The same in milliseconds, rounded down.
+pub(crate) const NOW: &str = "(TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TIMESTAMP(6)) DIV 1000)";
+/// A condition of every write, because `read_only` does not stop administrators. It is compared as a string, since
+/// servers show it either as a number or as a word.
+pub(crate) const WRITABLE: &str = "CONCAT(@@global.read_only) IN ('0','OFF')";
+
+/// How long a waiter stays in the queue without a heartbeat: just below the two seconds that are guaranteed.
+pub(crate) const WAITER_LEASE: Duration = Duration::from_millis(1900);
+
+const COLUMNS: &str = "name,version,token,since,expires,permit_limit,holder,state";
+
+/// A binary literal.
+pub(crate) struct Hex<T>(pub(crate) T);
+
+impl<T: AsRef<[u8]>> fmt::Display for Hex<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const DIGITS: &[u8; 16] = b"0123456789abcdef";
+        let mut text = String::with_capacity(2 * self.0.as_ref().len());
+        for byte in self.0.as_ref() {
+            text.push(char::from(DIGITS[usize::from(byte >> 4)]));
+            text.push(char::from(DIGITS[usize::from(byte & 15)]));
+        }
+        write!(f, "X'{text}'")
+    }
+}
+
+pub(crate) fn join(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
+    let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
+    items.join(separator)
+}
+
+fn name(key: &LockKey) -> Hex<&str> {
+    Hex(key.as_str())
+}
+
+/// The `version` for a write. It is random, so that a row that was deleted and created again never matches an old one.
+pub(crate) fn new_version() -> i64 {
+    HoldId::random().as_u128() as i64 & i64::MAX
+}
+
+/// The end of a lease that starts now. The extra millisecond makes up for rounding down.
+fn lease_end(ttl: Ttl) -> String {
+    format!("{NOW}+{}", ttl.as_millis() + 1)
+}
+
+/// The waiters that leave and join the queue of a lock.
+#[derive(Clone, Debug)]
+pub(crate) struct QueueChange {
+    pub(crate) key: LockKey,
+    pub(crate) leaving: Vec<Id>,
+    pub(crate) joining: Vec<Queued>,
+}
+
+/// The statements for one pair of tables.
+#[derive(Debug)]
+pub(crate) struct Statements {
+    /// The table of locks, quoted.
+    pub(crate) locks: String,
+    /// The table of waiters, quoted.
+    pub(crate) waiters: String,
+}
+
+impl Statements {
+    pub(crate) fn new(prefix: &str) -> Self {
+        Self {
+            locks: format!("`{prefix}_lock`"),
+            waiters: format!("`{prefix}_waiter`"),
+        }
+    }
+
+    /// Grants those locks that have neither holders nor waiters.
+    ///
+    /// No assignment reads a column that an earlier one has set, so MariaDB's `SIMULTANEOUS_ASSIGNMENT` changes
+    /// nothing.
+    pub(crate) fn grant(&self, claims: &[(&Claim, Mode)], ttl: Ttl, version: i64) -> String {
+        let Self { locks, waiters } = self;
+        let values = |(claim, mode): &(&Claim, Mode)| {
+            let (holder, asker) = (holder(id(claim), *mode), json(&claim.asker));
+            [
+                name(&claim.key).to_string(),
+                Hex(holder).to_string(),
+                Hex(asker).to_string(),
+            ]
+        };
+        let (source, [key, holder, state]) = match claims {
+            // This saves a temporary table.
+            [claim] => ("DUAL".to_owned(), values(claim)),
+            _ => {
+                let rows = claims.iter().map(values);
+                let rows = rows.map(|[k, h, s]| format!("SELECT {k} k,{h} h,{s} s"));
+                let source = format!("({}) v", join(rows, " UNION ALL "));
+                (source, ["v.k", "v.h", "v.s"].map(String::from))
+            }
+        };
+        let expires = lease_end(ttl);
+        let if_free = [
+            ("version", version.to_string()),
+            ("token", format!("GREATEST({locks}.token+1,{NOW_MICROS})")),
+            ("since", format!("{NOW}+1")),
+            ("holder", holder.clone()),
+            ("state", state.clone()),
+            ("expires", expires.clone()),
+        ]
+        .map(|(column, new)| {
+            format!("{locks}.{column}=IF({locks}.expires<={NOW},{new},{locks}.{column})")
+        });
+        format!(
+            "INSERT INTO {locks} ({COLUMNS}) \
+             SELECT {key},{version},{NOW_MICROS},{NOW}+1,{expires},0,{holder},{state} FROM {source} \
+             WHERE {WRITABLE} AND NOT EXISTS (SELECT 1 FROM {waiters} w WHERE w.name={key} AND w.alive_until>{NOW}) \
+             ON DUPLICATE KEY UPDATE {}",
+            if_free.join(",")
+        )
+    }
+
+    /// Extends the leases of those locks whose only hold is the given one, in the same mode.
+    pub(crate) fn renew(&self, claims: &[(&Claim, Mode)], ttl: Ttl, version: i64) -> String {
+        let rows = claims.iter().map(|(claim, mode)| {
+            let holder = Hex(holder(id(claim), *mode));
+            format!("name={} AND holder={holder}", name(&claim.key))
+        });
+        let change = format!("expires=GREATEST(expires,{})", lease_end(ttl));
+        self.update_held(&change, rows, version)
+    }
+
+    /// Releases those locks whose only hold is the given one.
+    pub(crate) fn release(&self, claims: &[(&Claim, Mode)], version: i64) -> String {
+        let rows = claims.iter().map(|(claim, _)| {
+            let id = Hex(id_bytes(id(claim)));
+            format!("name={} AND LEFT(holder,32)={id}", name(&claim.key))
+        });
+        self.update_held(
+            &format!("expires={NOW},holder=X'',state=X''"),
+            rows,
+            version,
+        )
+    }
+
+    /// Without the hint, the server would scan a small table and wait for the locks of unrelated rows.
+    fn update_held(
+        &self,
+        change: &str,
+        rows: impl Iterator<Item = String>,
+        version: i64,
+    ) -> String {
+        format!(
+            "UPDATE {} FORCE INDEX (PRIMARY) SET version={version},{change} \
+             WHERE ({}) AND expires>{NOW} AND {WRITABLE}",
+            self.locks,
+            join(rows, " OR ")
+        )
+    }
+
+    /// Returns name and token of the rows that a statement has written, unless they have changed again.
+    pub(crate) fn written(&self, claims: &[(&Claim, Mode)], version: i64) -> String {
+        let names = join(claims.iter().map(|(claim, _)| name(&claim.key)), ",");
+        let locks = &self.locks;
+        format!("SELECT name,token FROM {locks} WHERE name IN ({names}) AND version={version}")
+    }
+
+    /// Reads the clock and these locks in one snapshot.
+    ///
+    /// The clock's row has no name. A lock has up to two rows: its [`COLUMNS`], and one without a version that has all
+    /// its live waiters in the last column. One value is much cheaper to send and parse than a row for each waiter.
+    pub(crate) fn load<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a LockKey>,
+        with_askers: bool,
+    ) -> String {
+        let Self { locks, waiters } = self;
+        let names = join(keys.map(name), ",");
+        let details = if with_askers { ",since,HEX(asker)" } else { "" };
+        format!(
+            "SELECT {COLUMNS} FROM {locks} WHERE name IN ({names}) \
+             UNION ALL SELECT name,NULL,0,0,0,0,NULL,\
+             GROUP_CONCAT(CONCAT_WS(',',HEX(id),HEX(mode),place,alive_until{details}) SEPARATOR ' ') \
+             FROM {waiters} WHERE name IN ({names}) AND alive_until>{NOW} GROUP BY name \
+             UNION ALL SELECT NULL,{NOW_MICROS},{WRITABLE},0,0,0,NULL,NULL"
+        )
+    }
+
+    /// Writes a lock if its version is still `old`, and the time is before `deadline`.
+    ///
+    /// It also matches its own version, so that it succeeds when it is resent after a lost reply.
+    pub(crate) fn store(
+        &self,
+        key: &LockKey,
+        old: Option<i64>,
+        record: &LockRecord,
+        deadline: i64,
+    ) -> String {
+        let LockRecord {
+            token,
+            since,
+            expires,
+            permit_limit,
+            ..
+        } = record;
+        let (locks, name, version) = (&self.locks, name(key), new_version());
+        let (holder, state) = (Hex(&record.holder), Hex(&record.state));
+        let allowed = format!("{NOW}<{deadline} AND {WRITABLE}");
+        match old {
+            Some(old) => format!(
+                "UPDATE {locks} SET version={version},token={token},since={since},expires={expires},\
+                 permit_limit={permit_limit},holder={holder},state={state} \
+                 WHERE name={name} AND version IN ({old},{version}) AND {allowed}"
+            ),
+            None => format!(
+                "INSERT INTO {locks} ({COLUMNS}) \
+                 SELECT {name},{version},{token},{since},{expires},{permit_limit},{holder},{state} \
+                 FROM DUAL WHERE {allowed}"
+            ),
+        }
+    }
+
+    /// Fails at once if another session has locked the row.
+    pub(crate) fn probe(&self, key: &LockKey) -> String {
+        let (locks, name) = (&self.locks, name(key));
+        format!("SELECT 1 FROM {locks} WHERE name={name} FOR UPDATE NOWAIT")
+    }
+
+    /// Removes and adds waiters. One that has a row already keeps its position.
+    ///
+    /// With `if_stored`, it removes them only if the previous statement has written the lock. It adds them even after
+    /// a conflict: the next try finds them in the queue.
+    pub(crate) fn change_queues(&self, changes: &[&QueueChange], if_stored: bool) -> Vec<String> {
+        let waiters = &self.waiters;
+        let mut statements = Vec::new();
+        let leaving = changes.iter().filter(|it| !it.leaving.is_empty());
+        let leaving = join(leaving.map(|it| waiter_rows(&it.key, &it.leaving)), " OR ");
+        if !leaving.is_empty() {
+            let condition = if if_stored { "ROW_COUNT()=1" } else { WRITABLE };
+            // Only this form of DELETE takes an index hint.
+            statements.push(format!(
+                "DELETE {waiters} FROM {waiters} FORCE INDEX (PRIMARY) WHERE ({leaving}) AND {condition}"
+            ));
+        }
+        let joining = changes.iter().flat_map(|change| {
+            change.joining.iter().map(|it| {
+                let (id, mode) = (
+                    Hex(id_bytes((it.owner, it.hold))),
+                    Hex(mode_bytes(it.permits)),
+                );
+                let (place, since, asker) = (it.seq, it.since, Hex(json(&it.asker)));
+                format!(
+                    "SELECT {} k,{id} i,{mode} m,{place} p,{since} s,{asker} a",
+                    name(&change.key)
+                )
+            })
+        });
+        let joining = join(joining, " UNION ALL ");
+        if !joining.is_empty() {
+            let alive_until = format!("{NOW}+{}", WAITER_LEASE.as_millis());
+            statements.push(format!(
+                "INSERT INTO {waiters} (name,id,mode,place,since,alive_until,asker) \
+                 SELECT v.k,v.i,v.m,v.p,v.s,{alive_until},v.a FROM ({joining}) v WHERE {WRITABLE} \
+                 ON DUPLICATE KEY UPDATE mode=v.m,alive_until={alive_until}"
+            ));
+        }
+        statements
+    }
+
+    /// Extends the leases of waiters.
+    pub(crate) fn heartbeat(&self, waiting: &[(LockKey, Vec<Id>)]) -> String {
+        let rows = waiting.iter().map(|(key, ids)| waiter_rows(key, ids));
+        format!(
+            "UPDATE {} FORCE INDEX (PRIMARY) SET alive_until={NOW}+{} WHERE ({}) AND {WRITABLE}",
+            self.waiters,
+            WAITER_LEASE.as_millis(),
+            join(rows, " OR ")
+        )
+    }
+
+    /// Returns the first names after `cursor` that start with `prefix` and have a holder or a waiter.
+    pub(crate) fn list(&self, prefix: &str, cursor: &str, limit: usize) -> String {
+        let Self { locks, waiters } = self;
+        let end = end_of_prefix(prefix).map(|end| format!(" AND name<{}", Hex(end)));
+        let range = format!(
+            "name>={} AND name>{}{}",
+            Hex(prefix),
+            Hex(cursor),
+            end.unwrap_or_default()
+        );
+        let first = format!("ORDER BY name LIMIT {limit}");
+        format!(
+            "(SELECT name FROM {locks} WHERE {range} AND expires>{NOW} {first}) \
+             UNION (SELECT DISTINCT name FROM {waiters} WHERE {range} AND alive_until>{NOW} {first}) {first}"
+        )
+    }
+}
+
+fn waiter_rows(key: &LockKey, ids: &[Id]) -> String {
+    let ids = join(ids.iter().map(|id| Hex(id_bytes(*id))), ",");
+    format!("name={} AND id IN ({ids})", name(key))
+}

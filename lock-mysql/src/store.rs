@@ -1,0 +1,206 @@
+//! The public API of [`MySqlLock`].
+
+use std::{num::NonZeroU32, sync::Arc};
+
+use async_trait::async_trait;
+use futures_util::future::join_all;
+use lock_core::{
+    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
+    LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
+    SharedRenewal, StoreError, Ttl,
+    backend::{Change, Outcome, timeout},
+};
+use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
+
+use crate::{
+    builder::{MySqlLockBuilder, Server},
+    handle::MySqlLock,
+    health,
+    ops::{Reply, Request, admin},
+    record::id,
+    url,
+};
+
+impl MySqlLock {
+    /// Connects to the server at `url` with the default options, and creates missing tables.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`builder`](Self::builder) and [`MySqlLockBuilder::connect`].
+    pub async fn connect(url: &str) -> Result<Self> {
+        Self::builder(url)?.connect().await
+    }
+
+    /// Returns a builder for the server at `url`.
+    ///
+    /// The URL is `mysql://USER:PASSWORD@HOST:PORT/DATABASE?OPTIONS`, with the options of sqlx;
+    /// `mariadb://` means the same. With the `tls` feature, the store uses TLS if the server offers
+    /// it. Set `ssl-ca` or `ssl-mode` to verify the server.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) if `url` is malformed or
+    /// has an unknown option.
+    pub fn builder(url: &str) -> Result<MySqlLockBuilder> {
+        url::parse(url).map(Self::builder_with)
+    }
+
+    /// Returns a builder that takes its connection settings from an existing pool.
+    ///
+    /// Each new connection uses the pool's current address, credentials and TLS settings, including
+    /// changes made with [`set_connect_options`](MySqlPool::set_connect_options), such as a rotated
+    /// password.
+    ///
+    /// The store opens its own connections, so renewals never wait behind your queries and locks
+    /// stay out of your transactions. It ignores the pool's size and callbacks, and stays open when
+    /// the pool is closed.
+    pub fn builder_for(pool: &MySqlPool) -> MySqlLockBuilder {
+        MySqlLockBuilder::new(Server::Of(pool.clone()))
+    }
+
+    /// Returns a builder that connects with sqlx's `options`.
+    pub fn builder_with(options: MySqlConnectOptions) -> MySqlLockBuilder {
+        MySqlLockBuilder::new(Server::At(Box::new(options)))
+    }
+
+    fn ttl(&self, claim: &Claim) -> Ttl {
+        claim.ttl.max(self.capabilities.min_ttl)
+    }
+
+    async fn renew_in(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, StoreError> {
+        let renew = Change::Renew(claim.clone(), mode, self.ttl(claim));
+        Ok(match self.send(&claim.key, Request::Change(renew)).await? {
+            Reply::Changed(Outcome::Member(membership)) => SharedRenewal::Renewed(membership),
+            reply => SharedRenewal::Gone {
+                taken_over: reply == Reply::Changed(Outcome::Gone { taken_over: true }),
+            },
+        })
+    }
+
+    async fn operate(&self, key: &LockKey, request: Request) -> Result<bool, StoreError> {
+        Ok(self.send(key, request).await? == Reply::Found(true))
+    }
+}
+
+#[async_trait]
+impl DistributedLock for MySqlLock {
+    fn capabilities(&self) -> Capabilities {
+        self.capabilities.clone()
+    }
+
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        Ok(self
+            .try_acquire_shared(claim, Mode::Exclusive)
+            .await?
+            .into())
+    }
+
+    async fn try_acquire_shared(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedAttempt, StoreError> {
+        let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
+        Ok(match self.send(&claim.key, Request::Change(enter)).await? {
+            Reply::Changed(Outcome::Member(membership)) => SharedAttempt::Admitted(membership),
+            Reply::Changed(Outcome::Busy { busy, .. }) => SharedAttempt::Busy(busy),
+            _ => SharedAttempt::Busy(Busy::default()),
+        })
+    }
+
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        Ok(self.renew_in(claim, Mode::Exclusive).await?.into())
+    }
+
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        // Concurrent renewals share a statement.
+        join_all(claims.iter().map(|claim| self.renew(claim))).await
+    }
+
+    async fn renew_shared(
+        &self,
+        claims: &[(Claim, Mode)],
+    ) -> Vec<Result<SharedRenewal, StoreError>> {
+        join_all(
+            claims
+                .iter()
+                .map(|(claim, mode)| self.renew_in(claim, *mode)),
+        )
+        .await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        let leave = Request::Change(Change::Leave(claim.clone()));
+        Ok(match self.send(&claim.key, leave).await? {
+            Reply::Changed(Outcome::Left(holds)) => Release::Released { holds },
+            Reply::Withdrawn => Release::Withdrawn,
+            _ => Release::NotHeld,
+        })
+    }
+
+    async fn wait(&self, claim: &Claim, _busy: &Busy) {
+        self.waiters.turn(&claim.key, id(claim)).await;
+    }
+
+    async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
+        admin::inspect(&self.connection, key).await
+    }
+
+    async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
+        admin::inspect_group(&self.connection, key).await
+    }
+
+    async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
+        admin::list(&self.connection, prefix, page).await
+    }
+
+    async fn force_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+    ) -> Result<bool, StoreError> {
+        self.operate(key, Request::ForceRelease(token)).await
+    }
+
+    async fn request_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+        reason: &str,
+    ) -> Result<bool, StoreError> {
+        self.operate(key, Request::AskToRelease(token, reason.into()))
+            .await
+    }
+
+    async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
+        self.operate(key, Request::Change(Change::Remove(owner)))
+            .await
+    }
+
+    async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
+        self.operate(key, Request::SetLimit(limit)).await.map(drop)
+    }
+
+    async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
+        health::examine(&self.connection).await
+    }
+
+    async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
+        if self.connection.is_closed() {
+            return Err(StoreError::closed());
+        }
+        Ok(Arc::new(self.another()))
+    }
+
+    async fn server_changed(&self) {
+        let mut changes = self.connection.connector.server_changes.subscribe();
+        let _ = changes.changed().await;
+    }
+
+    async fn close(&self) -> Result<(), StoreError> {
+        if let Some(task) = self.stop() {
+            let _ = timeout(self.connection.connector.options.operation_timeout, task).await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,231 @@
+//! The waiters of a handle. The order of the queue is in the database; this tracks who is notified, and when each lock
+//! is read next.
+
+mod poller;
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use lock_core::{
+    FencingToken, LockKey,
+    backend::{CLAIM_WINDOW, LockState},
+};
+use parking_lot::Mutex;
+use tokio::{sync::Notify, task::JoinHandle};
+
+use crate::{connection::Connection, record::Id};
+
+/// The interval between heartbeats. A waiter outlives two that are missed.
+pub(crate) const HEARTBEAT: Duration = Duration::from_millis(600);
+/// The shortest pause between two reads of a lock.
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+
+#[derive(Debug)]
+pub(crate) struct Waiters {
+    connection: Arc<Connection>,
+    state: Mutex<State>,
+    /// Tells the poller that a lock is due earlier.
+    rescheduled: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    locks: HashMap<LockKey, Watched>,
+    /// It runs while there are waiters.
+    poller: Option<JoinHandle<()>>,
+}
+
+/// A lock with at least one local waiter.
+#[derive(Debug)]
+struct Watched {
+    waiters: HashMap<Id, Waiter>,
+    due: Instant,
+    /// The token and the number of members at the last read.
+    holders: Option<(FencingToken, usize)>,
+    changed_at: Instant,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    turn: Arc<Notify>,
+    /// When the read for its last attempt began. Older reads say nothing about it.
+    refused_at: Instant,
+    notified_at: Option<Instant>,
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        self.turn.notify_one();
+    }
+}
+
+impl Waiters {
+    pub(crate) fn new(connection: Arc<Connection>) -> Self {
+        Self {
+            connection,
+            state: Mutex::default(),
+            rescheduled: Notify::new(),
+        }
+    }
+
+    /// Waits until a request should try again: it is notified, or no longer known.
+    pub(crate) async fn turn(&self, key: &LockKey, id: Id) {
+        let pending = || {
+            let state = self.state.lock();
+            let waiter = state.locks.get(key)?.waiters.get(&id)?;
+            waiter.notified_at.is_none().then(|| waiter.turn.clone())
+        };
+        while let Some(turn) = pending() {
+            turn.notified().await;
+        }
+    }
+
+    pub(crate) fn has(&self, key: &LockKey) -> bool {
+        self.state.lock().locks.contains_key(key)
+    }
+
+    pub(crate) fn contains(&self, key: &LockKey, id: Id) -> bool {
+        let state = self.state.lock();
+        state
+            .locks
+            .get(key)
+            .is_some_and(|lock| lock.waiters.contains_key(&id))
+    }
+
+    /// Forgets waiters, and returns those that were known.
+    pub(crate) fn remove(&self, key: &LockKey, ids: impl Iterator<Item = Id>) -> Vec<Id> {
+        let mut state = self.state.lock();
+        let Some(lock) = state.locks.get_mut(key) else {
+            return Vec::new();
+        };
+        let known = ids.filter(|id| lock.waiters.remove(id).is_some()).collect();
+        if lock.waiters.is_empty() {
+            state.locks.remove(key);
+        }
+        known
+    }
+
+    pub(crate) fn clear(&self) {
+        self.state.lock().locks.clear();
+        self.rescheduled.notify_one();
+    }
+
+    /// Records the result of a batch of requests, and notifies the waiters whose turn it is.
+    pub(crate) fn update(
+        self: &Arc<Self>,
+        key: &LockKey,
+        waiting: &[Id],
+        left: &[Id],
+        lock: &LockState,
+        read_at: Instant,
+    ) {
+        self.remove(key, left.iter().copied());
+        let mut state = self.state.lock();
+        if self.connection.is_closed() || waiting.is_empty() && !state.locks.contains_key(key) {
+            return;
+        }
+        let watched = state.locks.entry(key.clone());
+        let watched = watched.or_insert_with(|| Watched::new(lock, read_at));
+        for id in waiting {
+            let waiter = watched.waiters.entry(*id).or_insert_with(|| Waiter {
+                turn: Arc::default(),
+                refused_at: read_at,
+                notified_at: None,
+            });
+            (waiter.refused_at, waiter.notified_at) = (read_at, None);
+        }
+        watched.observe(lock, read_at, self.poll_interval());
+        // A poller also ends with its runtime.
+        if state.poller.as_ref().is_none_or(JoinHandle::is_finished) {
+            state.poller = Some(tokio::spawn(poller::run(self.clone())));
+        }
+        self.rescheduled.notify_one();
+    }
+
+    /// Reads a lock at once if it has local waiters.
+    pub(crate) fn poll_now(&self, key: &LockKey) {
+        if let Some(watched) = self.state.lock().locks.get_mut(key) {
+            watched.due = Instant::now();
+            self.rescheduled.notify_one();
+        }
+    }
+
+    fn poll_interval(&self) -> Duration {
+        self.connection.connector.options.poll_interval
+    }
+}
+
+impl Watched {
+    fn new(lock: &LockState, read_at: Instant) -> Self {
+        let held_for = lock.group.as_ref().map(|group| lock.now.since(group.since));
+        Self {
+            waiters: HashMap::new(),
+            due: read_at,
+            holders: holders(lock),
+            changed_at: held_for
+                .and_then(|it| read_at.checked_sub(it))
+                .unwrap_or(read_at),
+        }
+    }
+
+    /// Notifies the waiters whose turn it is, and schedules the next read.
+    ///
+    /// A lock that changes hands quickly is read often: the pause is an eighth of the time since it last did, times
+    /// the position of the first local waiter.
+    fn observe(&mut self, lock: &LockState, read_at: Instant, max_pause: Duration) {
+        for queued in lock.next() {
+            if let Some(waiter) = self.waiters.get_mut(&(queued.owner, queued.hold)) {
+                waiter.notify(read_at);
+            }
+        }
+        if std::mem::replace(&mut self.holders, holders(lock)) != self.holders {
+            self.changed_at = read_at;
+        }
+        let mut queue = lock.waiters().iter();
+        let ahead = queue.position(|it| self.waiters.contains_key(&(it.owner, it.hold)));
+        let step = (self.changed_at.elapsed() / 8).max(MIN_PAUSE);
+        let pause = step
+            .saturating_mul(ahead.unwrap_or(0) as u32 + 1)
+            .min(max_pause);
+        self.due = Instant::now() + pause.min(lock.next_change().unwrap_or(pause));
+    }
+
+    /// Notifies the waiters that are no longer in the queue, so that they join it again.
+    fn notify_missing(&mut self, lock: &LockState, read_at: Instant) {
+        let queue: HashSet<_> = lock.waiters().iter().map(|it| it.hold).collect();
+        let missing = self
+            .waiters
+            .iter_mut()
+            .filter(|((_, hold), _)| !queue.contains(hold));
+        missing.for_each(|(_, waiter)| waiter.notify(read_at));
+    }
+
+    /// Forgets the waiters that have missed their turn. Returns those that still need heartbeats.
+    fn expire(&mut self) -> Vec<Id> {
+        self.waiters
+            .retain(|_, it| it.notified_at.is_none_or(|at| at.elapsed() < CLAIM_WINDOW));
+        let waiting = self
+            .waiters
+            .iter()
+            .filter(|(_, it)| it.notified_at.is_none());
+        waiting.map(|(id, _)| *id).collect()
+    }
+}
+
+impl Waiter {
+    fn notify(&mut self, read_at: Instant) {
+        if self.notified_at.is_none() && self.refused_at <= read_at {
+            self.notified_at = Some(Instant::now());
+            self.turn.notify_one();
+        }
+    }
+}
+
+fn holders(lock: &LockState) -> Option<(FencingToken, usize)> {
+    lock.group
+        .as_ref()
+        .map(|group| (group.token, group.members.len()))
+}

@@ -1,0 +1,107 @@
+//! The task that reads the awaited locks and sends the heartbeats. MySQL has no notifications.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use lock_core::{LockKey, StoreError, backend::timeout};
+
+use super::{HEARTBEAT, Waiters};
+
+/// The most locks in one statement.
+const MAX_LOCKS: usize = 500;
+
+/// Runs until the handle has no waiters.
+pub(super) async fn run(waiters: Arc<Waiters>) {
+    let mut next_heartbeat = Instant::now() + HEARTBEAT;
+    let mut rest_until = Instant::now();
+    while let Some(due) = waiters.next_due() {
+        let now = Instant::now();
+        let (due, interval) = (due.max(rest_until), waiters.poll_interval());
+        if now >= next_heartbeat {
+            next_heartbeat = now + HEARTBEAT;
+            if let Err(error) = waiters.send_heartbeats().await {
+                tracing::debug!(%error, "cannot send the heartbeat of waiters");
+            }
+            // A slow heartbeat must leave room for a read.
+            next_heartbeat = next_heartbeat.max(Instant::now() + HEARTBEAT / 4);
+        } else if now >= due {
+            let rest = match waiters.poll().await {
+                // Reads take at most half of the connection's time, however many locks there are.
+                Ok(()) => now.elapsed().min(HEARTBEAT / 2),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot read the awaited locks");
+                    interval.max(Duration::from_millis(100))
+                }
+            };
+            rest_until = Instant::now() + rest;
+        } else {
+            let _ = timeout(
+                due.min(next_heartbeat) - now,
+                waiters.rescheduled.notified(),
+            )
+            .await;
+        }
+    }
+}
+
+impl Waiters {
+    /// Returns when the first lock is due, or retires the poller if there is none.
+    fn next_due(&self) -> Option<Instant> {
+        let mut state = self.state.lock();
+        let due = state.locks.values().map(|lock| lock.due).min();
+        if due.is_none() {
+            state.poller = None;
+        }
+        due
+    }
+
+    async fn poll(&self) -> Result<(), StoreError> {
+        for keys in self.take_due().chunks(MAX_LOCKS) {
+            let read_at = Instant::now();
+            let snapshot = self.connection.load(keys.to_vec(), false).await?;
+            for key in keys {
+                // The waiters of a row that cannot be parsed get that error from their next attempt.
+                if let Ok(loaded) = snapshot.lock(key)
+                    && let Some(watched) = self.state.lock().locks.get_mut(key)
+                {
+                    watched.notify_missing(&loaded.state, read_at);
+                    watched.observe(&loaded.state, read_at, self.poll_interval());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the locks that are due, and those that soon would be, so that they share a read.
+    fn take_due(&self) -> Vec<LockKey> {
+        let (now, interval) = (Instant::now(), self.poll_interval());
+        let mut state = self.state.lock();
+        let due = state
+            .locks
+            .iter_mut()
+            .filter(|(_, lock)| lock.due <= now + interval / 4);
+        due.map(|(key, lock)| {
+            lock.due = now + interval;
+            key.clone()
+        })
+        .collect()
+    }
+
+    async fn send_heartbeats(&self) -> Result<(), StoreError> {
+        let mut waiting = Vec::new();
+        self.state.lock().locks.retain(|key, lock| {
+            let ids = lock.expire();
+            if !ids.is_empty() {
+                waiting.push((key.clone(), ids));
+            }
+            !lock.waiters.is_empty()
+        });
+        for waiting in waiting.chunks(MAX_LOCKS) {
+            let statement = self.connection.connector.statements.heartbeat(waiting);
+            self.connection.query(statement).await?;
+        }
+        Ok(())
+    }
+}
