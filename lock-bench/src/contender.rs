@@ -122,6 +122,8 @@ pub enum Kind {
     Redlock,
     /// ZooKeeper.
     ZooKeeper,
+    /// MySQL or MariaDB.
+    MySql,
     /// Any other store that distlock supports.
     Other,
 }
@@ -140,12 +142,13 @@ impl Kind {
             Some("redis") if is_redlock => Ok(Self::Redlock),
             Some("redis") => Ok(Self::Redis),
             Some("postgres") => Ok(Self::Postgres),
+            Some("mysql") => Ok(Self::MySql),
             Some("etcd") => Ok(Self::Etcd),
             Some("zookeeper") => Ok(Self::ZooKeeper),
             Some(_) => Ok(Self::Other),
             None => Err(Error::Usage(
                 "the store URL must begin with `memory:`, `sqlite:`, `redis:`, `redlock:`, `postgres:`, \
-                 `etcd:` or `zk:`"
+                 `mysql:`, `etcd:` or `zk:`"
                     .to_owned(),
             )),
         }
@@ -177,6 +180,7 @@ impl fmt::Display for Kind {
             Self::Etcd => "etcd",
             Self::Redlock => "redlock",
             Self::ZooKeeper => "zookeeper",
+            Self::MySql => "mysql",
             Self::Other => "other",
         })
     }

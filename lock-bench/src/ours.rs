@@ -39,6 +39,7 @@ impl Contender for Distlock {
             connections: "a few in all",
             waiting: match kind {
                 Kind::Sqlite => "notified by the kernel, or polls",
+                Kind::MySql => "polls",
                 _ => "notified by the store",
             },
         }

@@ -2,6 +2,8 @@
 
 #[cfg(feature = "etcd")]
 mod etcd;
+#[cfg(feature = "mysql")]
+mod mysql;
 #[cfg(feature = "postgres")]
 mod postgres;
 #[cfg(feature = "redis")]
@@ -17,6 +19,8 @@ pub(crate) enum Probe {
     Redis(redis::Redis),
     #[cfg(feature = "postgres")]
     Postgres(postgres::Postgres),
+    #[cfg(feature = "mysql")]
+    MySql(mysql::MySql),
     #[cfg(feature = "etcd")]
     Etcd(Box<etcd::Etcd>),
 }
@@ -34,6 +38,8 @@ impl Probe {
             }
             #[cfg(feature = "postgres")]
             Kind::Postgres => Self::Postgres(postgres::Postgres::open(url).await?),
+            #[cfg(feature = "mysql")]
+            Kind::MySql => Self::MySql(mysql::MySql::open(url).await?),
             #[cfg(feature = "etcd")]
             Kind::Etcd => Self::Etcd(Box::new(etcd::Etcd::open(url).await?)),
             kind => {
@@ -55,6 +61,8 @@ impl Probe {
             Self::Redis(probe) => probe.version().await,
             #[cfg(feature = "postgres")]
             Self::Postgres(probe) => probe.version().await,
+            #[cfg(feature = "mysql")]
+            Self::MySql(probe) => probe.version().await,
             #[cfg(feature = "etcd")]
             Self::Etcd(probe) => probe.version().await,
         }
@@ -69,6 +77,8 @@ impl Probe {
             Self::Redis(probe) => probe.requests(commands).await,
             #[cfg(feature = "postgres")]
             Self::Postgres(probe) => probe.requests().await,
+            #[cfg(feature = "mysql")]
+            Self::MySql(probe) => probe.requests().await,
             #[cfg(feature = "etcd")]
             Self::Etcd(probe) => probe.requests().await,
         }

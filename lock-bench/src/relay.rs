@@ -19,12 +19,14 @@ use distlock::backend::url::{Parts, split_port};
 use crate::median;
 
 /// The schemes whose clients connect to the hosts in the URL and to no others, with their default ports.
-const SCHEMES: [(&str, &str); 7] = [
+const SCHEMES: [(&str, &str); 9] = [
     ("redis", "6379"),
     ("valkey", "6379"),
     ("redlock", "6379"),
     ("postgres", "5432"),
     ("postgresql", "5432"),
+    ("mysql", "3306"),
+    ("mariadb", "3306"),
     ("etcd", "2379"),
     ("zk", "2181"),
 ];

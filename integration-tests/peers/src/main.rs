@@ -18,7 +18,7 @@ use servers::Servers;
 /// Measure every store side by side, with the bare store and other libraries.
 ///
 /// Without a store it starts its own servers, on loopback and in temporary directories: Redis, Postgres,
-/// etcd, ZooKeeper, and three servers for Redlock. `--kind` selects among them.
+/// MariaDB, etcd, ZooKeeper, and three servers for Redlock. `--kind` selects among them.
 #[derive(Debug, Parser)]
 #[command(name = "peers", max_term_width = 100)]
 struct Options {

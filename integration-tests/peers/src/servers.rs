@@ -2,17 +2,19 @@
 
 use integration_tests::servers::{
     etcd::EtcdCluster,
+    mysql::MySqlServer,
     postgres::PostgresServer,
     redis::RedisServer,
     zookeeper::{NO_LIMITS, ZooKeeper},
 };
 use lock_bench::{Args, Kind};
 
-/// Set up as one would for locks: what is committed is on disk, in Postgres, etcd and Redlock.
+/// Set up as one would for locks: what is committed is on disk, in Postgres, MariaDB, etcd and Redlock.
 /// ZooKeeper syncs its log too, but to a file system in memory.
 pub(crate) struct Servers {
     redis: Option<RedisServer>,
     postgres: Option<PostgresServer>,
+    mysql: Option<MySqlServer>,
     etcd: Option<EtcdCluster>,
     redlock: Option<[RedisServer; 3]>,
     zookeeper: Option<ZooKeeper>,
@@ -22,10 +24,12 @@ impl Servers {
     /// Starts those that `args` select.
     pub(crate) fn start(args: &Args) -> Self {
         let redlock = || [(); 3].map(|()| RedisServer::durable());
+        let mysql = || MySqlServer::with(&["--max-connections=2500"]);
         let zookeeper = || ZooKeeper::with(1, &[NO_LIMITS]);
         Self {
             redis: args.selects(Kind::Redis).then(RedisServer::start),
             postgres: args.selects(Kind::Postgres).then(postgres),
+            mysql: args.selects(Kind::MySql).then(mysql),
             etcd: args.selects(Kind::Etcd).then(|| EtcdCluster::durable(1)),
             redlock: args.selects(Kind::Redlock).then(redlock),
             zookeeper: args.selects(Kind::ZooKeeper).then(zookeeper),
@@ -40,6 +44,7 @@ impl Servers {
         let urls = [
             self.redis.as_ref().map(RedisServer::url),
             self.postgres.as_ref().map(PostgresServer::url),
+            self.mysql.as_ref().map(MySqlServer::url),
             self.etcd.as_ref().map(EtcdCluster::url),
             self.redlock.as_ref().map(redlock),
             self.zookeeper.as_ref().map(ZooKeeper::url),

@@ -6,7 +6,7 @@ use std::{fs, process::Command};
 
 use serde_json::Value;
 
-const STORES: [(&str, &[&str]); 7] = [
+const STORES: [(&str, &[&str]); 8] = [
     ("memory", &[]),
     ("sqlite", &[]),
     ("redis", &["rslock", "rds_lock", "distributed-lock-redis"]),
@@ -18,6 +18,7 @@ const STORES: [(&str, &[&str]); 7] = [
             "distlock-async-commit",
         ],
     ),
+    ("mysql", &[]),
     ("etcd", &["etcd-lock-rpc", "tokio-etcd-lock"]),
     ("redlock", &["rslock"]),
     ("zookeeper", &[]),

@@ -3,6 +3,8 @@
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
 mod memory;
+#[cfg(feature = "mysql")]
+mod mysql;
 #[cfg(feature = "postgres")]
 mod postgres;
 #[cfg(feature = "redis")]
@@ -26,6 +28,8 @@ pub(crate) fn of(kind: Kind) -> Option<Box<dyn Contender>> {
         Kind::Redis => Some(Box::new(redis::Floor)),
         #[cfg(feature = "postgres")]
         Kind::Postgres => Some(Box::new(postgres::Floor)),
+        #[cfg(feature = "mysql")]
+        Kind::MySql => Some(Box::new(mysql::Floor)),
         #[cfg(feature = "etcd")]
         Kind::Etcd => Some(Box::new(etcd::Floor)),
         #[cfg(feature = "redis")]

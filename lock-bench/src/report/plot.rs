@@ -80,6 +80,7 @@ pub(super) fn of_store(kind: Kind) -> &'static str {
         Kind::Etcd => "#de8a06",
         Kind::Redlock => "#dd3f82",
         Kind::ZooKeeper => "#5a9a2f",
+        Kind::MySql => "#9a6b3f",
         Kind::Other => "#14a3a3",
     }
 }

@@ -254,6 +254,7 @@ pub(super) fn store(kind: Kind) -> &'static str {
         Kind::Sqlite => "SQLite",
         Kind::Redis => "Redis",
         Kind::Postgres => "Postgres",
+        Kind::MySql => "MySQL",
         Kind::Etcd => "etcd",
         Kind::Redlock => "Redlock",
         Kind::ZooKeeper => "ZooKeeper",

@@ -1,0 +1,128 @@
+//! A prepared INSERT and a prepared DELETE of one row, on a pool of connections.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use sqlx::{
+    AssertSqlSafe, ConnectOptions, MySqlPool,
+    mysql::{MySqlConnectOptions, MySqlPoolOptions},
+};
+use uuid::Uuid;
+
+use super::NOTHING;
+use crate::{Contender, Error, Features, Held, Locks, Result, Target, record::FLOOR};
+
+pub(super) struct Floor;
+
+/// A common size for a pool.
+const CONNECTIONS: u32 = 10;
+
+#[async_trait]
+impl Contender for Floor {
+    fn name(&self) -> &'static str {
+        FLOOR
+    }
+
+    fn features(&self) -> Features {
+        Features {
+            connections: "a pool of ten",
+            ..NOTHING
+        }
+    }
+
+    async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
+        let options: MySqlConnectOptions = target.url.parse().map_err(failed)?;
+        let options = options.disable_statement_logging();
+        let pool = MySqlPoolOptions::new()
+            .max_connections(CONNECTIONS)
+            .test_before_acquire(false)
+            .connect_with(options)
+            .await
+            .map_err(failed)?;
+        let table = format!("distlock_floor_{}", target.prefix.replace(['-', '/'], "_"));
+        let create = format!(
+            "CREATE TABLE IF NOT EXISTS {table}
+             (name VARBINARY(255) PRIMARY KEY, owner VARBINARY(36) NOT NULL, expires DATETIME(6) NOT NULL)
+             ENGINE = InnoDB"
+        );
+        let lease = format!(
+            "UTC_TIMESTAMP(6) + INTERVAL {} MICROSECOND",
+            target.ttl.as_micros()
+        );
+        let created = sqlx::raw_sql(AssertSqlSafe(create)).execute(&pool).await;
+        created.map_err(failed)?;
+        Ok(Arc::new(Open(Arc::new(Shared {
+            insert: format!("INSERT INTO {table} (name, owner, expires) VALUES (?, ?, {lease})"),
+            delete: format!("DELETE FROM {table} WHERE name = ? AND owner = ?"),
+            renew: format!("UPDATE {table} SET expires = {lease} WHERE name = ?"),
+            pool,
+            table,
+        }))))
+    }
+}
+
+fn failed(error: sqlx::Error) -> Error {
+    Error::failed("mysql", error)
+}
+
+struct Open(Arc<Shared>);
+
+struct Shared {
+    pool: MySqlPool,
+    table: String,
+    insert: String,
+    delete: String,
+    renew: String,
+}
+
+#[async_trait]
+impl Locks for Open {
+    async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
+        let owner = Uuid::new_v4().to_string();
+        sqlx::query(AssertSqlSafe(self.0.insert.clone()))
+            .bind(key)
+            .bind(&owner)
+            .execute(&self.0.pool)
+            .await
+            .map_err(failed)?;
+        Ok(Box::new(Guard {
+            shared: self.0.clone(),
+            key: key.to_owned(),
+            owner,
+        }))
+    }
+
+    async fn renew(&self, key: &str) -> Option<Result<()>> {
+        let renewed = sqlx::query(AssertSqlSafe(self.0.renew.clone()))
+            .bind(key)
+            .execute(&self.0.pool)
+            .await;
+        Some(renewed.map(drop).map_err(failed))
+    }
+
+    async fn close(&self) {
+        let drop = format!("DROP TABLE IF EXISTS {}", self.0.table);
+        let _ = sqlx::raw_sql(AssertSqlSafe(drop))
+            .execute(&self.0.pool)
+            .await;
+        self.0.pool.close().await;
+    }
+}
+
+struct Guard {
+    shared: Arc<Shared>,
+    key: String,
+    owner: String,
+}
+
+#[async_trait]
+impl Held for Guard {
+    async fn release(self: Box<Self>) -> Result<()> {
+        let deleted = sqlx::query(AssertSqlSafe(self.shared.delete.clone()))
+            .bind(&self.key)
+            .bind(&self.owner)
+            .execute(&self.shared.pool)
+            .await;
+        deleted.map(drop).map_err(failed)
+    }
+}
