@@ -89,7 +89,8 @@ pub enum Pooler {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SynchronousCommit {
-    /// The setting of the server, the database or the role.
+    /// The setting of the server, the database or the role. Without synchronous standbys, most
+    /// releases do not wait for the disk.
     #[default]
     ServerDefault,
     /// On the server's disk, and on those of the synchronous standbys.
