@@ -98,7 +98,7 @@ pub enum Kind {
     /// locks of a Redis cluster move to another node
     MoveSlots,
 
-    /// somebody locks the SQL table against writes
+    /// another session locks the SQL table against writes
     LockTable,
     /// the SQL table is vacuumed or rebuilt
     VacuumTable,

@@ -151,10 +151,10 @@ impl Protected {
     }
 }
 
-/// The statement of MySQL's fencing recipe that starts with `verb`.
-fn recipe(verb: &str) -> &'static str {
+/// The statement of MySQL's fencing recipe that starts with `keyword`.
+fn recipe(keyword: &str) -> &'static str {
     let page = include_str!("../../../docs/stores/mysql.md");
     let mut lines = page.lines().skip_while(|line| *line != "## Fencing");
-    let statement = lines.find(|line| line.starts_with(verb));
+    let statement = lines.find(|line| line.starts_with(keyword));
     statement.expect("a statement").trim_end_matches(';')
 }
