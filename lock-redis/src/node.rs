@@ -74,7 +74,7 @@ impl Node {
         capabilities: Arc<Capabilities>,
     ) -> Self {
         // All databases of a server share the channels, so the name contains the database.
-        let channel = format!(
+        let channel_prefix = format!(
             "{}:wake:{}:{}",
             options.prefix,
             batcher.connection.server().database(),
@@ -82,7 +82,7 @@ impl Node {
         );
         let wakeup = Wakeup::new(
             &batcher.connection,
-            channel,
+            channel_prefix,
             options.claim_window,
             waiters.clone(),
         );

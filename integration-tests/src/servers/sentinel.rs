@@ -32,6 +32,15 @@ impl Watched {
         Self::form(Some(500), options)
     }
 
+    /// As [`Watched::start`], with this `down-after-milliseconds`.
+    ///
+    /// # Panics
+    ///
+    /// When they do not come up.
+    pub fn down_after(millis: u32) -> Self {
+        Self::form(Some(millis), &[])
+    }
+
     /// Servers that tests of one program share while any of them has them. A master that is slow to answer stays.
     pub fn shared() -> Arc<Self> {
         static SHARED: Shared<Watched> = Shared::new();

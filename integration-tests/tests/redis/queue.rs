@@ -149,6 +149,29 @@ async fn an_empty_restart_is_noticed_and_waiters_go_on() {
     assert!(next.is_held());
 }
 
+/// Their process is alive, so each of them would cost a claim window.
+#[tokio::test]
+async fn former_waiters_that_a_snapshot_restores_are_skipped() {
+    let mut server = RedisServer::start();
+    let (holder, waiter) = (client(&server).await, client(&server).await);
+    let guard = holder.lock("l").ttl(ms(600_000)).acquire().await.unwrap();
+    let store = waiter.store().clone();
+    let former: Vec<_> = (0..100).map(|_| queuing("l")).collect();
+    for claim in &former {
+        busy(&*store, claim).await;
+    }
+    assert_eq!(server.command(&["SAVE"]), "OK");
+    for claim in &former {
+        store.release(claim).await.unwrap();
+    }
+    let waiting = tokio::spawn(async move { waiter.lock("l").wait(PATIENCE).acquire().await });
+    queued(&**holder.store(), "l", 1).await;
+    server.restart();
+    queued(&**holder.store(), "l", former.len() + 1).await;
+    guard.release().await.unwrap();
+    waiting.await.unwrap().unwrap().release().await.unwrap();
+}
+
 /// Killed, timed-out and canceled waiters do not block those behind them, whatever other clients
 /// listen to, and a long wait keeps its place.
 #[tokio::test]

@@ -72,10 +72,8 @@ impl Node {
             }
             open = self.wakeup.listen().await;
         }
-        let channel = match open {
-            Some(_) => self.wakeup.channel(),
-            None => "-",
-        };
+        let channel = open.map(|_| self.wakeup.channel());
+        let channel = channel.as_deref().unwrap_or("-");
         self.waiters.register(claim.hold);
         let (answer, reply) = self.attempt(claim, Some(channel), queued_since).await?;
         match &answer {
@@ -123,6 +121,7 @@ impl Node {
         self.waiters.forget(claim.hold);
         // The reply may contain a notification for a waiter of this store.
         let here = self.wakeup.open().map(|_| self.wakeup.channel());
+        let here = here.as_deref();
         let expected = here.map(|_| self.wakeup.expect());
         let unbatched = || {
             let script = &batcher.scripts.release;

@@ -48,8 +48,10 @@ struct Shared {
     /// The number of the connection for commands. The subscription has to lead to the same server, so it
     /// is replaced with that connection.
     commands: watch::Receiver<u64>,
-    /// The channel to which scripts publish notifications for this store.
-    channel: String,
+    /// The channel of the latest subscription, to which scripts publish notifications for this store.
+    channel: Mutex<Arc<str>>,
+    /// What the names of all its channels begin with.
+    channel_prefix: String,
     claim_window: Duration,
     waiters: Waiters,
     state: Mutex<State>,
@@ -77,7 +79,7 @@ struct Subscription {
 impl Wakeup {
     pub(crate) fn new(
         commands: &Connection,
-        channel: String,
+        channel_prefix: String,
         claim_window: Duration,
         waiters: Waiters,
     ) -> Self {
@@ -85,7 +87,8 @@ impl Wakeup {
             shared: Arc::new(Shared {
                 server: commands.server().clone(),
                 commands: commands.opened(),
-                channel,
+                channel: Mutex::default(),
+                channel_prefix,
                 claim_window,
                 waiters,
                 state: Mutex::default(),
@@ -94,8 +97,9 @@ impl Wakeup {
         }
     }
 
-    pub(crate) fn channel(&self) -> &str {
-        &self.shared.channel
+    /// The channel of the subscription that [`open`](Self::open) has returned, or of a later one.
+    pub(crate) fn channel(&self) -> Arc<str> {
+        self.shared.channel.lock().clone()
     }
 
     /// The number of the open subscription.
@@ -243,7 +247,7 @@ impl Wakeup {
                 shared: Arc::downgrade(&self.shared),
                 server: self.shared.server.clone(),
                 commands: self.shared.commands.clone(),
-                channel: self.shared.channel.clone(),
+                channel_prefix: self.shared.channel_prefix.clone(),
                 open: None,
             })));
         }
@@ -341,7 +345,7 @@ struct Listener {
     shared: Weak<Shared>,
     server: Server,
     commands: watch::Receiver<u64>,
-    channel: String,
+    channel_prefix: String,
     /// The number of the subscription that it has opened. It is marked as closed when the task ends, for
     /// example with its runtime.
     open: Option<u64>,
@@ -385,10 +389,13 @@ impl Listener {
                 (Some(_), None) => {}
                 (None, _) => end.notify_one(),
             };
-            let subscription = self.server.subscribe(&self.channel, on_message);
-            let link = subscription.await?;
+            // After a restart or failover, the queue may be an old copy. Scripts skip its former waiters only if
+            // nobody listens on their channel; the current ones try again, with the new channel.
+            let channel = format!("{}{:x}", self.channel_prefix, self.server.changes());
+            let link = self.server.subscribe(&channel, on_message).await?;
             *failures = 0;
             if let Some(shared) = self.shared.upgrade() {
+                *shared.channel.lock() = channel.into();
                 shared.subscription.send_modify(|subscription| {
                     subscription.opened += 1;
                     subscription.open = Some(subscription.opened);

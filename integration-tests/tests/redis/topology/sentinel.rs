@@ -293,7 +293,8 @@ fn stock(folder: &Path) -> Option<u32> {
 async fn a_sale_sells_what_was_there_while_three_masters_die() {
     let sale = program::example("flash_sale");
     let folder = tempfile::tempdir().unwrap();
-    let mut servers = Watched::start();
+    // A master that is only slow must not fail over as well: a lock that comes back costs its TTL.
+    let mut servers = Watched::down_after(2000);
     let sale = Command::new(sale)
         .arg(format!("{}?acks=1", servers.url()))
         .env("TMPDIR", folder.path())
@@ -310,7 +311,8 @@ async fn a_sale_sells_what_was_there_while_three_masters_die() {
         let left = stock(folder.path());
         assert!(left > Some(0), "the sale was over before a master died");
         eventually("the replica is master", async || servers.master() != master).await;
-        servers.servers[master].launch();
+        let port = servers.servers[1 - master].port().to_string();
+        servers.servers[master].launch_with(&["--replicaof", "127.0.0.1", &port]);
         servers.reunite();
     }
     let output = sale.wait_with_output().unwrap();
