@@ -253,3 +253,36 @@ async fn a_dead_process_costs_its_followers_two_seconds_at_most() {
     .await;
     assert!(begin.elapsed() < secs(5), "{:?}", begin.elapsed());
 }
+
+/// A standby that lags has such a queue. Their process is alive, so each of them would cost a claim window.
+#[tokio::test]
+async fn former_waiters_in_an_old_copy_of_the_queue_are_removed() {
+    let place = Place::shared();
+    let (holder, waiter) = (place.client().await, place.client().await);
+    let guard = holder.lock("k").await.unwrap();
+    let store = waiter.store().clone();
+    let former: Vec<_> = (0..100).map(|_| queued("k", 30_000)).collect();
+    for claim in &former {
+        busy(store.try_acquire(claim).await.unwrap());
+    }
+    let [locks, queue, copy] = ["lock", "queue", "copy"].map(|name| place.table(name));
+    let save = format!("CREATE TABLE {copy} AS TABLE {queue}");
+    place.server.sql(&save).await;
+    for claim in &former {
+        store.release(claim).await.unwrap();
+    }
+    let restore = format!(
+        "INSERT INTO {queue} OVERRIDING SYSTEM VALUE TABLE {copy}; UPDATE {locks} SET waiters = {}",
+        former.len()
+    );
+    place.server.sql(&restore).await;
+
+    let waiting = tokio::spawn(async move { waiter.lock("k").wait(secs(30)).await });
+    let has_joined = format!("SELECT EXISTS (TABLE {queue} EXCEPT TABLE {copy})");
+    until(secs(30), async || place.server.value(&has_joined).await).await;
+    guard.release().await.unwrap();
+    let next = waiting.await.unwrap().unwrap();
+    let counted = format!("SELECT waiters + (SELECT count(*) FROM {queue}) FROM {locks}");
+    assert_eq!(place.server.value::<i64>(&counted).await, 0);
+    next.release().await.unwrap();
+}

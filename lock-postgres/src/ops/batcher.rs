@@ -25,6 +25,7 @@ use crate::{
     error::{is_stuck_commit, sqlstate},
     sweeper::Sweeper,
     wait::{
+        former,
         heartbeat::{Background, HEARTBEAT, Heartbeat},
         listener::Waiters,
     },
@@ -124,6 +125,7 @@ impl Batcher {
                 let _ = reply.send(self.send_alone(statement.as_ref()).await);
                 self.beat_if_overdue().await;
             }
+            self.remove_former_waiters().await;
             self.sweep().await;
         }
         self.connection.close().await;
@@ -370,6 +372,25 @@ impl Batcher {
         }
     }
 
+    async fn remove_former_waiters(&mut self) {
+        let Some(removal) = self.heartbeat.as_mut().and_then(Heartbeat::take_removal) else {
+            return;
+        };
+        match self.send_alone(&removal).await {
+            Ok(locks) => self.prune(former::pass_turns(&locks.rows)).await,
+            Err(error) => tracing::debug!(%error, "cannot remove former waiters"),
+        }
+    }
+
+    /// Sends requests that nobody waits for, and wakes the waiters that their replies name.
+    async fn prune(&mut self, requests: Vec<Request>) {
+        for request in requests {
+            if let Ok(replies) = self.send(&[&request]).await {
+                replies.iter().for_each(|reply| self.wake(reply));
+            }
+        }
+    }
+
     /// Runs a step of the sweeper if one is due.
     async fn sweep(&mut self) {
         let Some((at, sweeper)) = &mut self.sweeper else {
@@ -391,10 +412,6 @@ impl Batcher {
             tracing::debug!(error = %StoreError::from(error), "cannot sweep");
             None
         });
-        for request in stuck.unwrap_or_default() {
-            if let Ok(replies) = self.send(&[&request]).await {
-                replies.iter().for_each(|reply| self.wake(reply));
-            }
-        }
+        self.prune(stuck.unwrap_or_default()).await;
     }
 }

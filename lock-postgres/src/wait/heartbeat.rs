@@ -1,6 +1,6 @@
 //! The heartbeat of a process with waiters: it keeps them in the queue, and learns who may try again.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use tokio::{task::JoinSet, time::Instant};
 
@@ -8,7 +8,10 @@ use crate::{
     builder::Listen,
     connection::Connector,
     sweeper::Sweeper,
-    wait::listener::{Waiters, listen},
+    wait::{
+        former::RemoveFormer,
+        listener::{Waiters, listen},
+    },
 };
 
 /// How often a process with waiters sends a heartbeat. After 2 s without one, its waiters count as dead.
@@ -29,26 +32,30 @@ pub(crate) struct Heartbeat {
     poll_interval: Duration,
     next: Instant,
     listener: JoinSet<()>,
-    missing: Missing,
+    /// Fewer waiters are in the queues than this process has.
+    missing: Mismatch,
+    /// More are.
+    surplus: Mismatch,
+    has_former_waiters: bool,
 }
 
-/// Detects waiters that are no longer in the queue. That they have just come or gone looks the same, so it
-/// takes several heartbeats.
+/// Detects that the server's queues disagree with this process. A waiter that has just come or gone looks the same,
+/// so it takes several heartbeats.
 #[derive(Default)]
-struct Missing {
-    /// Heartbeats in a row that found fewer waiters in the queue than this process has.
+struct Mismatch {
+    /// Heartbeats in a row that found it.
     beats: u32,
 }
 
-impl Missing {
-    /// Whether waiters are lost, after a heartbeat has found `queued` of `waiting` ones.
-    fn are_lost(&mut self, queued: usize, waiting: usize) -> bool {
-        self.beats = if queued < waiting { self.beats + 1 } else { 0 };
-        let lost = self.beats == 3;
-        if lost {
+impl Mismatch {
+    /// Records what a heartbeat has found, and returns whether the mismatch lasts.
+    fn lasts(&mut self, is_found: bool) -> bool {
+        self.beats = if is_found { self.beats + 1 } else { 0 };
+        let lasts = self.beats == 3;
+        if lasts {
             self.beats = 0;
         }
-        lost
+        lasts
     }
 }
 
@@ -65,7 +72,9 @@ impl Heartbeat {
             poll_interval: background.poll_interval,
             next: Instant::now() + HEARTBEAT,
             listener: JoinSet::new(),
-            missing: Missing::default(),
+            missing: Mismatch::default(),
+            surplus: Mismatch::default(),
+            has_former_waiters: false,
         }
     }
 
@@ -99,9 +108,18 @@ impl Heartbeat {
 
     /// Handles the reply: the number of waiters of this process in the server's queues.
     pub(crate) fn answered(&mut self, queued: usize) {
-        if self.missing.are_lost(queued, self.waiters.waiting()) {
+        if self.missing.lasts(queued < self.waiters.waiting()) {
             self.waiters.notify_all();
         }
+        self.has_former_waiters |= self.surplus.lasts(queued > self.waiters.registered());
+    }
+
+    /// The statement that removes former waiters, if heartbeats have found some since the last call.
+    pub(crate) fn take_removal(&mut self) -> Option<RemoveFormer> {
+        mem::take(&mut self.has_former_waiters).then(|| RemoveFormer {
+            process: self.connector.process,
+            current: self.waiters.holds(),
+        })
     }
 
     /// Starts the listener if there is none.
@@ -126,7 +144,7 @@ mod tests {
 
     #[test]
     fn waiters_are_lost_when_three_heartbeats_in_a_row_miss_them() {
-        let mut missing = Missing::default();
+        let mut missing = Mismatch::default();
         // How many of two waiters a heartbeat finds in the queue, and whether that means a loss.
         let beats = [
             (1, false),
@@ -140,7 +158,7 @@ mod tests {
             (1, true),
         ];
         for (n, (queued, lost)) in beats.into_iter().enumerate() {
-            assert_eq!(missing.are_lost(queued, 2), lost, "beat {n}");
+            assert_eq!(missing.lasts(queued < 2), lost, "beat {n}");
         }
     }
 }

@@ -157,6 +157,16 @@ impl Waiters {
         self.waiting.load(Ordering::Relaxed)
     }
 
+    /// The number of waiters that may be in the queue.
+    pub(crate) fn registered(&self) -> usize {
+        self.waiters.lock().len()
+    }
+
+    /// The waiters that may be in the queue.
+    pub(crate) fn holds(&self) -> Vec<HoldId> {
+        self.waiters.lock().keys().copied().collect()
+    }
+
     /// Returns when the waiter is notified, or at once if it is not registered.
     pub(crate) async fn notified(&self, hold: HoldId) {
         let wake = |waiter: &Waiter| waiter.wake.clone();

@@ -1,0 +1,57 @@
+//! Former waiters of this process that are back in the queue, after a failover to a standby that lagged or a crash
+//! that lost their withdrawal. The process is alive, so each of them would get the turn for a claim window.
+
+use async_trait::async_trait;
+use lock_core::{HoldId, LockKey};
+use sqlx::{AssertSqlSafe, Row, postgres::PgRow};
+use uuid::Uuid;
+
+use crate::{
+    connection::{Session, request::Request, session::Statement},
+    record::uuids,
+    schema::Names,
+};
+
+/// Removes the waiters of a process from all queues, except `current` ones. It ends no hold, and a waiter that has
+/// joined since only has to rejoin.
+pub(crate) struct RemoveFormer {
+    pub(crate) process: Uuid,
+    pub(crate) current: Vec<HoldId>,
+}
+
+/// As a withdrawal in `distlock_run`: the queue changes only with the lock's row locked, and the claim window of the
+/// next waiter starts at `expires`.
+const REMOVE: &str = "
+    WITH locked AS (
+        SELECT key FROM public.distlock_lock
+        WHERE key IN (SELECT key FROM public.distlock_queue WHERE process = $1 AND hold <> ALL ($2))
+        FOR UPDATE SKIP LOCKED
+    ), removed AS (
+        DELETE FROM public.distlock_queue q USING locked
+        WHERE q.key = locked.key AND q.process = $1 AND q.hold <> ALL ($2)
+        RETURNING q.key, q.hold
+    )
+    UPDATE public.distlock_lock l SET
+        waiters = l.waiters - cardinality(r.holds),
+        turn = CASE WHEN l.turn = ANY (r.holds) THEN NULL ELSE l.turn END,
+        turn_until = CASE WHEN l.turn = ANY (r.holds) THEN NULL ELSE l.turn_until END,
+        expires = CASE WHEN l.turn = ANY (r.holds) THEN clock_timestamp() ELSE l.expires END
+    FROM (SELECT key, array_agg(hold) AS holds FROM removed GROUP BY key) r
+    WHERE l.key = r.key
+    RETURNING l.key";
+
+#[async_trait]
+impl Statement for RemoveFormer {
+    async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
+        let query = sqlx::query(AssertSqlSafe(names.sql(REMOVE)))
+            .bind(self.process)
+            .bind(uuids(&self.current));
+        session.rows(query).await
+    }
+}
+
+/// The requests that pass the turn on, for the locks that [`RemoveFormer`] has returned.
+pub(crate) fn pass_turns(rows: &[PgRow]) -> Vec<Request> {
+    let key = |row: &PgRow| LockKey::new(row.try_get::<String, _>("key").ok()?).ok();
+    rows.iter().filter_map(key).map(Request::Prune).collect()
+}
