@@ -498,7 +498,8 @@ impl EtcdCluster {
                 panic!("a member ended: {status}\n{}", self.log(member));
             }
             assert!(
-                begin.elapsed() < PATIENCE,
+                // A new member replays the log, which takes about a second for each member that was replaced before.
+                begin.elapsed() < 5 * PATIENCE,
                 "a member does not start:\n{}",
                 self.log(member)
             );
