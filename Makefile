@@ -14,7 +14,7 @@ test: ## install what the tests need and run them; STORE=redis runs those of one
 	.ci/packages
 	.ci/test
 
-versions: ## the stores' tests on other servers: REDIS_SERVER=, VALKEY_SERVER=, POSTGRES_BIN=, MYSQL8_SERVER=, MYSQL9_SERVER=, MARIADB_SERVER=, ETCD_SERVER=
+versions: ## the stores' tests on other servers: REDIS_SERVER=, VALKEY_SERVER=, POSTGRES_BIN=, MYSQL8_SERVER=, MYSQL9_SERVER=, MARIADB_SERVER=, ETCD_SERVER=, ZOOKEEPER_JARS=
 	.ci/packages
 	.ci/versions
 

@@ -10,6 +10,7 @@ use crate::{
     connection::{
         ensemble::Member,
         session::{Sessions, USUAL_LEASE},
+        version::Version,
     },
     error::store_error,
     ops::{foreign, snapshot::read},
@@ -58,8 +59,10 @@ impl Setup {
                 Err(error) => errors.push(error.to_string()),
             }
         }
+        let is_single = self.voters.as_ref().is_some_and(|voters| voters.len() < 2);
         vec![
             members(self.voters.as_deref(), &serving, &errors),
+            versions(sessions, &serving, is_single).await,
             session_lengths(sessions, &serving),
             self.access,
         ]
@@ -119,6 +122,29 @@ fn members(voters: Option<&[u64]>, serving: &[(&str, Member)], errors: &[String]
             format!("{count} members vote, but only {some} of them could be checked"),
             "list all members in the URL, so that clients can fail over to them",
         ),
+    }
+}
+
+/// A single server has no elections, so any version will do.
+async fn versions(sessions: &Sessions, serving: &[(&str, Member)], is_single: bool) -> Finding {
+    let options = &sessions.ensemble.options;
+    let versions = join_all(serving.iter().map(|(name, _)| Version::of(name, options))).await;
+    let mut known: Vec<_> = versions.iter().flatten().collect();
+    known.sort();
+    known.dedup();
+    let names: Vec<_> = known.iter().map(ToString::to_string).collect();
+    let what = format!("ZooKeeper {}", names.join(", "));
+    if !is_single && known.iter().any(|version| !version.syncs_in_order()) {
+        let meaning = "an election can stall for initLimit, which loses locks, and a crash after it can lose \
+            writes (ZOOKEEPER-4785); upgrade to 3.8.4, 3.9.2 or later";
+        Finding::warning("version", what, meaning)
+    } else if known.is_empty() || versions.contains(&None) {
+        let what = "not every member reports its version";
+        let meaning =
+            "an ensemble needs 3.8.4, 3.9.2 or later; allow srvr in 4lw.commands.whitelist";
+        Finding::note("version", what, meaning)
+    } else {
+        Finding::ok("version", what)
     }
 }
 

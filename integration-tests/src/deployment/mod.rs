@@ -12,8 +12,15 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{maintenance::Maintenance, network::Network, servers::Servers};
 use crate::servers::{
-    Shared, cluster::RedisCluster, etcd::EtcdCluster, mysql::MySqlServer, pair::PostgresPair,
-    postgres::PostgresServer, redis::RedisServer, sentinel::Watched, zookeeper::ZooKeeper,
+    Shared,
+    cluster::RedisCluster,
+    etcd::EtcdCluster,
+    mysql::MySqlServer,
+    pair::PostgresPair,
+    postgres::PostgresServer,
+    redis::RedisServer,
+    sentinel::Watched,
+    zookeeper::{SHORT_INIT, ZooKeeper},
 };
 
 /// A store in one of the topologies that it supports.
@@ -75,7 +82,7 @@ impl Deployment {
             Self::Mysql => Servers::Mysql(MySqlServer::start()),
             Self::Etcd => Servers::Etcd(EtcdCluster::with(1, &STOCK_ETCD)),
             Self::Etcd3 => Servers::Etcd(EtcdCluster::with(3, &STOCK_ETCD)),
-            Self::Zookeeper => Servers::Zookeeper(ZooKeeper::of(3)),
+            Self::Zookeeper => Servers::Zookeeper(ZooKeeper::with(3, &[SHORT_INIT])),
             Self::Sqlite => Servers::Sqlite(tempfile::tempdir().expect("a temporary directory")),
         }
     }

@@ -121,7 +121,7 @@ impl Servers {
                 let version = status.expect("a status").version().to_owned();
                 format!("etcd {version}, {} member(s)", cluster.size())
             }
-            Self::Zookeeper(_) => "ZooKeeper, three members".to_owned(),
+            Self::Zookeeper(ensemble) => format!("ZooKeeper {}, three members", ensemble.version()),
             Self::Redlock(servers) => {
                 let version = servers[0].info("redis_version");
                 format!("Redis {version}, three independent servers")

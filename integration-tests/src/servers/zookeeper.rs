@@ -31,6 +31,9 @@ pub const NO_LIMITS: &str = "maxSessionTimeout=3600000\nmaxClientCnxns=0\n";
 pub const SHORT_TICKS: &str =
     "tickTime=100\nmaxSessionTimeout=3600000\ninitLimit=100\nsyncLimit=20\n";
 
+/// What the manual recommends for a version such as Debian's: an election that stalls is repeated after 6 s.
+pub const SHORT_INIT: &str = "initLimit=3\n";
+
 /// Settings with which the user `me` logs in by SASL, with the password `right`.
 pub const SASL: &str =
     "authProvider.sasl=org.apache.zookeeper.server.auth.SASLAuthenticationProvider\n";
@@ -188,6 +191,12 @@ impl ZooKeeper {
             figure.is_some()
         });
         figure.expect("there is one")
+    }
+
+    /// The version that the first member reports, such as `3.8.0`.
+    pub fn version(&self) -> String {
+        let version = self.report(0, "Zookeeper version");
+        version.split('-').next().unwrap_or_default().to_owned()
     }
 
     /// The member that leads.

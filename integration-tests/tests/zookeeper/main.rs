@@ -222,3 +222,17 @@ async fn one_server_is_reported() {
     assert_eq!(severity(Common::of(1)).await, Severity::Warning);
     assert_eq!(severity(Common::of(3)).await, Severity::Ok);
 }
+
+#[tokio::test]
+async fn a_version_whose_elections_can_stall_is_reported() {
+    for size in [1, 3] {
+        let common = Common::of(size);
+        let version = common.0.version();
+        let found = finding(&*common.open().await, "version").await;
+        assert_eq!(found.what, format!("ZooKeeper {version}"));
+        // That of Debian 12; `make versions` runs a later one.
+        let can_stall = size > 1 && version == "3.8.0";
+        let expected = [Severity::Ok, Severity::Warning][usize::from(can_stall)];
+        assert_eq!(found.severity, expected, "{found}");
+    }
+}

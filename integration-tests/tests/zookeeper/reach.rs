@@ -97,6 +97,8 @@ async fn ensembles_are_reached_over_tls() {
     );
     let locks = open(authority.0.path(), &settings).await;
     let other = open(authority.0.path(), &settings).await;
+    let version = crate::finding(&**locks.store(), "version").await;
+    assert_eq!(version.what, format!("ZooKeeper {}", server.version()));
     let guard = locks.acquire("l").await.unwrap();
     let waiting = tokio::spawn(async move { other.lock("l").wait(PATIENCE).acquire().await });
     queued(&**locks.store(), "l", 1).await;

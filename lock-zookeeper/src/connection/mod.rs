@@ -6,3 +6,4 @@ pub(crate) mod pacing;
 pub(crate) mod session;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
+pub(crate) mod version;

@@ -1,6 +1,6 @@
 //! Certificates, and why a TLS connection fails.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use lock_core::StoreError;
@@ -14,7 +14,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
-use tokio_rustls::TlsConnector;
+use tokio_rustls::{TlsConnector, client::TlsStream};
 use zookeeper_client::TlsOptions;
 
 use crate::url::server_name;
@@ -97,14 +97,20 @@ fn system_roots() -> Result<String, String> {
 }
 
 impl Tls {
-    /// Finds out why a member cannot be reached over TLS, which zookeeper-client only logs.
-    /// Returns `None` if TLS is not the reason.
-    pub(crate) async fn refusal(&self, member: &str) -> Option<StoreError> {
+    /// Connects to a member; `None` if it fails before the handshake.
+    pub(crate) async fn connect(&self, member: &str) -> Option<io::Result<TlsStream<TcpStream>>> {
         let (host, _) = member.rsplit_once(':')?;
         let name = server_name(host)?;
         let stream = TcpStream::connect(member).await.ok()?;
+        Some(self.connector.connect(name, stream).await)
+    }
+
+    /// Finds out why a member cannot be reached over TLS, which zookeeper-client only logs.
+    /// Returns `None` if TLS is not the reason.
+    pub(crate) async fn refusal(&self, member: &str) -> Option<StoreError> {
+        let stream = self.connect(member).await?;
         let probe = async {
-            let mut stream = self.connector.connect(name, stream).await?;
+            let mut stream = stream?;
             // A server may check the client's certificate after the handshake. It answers every command of four
             // letters, even one that is not allowed.
             stream.write_all(b"ruok").await?;
