@@ -15,7 +15,7 @@ use crate::{
         postgres::PostgresServer,
         redis::RedisServer,
         sentinel::Watched,
-        zookeeper::{NO_LIMITS, SHORT_TICKS, ZooKeeper},
+        zookeeper::{NO_LIMITS, SHORT_TICKS, SNAPSHOT_SYNC, ZooKeeper},
     },
 };
 
@@ -76,7 +76,9 @@ impl Servers {
             Deployment::Mysql => Self::Mysql(MySqlServer::on(clock)),
             Deployment::Etcd => Self::Etcd(EtcdCluster::one()),
             Deployment::Etcd3 => Self::Etcd(EtcdCluster::divisible()),
-            Deployment::Zookeeper => Self::Zookeeper(ZooKeeper::with(3, &[SHORT_TICKS, NO_LIMITS])),
+            Deployment::Zookeeper => {
+                Self::Zookeeper(ZooKeeper::with(3, &[SHORT_TICKS, NO_LIMITS, SNAPSHOT_SYNC]))
+            }
             Deployment::Pair | Deployment::Redlock | Deployment::Sqlite => deployment.start(),
         }
     }

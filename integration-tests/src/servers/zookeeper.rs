@@ -31,8 +31,9 @@ pub const NO_LIMITS: &str = "maxSessionTimeout=3600000\nmaxClientCnxns=0\n";
 pub const SHORT_TICKS: &str =
     "tickTime=100\nmaxSessionTimeout=3600000\ninitLimit=100\nsyncLimit=20\n";
 
-/// What the manual recommends for a version such as Debian's: an election that stalls is repeated after 6 s.
-pub const SHORT_INIT: &str = "initLimit=3\n";
+/// The server's switch for tests with which a follower always gets a snapshot (`LearnerHandler` in its source). On
+/// Debian 12's version, an election stalls now and then if it gets only the writes that it has missed.
+pub const SNAPSHOT_SYNC: &str = "forceSnapshotSync=true\n";
 
 /// Settings with which the user `me` logs in by SASL, with the password `right`.
 pub const SASL: &str =
