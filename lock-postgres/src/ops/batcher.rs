@@ -35,6 +35,10 @@ use crate::{
 /// briefly, so the cause is another program's transaction.
 const LOCKED_LIMIT: Duration = Duration::from_secs(1);
 
+/// For this long, such a request is repeated at once. A handover often meets the previous holder rejoining the
+/// queue, whose statement takes less time than the shortest timer.
+const BRIEFLY_LOCKED: Duration = Duration::from_micros(1500);
+
 /// How long a release waits for the attempt of the next waiter, if that may be one of this process: the client
 /// has sent it at the same time. Both in one statement take one commit, which lasts much longer.
 const NEXT_ATTEMPT: Duration = Duration::from_micros(50);
@@ -140,6 +144,8 @@ impl Batcher {
         let sweep = self.sweeper.as_ref().map(|(at, _)| *at);
         let alarm = async {
             match [beat, delayed.min(), sweep].into_iter().flatten().min() {
+                // A timer would round this up to the next millisecond.
+                Some(at) if at <= Instant::now() => {}
                 Some(at) => sleep_until(at).await,
                 None => pending().await,
             }
@@ -338,6 +344,8 @@ impl Batcher {
         let is_queued = request.hold().and_then(|hold| self.waiters.is_queued(hold));
         if request.is_acquire() && is_queued == Some(false) {
             (age * 2).clamp(2 * MS, 400 * MS)
+        } else if age < BRIEFLY_LOCKED {
+            Duration::ZERO
         } else {
             (age / 4).clamp(2 * MS, 50 * MS)
         }
