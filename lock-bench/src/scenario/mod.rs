@@ -38,11 +38,10 @@ pub(crate) struct Participants<'a> {
 
 impl Participants<'_> {
     pub(crate) async fn run(&mut self, scenario: Scenario) -> Result<()> {
-        use Scenario::{Handover, HandoverProcesses, LockAll, Pairs, Readers, Reentry, Semaphore};
-        let is_about_time = matches!(
-            scenario,
-            Pairs | Reentry | Handover | HandoverProcesses | Readers | Semaphore | LockAll
-        );
+        use Scenario::{LockAll, Pairs, Readers, Reentry, Semaphore};
+        // Not handovers: they pass between threads, and one in a few dozen would wait behind an idle thread until the
+        // scheduler's next tick.
+        let is_about_time = matches!(scenario, Pairs | Reentry | Readers | Semaphore | LockAll);
         let plan = self.plan;
         let _awake = (is_about_time && self.target.kind.is_in_memory()).then(Awake::new);
         match scenario {
