@@ -32,7 +32,7 @@ released: ## check API, flags and stored formats against both releases; needs ca
 	$(SEMVER_CHECKS) --baseline-rev 67e6226 -p lock-zookeeper
 
 load: ## 16 processes x 200 runs of one lock, the full size of a test that `test` runs smaller
-	DISTLOCK_TEST_RUNS=200 $(CARGO) test --release -p lock-cli --test queue -- --nocapture
+	DISTLOCK_TEST_RUNS=200 $(CARGO) test --release -p lock-cli --test cli -- queue:: --nocapture
 
 campaign: ## try to break each store for 7 minutes; see docs/reliability.md
 	for store in $(DEPLOYMENTS); do \
@@ -49,7 +49,7 @@ maintenance: ## ROUNDS=50 of each kind of routine maintenance under load; DEPLOY
 	done; exit $$failed
 
 endurance: ## 10,000 dropped acquires, 1,000 pauses and 100,000 names on each store
-	DISTLOCK_TEST_FULL=1 $(CARGO) test --release -p integration-tests --test endurance -- --ignored --test-threads 1 --nocapture
+	DISTLOCK_TEST_FULL=1 $(CARGO) test --release -p integration-tests --test slow -- endurance:: --ignored --test-threads 1 --nocapture
 
 mutants: ## change the code, one place at a time: does a test notice? takes days; see docs/reliability.md
 	mkdir -p target/mutants

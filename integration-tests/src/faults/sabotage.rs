@@ -1,6 +1,6 @@
 //! Planted bugs: a store with a mistake that real lock libraries have made.
 //!
-//! The suite and the campaign are run on them to show that they find each: `tests/planted.rs`.
+//! The suite and the campaign are run on them to show that they find each: `tests/slow/planted.rs`.
 
 use std::{
     collections::{HashMap, HashSet},

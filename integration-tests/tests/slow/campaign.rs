@@ -1,7 +1,5 @@
 //! The campaign, in its shortest form.
 
-#![allow(clippy::unwrap_used)]
-
 use std::process::Command;
 
 use integration_tests::{

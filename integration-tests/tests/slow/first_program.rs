@@ -1,8 +1,6 @@
 //! What people build at first, as they do it: the examples of README and the quick start in an empty directory,
 //! and the command line from its package.
 
-#![allow(clippy::unwrap_used)]
-
 use std::{
     fs,
     path::{Path, PathBuf},

@@ -8,8 +8,6 @@
 //! more of them; with the connection reset in place of the first request; and with replies that come
 //! when the caller has given up.
 
-#![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
-
 use std::{cell::Cell, fmt, sync::Arc, time::Duration};
 
 use futures_util::{

@@ -1,7 +1,5 @@
 //! Packets are lost below TCP, and nobody is told: neither by a reset nor by an end of the stream.
 
-#![allow(clippy::unwrap_used)]
-
 use std::{env, process::Command, time::Duration};
 
 use integration_tests::{
@@ -82,7 +80,7 @@ fn as_root(test: &str, job: impl FnOnce()) {
             "ip link set lo up && exec \"$0\" \"$@\"",
         ])
         .arg(env::current_exe().unwrap())
-        .args(["--exact", test, "--nocapture"])
+        .args(["--exact", &format!("packets::{test}"), "--nocapture"])
         .status();
     assert!(status.expect("unshare runs").success());
 }

@@ -1,7 +1,5 @@
 //! Planted bugs: the suite or the campaign finds each, and the same check passes without the bug.
 
-#![allow(clippy::unwrap_used)]
-
 use std::{
     collections::BTreeSet,
     fs,

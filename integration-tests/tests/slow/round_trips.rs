@@ -1,7 +1,5 @@
 //! Sequential round trips per operation, which determine latency on a real network.
 
-#![allow(clippy::unwrap_used)]
-
 use std::time::Duration;
 
 use distlock::LockClient;

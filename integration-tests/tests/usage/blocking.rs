@@ -1,7 +1,5 @@
 //! The blocking API on every store.
 
-#![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
-
 use std::{
     process::Command,
     sync::atomic::{AtomicU32, Ordering::Relaxed},

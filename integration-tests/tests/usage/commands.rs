@@ -1,7 +1,5 @@
 //! `distlock run` on each store, as one types it: with the URL and nothing else.
 
-#![allow(clippy::unwrap_used)]
-
 use std::{
     io::{BufRead, BufReader, Read},
     process::{Command, Stdio},
@@ -38,7 +36,7 @@ fn a_command_that_has_waited_does_its_work(deployment: Deployment) {
     let servers = deployment.shared();
     let run = |code: u8| {
         let script = format!("echo begins; sleep 2.5; echo ends; exit {code}");
-        let mut command = command(&servers.url(), "run turns -- sh -c");
+        let mut command = command(&servers.url(), "run commands -- sh -c");
         Process::start(command.arg(script).stdout(Stdio::piped()))
     };
     for (code, mut process) in [3, 4, 5].map(|code| (code, run(code))) {

@@ -1,8 +1,6 @@
 //! Everyday use: the program `distlock` and a small application as people have them, with the defaults, the
 //! real TTL of 30 s, and a URL.
 
-#![allow(clippy::unwrap_used)]
-
 use std::{
     fs,
     process::{Command, Stdio},

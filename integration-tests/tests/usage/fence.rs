@@ -1,7 +1,5 @@
 //! The fences, in real servers: who comes late or twice is refused where the data is.
 
-#![allow(clippy::unwrap_used)]
-
 use std::{sync::Arc, time::Duration};
 
 use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp, TxnOpResponse};

@@ -1,7 +1,5 @@
 //! The layers of ARCHITECTURE.md: no module imports from a higher one.
 
-#![allow(clippy::unwrap_used)]
-
 use std::{
     fs,
     path::{Path, PathBuf},

@@ -1,7 +1,5 @@
 //! Holders that fork, are blocked, or die, as separate processes on the SQLite store.
 
-#![allow(clippy::unwrap_used)]
-
 use std::{
     thread,
     time::{Duration, Instant},

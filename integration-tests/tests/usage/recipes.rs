@@ -1,7 +1,5 @@
 //! Applications on real servers: a candidate whose permissions are withdrawn, and paused time.
 
-#![allow(clippy::unwrap_used)]
-
 use distlock::{Error, StoreErrorKind};
 use integration_tests::{
     claims::queued,

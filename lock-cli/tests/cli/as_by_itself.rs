@@ -1,12 +1,8 @@
 //! The command runs as it would without `distlock`; docs/cli.md lists the remaining differences.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 
-use support::{Place, Running, code, output, read, stderr, until};
+use crate::support::{Place, Running, code, output, read, stderr, until};
 
 /// A shell script of the caller, in which `$RUN` is `distlock run k --`.
 fn caller(place: &Place, script: &str) -> Command {

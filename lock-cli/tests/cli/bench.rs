@@ -1,5 +1,4 @@
 //! `distlock bench`: its output, and the options that it refuses before it measures.
-#![allow(clippy::unwrap_used)]
 
 use std::{
     fs,

@@ -1,13 +1,10 @@
 //! `doctor`, with the SQLite store; integration-tests has the findings of the servers.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use std::fs;
 
 use serde_json::Value;
-use support::{Place, output, stderr};
+
+use crate::support::{Place, output, stderr};
 
 #[test]
 fn findings_are_for_people_and_programs() {

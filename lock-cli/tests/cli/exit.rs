@@ -1,13 +1,10 @@
 //! The exit codes and messages of `distlock`.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use std::{fs, io, os::unix::process::ExitStatusExt, process::Stdio};
 
 use serde_json::Value;
-use support::{Place, Running, code, output, stderr, until};
+
+use crate::support::{Place, Running, code, output, stderr, until};
 
 /// The command's own code, 128 + n for a signal, 126 and 127 like in a shell; the lock is always
 /// free afterwards.

@@ -1,11 +1,8 @@
 //! Errors name the mistake, and show something that works when it is typed.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use serde_json::Value;
-use support::{Place, output, stderr};
+
+use crate::support::{Place, output, stderr};
 
 /// The typed options, the text that helps, and a text that would not.
 const WRONG: &[(&str, &str, &str)] = &[

@@ -1,9 +1,5 @@
 //! Many processes, one lock: the counter is exact, tokens grow, and first come is first served.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use std::{
     collections::{HashMap, HashSet},
     fs,
@@ -12,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use support::{Place, Running, read, until};
+use crate::support::{Place, Running, read, until};
 
 /// Reads, pauses, writes: loses increments as soon as two of them overlap. Then it records its
 /// name, under the lock as well.

@@ -1,10 +1,6 @@
 //! The command, its process group and its lock, through loss, signals and death.
 
-#![allow(clippy::unwrap_used)]
-
-#[path = "run/restart.rs"]
 mod restart;
-mod support;
 
 use std::{
     fs,
@@ -14,7 +10,8 @@ use std::{
 };
 
 use rustix::process::Signal;
-use support::{
+
+use crate::support::{
     Place, Running, code, cut_off, is_alive, output, read, stamps, stderr, stubborn, until,
 };
 

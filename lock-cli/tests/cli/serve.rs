@@ -1,20 +1,17 @@
 //! `serve`: the page, and who may see it.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use std::{
     fs,
     io::{BufRead, BufReader, Read},
     process::{Command, Stdio},
 };
 
-use support::{Place, Running, output, stderr, until};
 use ureq::{
     Agent, Body,
     http::{Response, StatusCode},
 };
+
+use crate::support::{Place, Running, output, stderr, until};
 
 const SECRET: &str = "correct horse battery";
 

@@ -1,15 +1,12 @@
 //! The locks are those of an application with the same settings.
 
-#![allow(clippy::unwrap_used)]
-
-#[path = "settings/migration.rs"]
 mod migration;
-mod support;
 
 use std::{fs, process::Command};
 
 use serde_json::Value;
-use support::{Place, Running, code, output, stderr, until};
+
+use crate::support::{Place, Running, code, output, stderr, until};
 
 /// Without the URL that the test directory sets.
 fn unset(mut command: Command, place: &Place) -> Command {

@@ -1,14 +1,11 @@
 //! Commands that share a lock: `--shared`, `--limit` and `--permits`, and the commands for
 //! operators.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use std::fs;
 
 use serde_json::Value;
-use support::{Place, Running, code, output, stderr, until};
+
+use crate::support::{Place, Running, code, output, stderr, until};
 
 fn json(place: &Place, args: &str) -> Value {
     let output = output(&mut place.distlock(&format!("--json {args}")));

@@ -1,15 +1,12 @@
 //! `try`, `inspect`, `list`, `release`, the completions and the manual page.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use std::io;
 
 use rustix::process::Signal;
 use serde_json::Value;
 use sqlx::Connection;
-use support::{Place, Running, code, output, stderr, until};
+
+use crate::support::{Place, Running, code, output, stderr, until};
 
 fn json(place: &Place, args: &str) -> Value {
     let output = output(&mut place.distlock(args));

@@ -1,13 +1,10 @@
 //! The messages of `run` in a log while it waits.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use std::fs::File;
 
 use serde_json::Value;
-use support::{Place, Running, code, cut_off, read, until};
+
+use crate::support::{Place, Running, code, cut_off, read, until};
 
 fn waiting(place: &Place, args: &str) -> Running {
     let mut run = place.distlock(&format!("{args} -- true"));

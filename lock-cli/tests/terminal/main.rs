@@ -2,7 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "../support/mod.rs"]
 mod support;
+#[cfg(feature = "watch")]
+mod watch;
 
 use std::process::Command;
 

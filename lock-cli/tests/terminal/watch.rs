@@ -1,13 +1,10 @@
 //! `watch`, at a pseudo-terminal; its unit tests check what it draws.
 
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use std::process::Command;
 
 use rexpect::session::spawn_command;
-use support::{Place, output, stderr};
+
+use crate::support::{Place, output, stderr};
 
 #[test]
 fn a_new_holder_is_shown_and_q_ends_it() {

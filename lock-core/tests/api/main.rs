@@ -6,7 +6,11 @@
 mod common;
 mod decorator;
 mod election;
+mod metrics;
 mod migration;
+mod once;
+mod records;
+mod sharing;
 mod testing;
 mod texts;
 mod types;

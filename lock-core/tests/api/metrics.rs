@@ -1,16 +1,13 @@
 //! The counts of a scripted scenario, exactly.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use common::{Fault, Faulty, MS};
 use lock_core::{
     DistributedLock, Error, LockClient, LockClientBuilder, LostReason, ManualClock, MemoryLock,
 };
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
+
+use crate::common::{Fault, Faulty, MS, eventually};
 
 fn client(
     store: Arc<dyn DistributedLock>,
@@ -166,7 +163,7 @@ async fn failures_and_losses_are_counted_exactly() {
 
     faults.acquire.set_for(1, Fault::Forbid);
     assert!(client.acquire("a").await.is_err());
-    common::eventually("the attempt is canceled", async || {
+    eventually("the attempt is canceled", async || {
         faults.release.calls() == 1
     })
     .await;

@@ -1,13 +1,10 @@
 //! Jobs that many instances start at the same time: one of them runs the job, even if it fails.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::{sync::Arc, time::Duration};
 
-use common::{Fault, Faulty, MS, eventually, is_free};
 use lock_core::{Error, LockClient, LostReason, ManualClock, MemoryLock, Outcome, RunError};
+
+use crate::common::{Fault, Faulty, MS, eventually, is_free};
 
 const TICK: Duration = Duration::from_secs(60);
 const SKEW: Duration = Duration::from_secs(20);

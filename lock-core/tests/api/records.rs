@@ -1,7 +1,5 @@
 //! Properties of the serialized forms of groups and handoffs.
 
-#![allow(clippy::unwrap_used)]
-
 use std::{num::NonZeroU32, sync::Arc};
 
 use lock_core::{

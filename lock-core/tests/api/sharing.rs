@@ -1,12 +1,10 @@
 //! Readers, writers and semaphores through a client: the decisions within the process.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::{sync::Arc, time::Duration};
 
-use common::{Fault, Faulty, MS, eventually};
 use lock_core::{Error, Handoff, LockClient, LostReason, ManualClock, MemoryLock, Mode};
+
+use crate::common::{Fault, Faulty, MS, eventually};
 
 fn client() -> LockClient {
     LockClient::new(Arc::new(MemoryLock::new()))

@@ -1,18 +1,15 @@
 //! Work that outlives its caller, a drain under running work, and losses that the watchdog cannot announce.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::{
     sync::{Arc, mpsc},
     time::Duration,
 };
 
-use common::{Fault, Faulty, MS, eventually, is_free};
 use futures_util::{future::join_all, poll};
 use lock_core::{Error, LockClient, LostReason, ManualClock, MemoryLock, RunError};
 use tokio::sync::oneshot;
+
+use crate::common::{Fault, Faulty, MS, eventually, is_free};
 
 const LONG: Duration = Duration::from_secs(60);
 

@@ -6,8 +6,11 @@ mod acquire;
 #[path = "../common/mod.rs"]
 mod common;
 mod deadline;
+mod lifecycle;
+mod majority;
 mod release;
 mod renew;
+mod watchdog;
 
 use std::sync::Arc;
 

@@ -1,19 +1,16 @@
 //! Three stores, some of which fail.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::{sync::Arc, task::Poll};
 
 use async_trait::async_trait;
-use common::{Fault, Faulty, MS, eventually, is_free};
 use lock_core::{
     Asker, Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, HoldId,
     LockClient, LockInfo, LockKey, LockPage, Majority, Membership, MemoryLock, Mode, OwnerId, Page,
     Release, Renewal, SharedAttempt, StoreError, StoreErrorKind, Ttl,
 };
 use tokio::time::timeout;
+
+use crate::common::{Fault, Faulty, MS, eventually, is_free};
 
 fn three() -> ([Faulty; 3], Majority) {
     let stores = [(); 3].map(|()| Faulty::new(&MemoryLock::new()));

@@ -1,19 +1,16 @@
 //! Renewals and local deadlines.
 
-#![allow(clippy::unwrap_used)]
-
-mod common;
-
 use std::{
     sync::{Arc, atomic::Ordering},
     thread,
     time::Duration,
 };
 
-use common::{Fault, Faulty, MS, eventually, is_free};
 use lock_core::{
     DistributedLock, Error, LockClient, LockGuard, LostReason, ManualClock, MemoryLock, Wait,
 };
+
+use crate::common::{Fault, Faulty, MS, eventually, is_free};
 
 fn client(store: &MemoryLock) -> LockClient {
     LockClient::new(Arc::new(store.handle()))

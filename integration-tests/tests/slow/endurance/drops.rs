@@ -3,7 +3,7 @@
 use integration_tests::{deployment::Deployment, test_deployments};
 use lock_core::conformance::cancel::drop_acquires;
 
-use crate::place::{Place, times};
+use super::place::{Place, times};
 
 test_deployments! {
     #[ignore = "a long proof"]

@@ -10,7 +10,7 @@ use rand::{
     seq::{IndexedRandom, IteratorRandom},
 };
 
-use crate::place::{Place, times};
+use super::place::{Place, times};
 
 /// So many are asked for and held at a time.
 const AT_ONCE: usize = 500;

@@ -4,8 +4,6 @@
 //! Each has a small size here; with `DISTLOCK_TEST_FULL=1` (`make endurance`) it is the one that
 //! docs/reliability.md describes.
 
-#![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
-
 mod drops;
 mod input;
 mod pauses;

@@ -7,7 +7,7 @@ use lock_core::{FencingToken, LockClient};
 use rand::random_range;
 use tokio::{runtime::Handle, task::JoinSet};
 
-use crate::place::{Place, times};
+use super::place::{Place, times};
 
 /// So many holders at a time, each with its own lock and rival.
 const HOLDERS: usize = 8;

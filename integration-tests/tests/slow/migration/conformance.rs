@@ -23,7 +23,7 @@ impl Subject for Pair {
 fn a_pair_of_servers_conforms() {
     const CONCURRENT: usize = 12;
     let (new, old) = (PostgresServer::start(), RedisServer::start());
-    let mut config = crate::both(&new.url(), &old.url());
+    let mut config = super::both(&new.url(), &old.url());
     config.move_name = Some("conformance".into());
     let (pair, remaining) = (Pair(config), Mutex::new(ALL.iter()));
     let next = || remaining.lock().next();

@@ -3,7 +3,7 @@
 use distlock::{Error, LockClient, Page, StoreErrorKind};
 use integration_tests::{claims::eventually, proxy::Proxy, servers::redis::RedisServer};
 
-use crate::both;
+use super::both;
 
 async fn assert_no_lock_is_left(locks: &LockClient) {
     eventually("no lock is left", async || {

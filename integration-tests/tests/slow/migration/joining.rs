@@ -12,7 +12,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 #[tokio::test]
 async fn a_plain_url_locks_the_key_of_its_template() {
     let server = RedisServer::start();
-    let mut config = crate::both(
+    let mut config = super::both(
         &server.url(),
         &format!("redis+plain://{}/0?key=lock:{{}}", server.address()),
     );
@@ -59,7 +59,7 @@ fn the_manual_has_this_recipe() {
         let (_, rest) = text.split_once("\nasync fn restock(").unwrap();
         rest.split_once("\n}\n").unwrap().0.to_owned()
     };
-    let page = include_str!("../../../docs/switching-stores.md");
+    let page = include_str!("../../../../docs/switching-stores.md");
     assert_eq!(function(page), function(include_str!("joining.rs")));
 }
 

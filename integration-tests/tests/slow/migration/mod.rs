@@ -1,7 +1,5 @@
 //! Switching stores, and joining other programs' locks, on real servers.
 
-#![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
-
 mod conformance;
 mod failures;
 mod joining;

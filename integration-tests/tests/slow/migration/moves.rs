@@ -41,7 +41,7 @@ async fn move_through(urls: &[String]) {
     let mut fleet = Fleet::start(&LockConfig::new(&old)).await;
     for (number, new) in urls[1..].iter().enumerate() {
         let with_both = |new: &str| {
-            let mut config = crate::both(new, &old);
+            let mut config = super::both(new, &old);
             config.move_name = Some(format!("move-{number}"));
             config
         };

@@ -1,8 +1,5 @@
 //! Clients whose store is out of reach for a while.
 
-#![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
-
-#[path = "outage/election.rs"]
 mod election;
 
 use std::time::Duration;

@@ -1,0 +1,14 @@
+//! Slow tests that span stores: lost replies, outages, migrations, fault injection and soak tests.
+
+#![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
+
+mod campaign;
+mod endurance;
+mod first_program;
+mod lost_answers;
+mod migration;
+mod outage;
+mod packets;
+mod planted;
+mod protocol;
+mod round_trips;

@@ -1,0 +1,11 @@
+//! Applications and the command line on every store.
+
+#![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
+
+mod blocking;
+mod commands;
+mod everyday;
+mod fence;
+mod layers;
+mod processes;
+mod recipes;
