@@ -54,6 +54,9 @@
 //! |  | what an operator sees and does | [`operator`], [`revocation`] |
 //! |  | shared locks, in stores that have them | [`sharing`], [`upgrade`], [`limits`] |
 
+// The unit tests of this crate do not use the suite, which would double their build time.
+#![cfg(not(test))]
+
 mod actor;
 mod operations;
 mod spy;
@@ -299,13 +302,20 @@ macro_rules! conformance_tests {
 #[macro_export]
 macro_rules! __conformance_tests {
     ($subject:expr, $($group:ident::$behaviour:ident,)*) => {
+        // One function for all tests: a separate future for each would compile the runtime once per test.
+        fn __run_behavior(name: &str) {
+            let mut all = $crate::conformance::ALL.iter();
+            let (_, behavior) = all.find(|(other, _)| *other == name).expect("a listed behavior");
+            $crate::conformance::run(async {
+                let subject = $subject;
+                behavior(&subject).await
+            });
+        }
+
         $(
             #[test]
             fn $behaviour() {
-                $crate::conformance::run(async {
-                    let subject = $subject;
-                    $crate::conformance::$group::$behaviour(&subject).await
-                });
+                __run_behavior(stringify!($behaviour));
             }
         )*
     };
@@ -323,7 +333,7 @@ macro_rules! __behaviour_names {
 #[macro_export]
 macro_rules! __behaviours {
     ($($group:ident::$behaviour:ident,)*) => {
-        &[$((
+        [$((
             stringify!($behaviour),
             |subject| Box::pin($crate::conformance::$group::$behaviour(subject)),
         )),*]
@@ -341,7 +351,10 @@ pub type Behaviour = (
 );
 
 /// All behaviors, in the order of the clauses.
-pub const ALL: &[Behaviour] = crate::__with_behaviours!(__behaviours);
+pub const ALL: &[Behaviour] = &COMPILED;
+
+/// A static, so that the behaviors are compiled once, in this crate, instead of in every test program.
+static COMPILED: [Behaviour; BEHAVIOURS.len()] = crate::__with_behaviours!(__behaviours);
 
 /// Runs one behavior to completion on a new runtime, for tests that call a behavior directly.
 pub fn run(behaviour: impl Future<Output = ()>) {
