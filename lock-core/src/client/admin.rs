@@ -95,6 +95,10 @@ impl LockClient {
     /// reveals the loss. Prefer [`request_release`](Self::request_release) if the holder is
     /// responsive.
     ///
+    /// Several concurrent calls can return `true` for the same grant. A store resends a request whose
+    /// reply is slow or lost, and then cannot tell which call released the grant. Do not use the
+    /// result to elect one of the callers.
+    ///
     /// # Examples
     ///
     /// ```

@@ -134,7 +134,8 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
     /// Force-releases the current grant with all its holds, and returns whether there was one.
     ///
     /// With a `token`, only the grant that has this token is released. Later grants still get
-    /// larger tokens.
+    /// larger tokens. A store that has resent the request may return `true` although a concurrent
+    /// call released the grant.
     async fn force_release(
         &self,
         key: &LockKey,
