@@ -2,15 +2,15 @@
 
 use std::{
     future::Future,
+    io::Write,
+    panic::Location,
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     task::Poll,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::{PATIENCE, Subject};
@@ -115,17 +115,12 @@ impl Actor {
         self.store.capabilities()
     }
 
-    /// One attempt. A store may answer contention with a transient error, so the request is then repeated, as
-    /// the client does.
+    /// One attempt, which must not fail.
     pub(super) async fn tries(&self) -> Attempt {
-        let mut repeats = 0;
-        loop {
-            match dispatch::acquire(&*self.store, &self.claim, self.mode).await {
-                Ok(attempt) => return attempt.into(),
-                Err(error) if error.is_transient() && repeats < 5 => repeats += 1,
-                Err(error) => panic!("{}: the attempt failed: {error}", self.name),
-            }
-        }
+        let attempt = dispatch::acquire(&*self.store, &self.claim, self.mode).await;
+        attempt
+            .unwrap_or_else(|error| panic!("{}: the attempt failed: {error}", self.name))
+            .into()
     }
 
     /// One attempt, which must be granted.
@@ -311,26 +306,62 @@ pub(super) fn assert_not_early(sent: Instant, ttl: Ttl) {
 /// Measures the longest time for which the machine stood still.
 ///
 /// A watchdog that cannot run must lose its locks; that is no fault of the store.
-pub(super) struct Stalls(Arc<AtomicU64>);
+pub(super) struct Stalls {
+    ticks: Arc<Mutex<Ticks>>,
+    repeats: u32,
+}
+
+struct Ticks {
+    last: Instant,
+    longest_gap: Duration,
+}
+
+impl Ticks {
+    fn tick(&mut self) -> &mut Duration {
+        self.longest_gap = self.longest_gap.max(self.last.elapsed());
+        self.last = Instant::now();
+        &mut self.longest_gap
+    }
+}
 
 impl Stalls {
     pub(super) fn watch() -> Self {
-        let longest = Arc::new(AtomicU64::new(0));
-        let watched = Arc::downgrade(&longest);
+        let ticks = Arc::new(Mutex::new(Ticks {
+            last: Instant::now(),
+            longest_gap: Duration::ZERO,
+        }));
+        let watched = Arc::downgrade(&ticks);
         std::thread::spawn(move || {
-            let mut last = Instant::now();
-            while let Some(longest) = watched.upgrade() {
-                longest.fetch_max(last.elapsed().as_millis() as u64, Ordering::SeqCst);
-                last = Instant::now();
-                drop(longest);
-                std::thread::sleep(Duration::from_millis(5));
+            while let Some(ticks) = watched.upgrade() {
+                ticks.lock().tick();
+                std::thread::sleep(Duration::from_millis(20));
             }
         });
-        Self(longest)
+        Self { ticks, repeats: 0 }
     }
 
-    pub(super) fn longest(&self) -> Duration {
-        Duration::from_millis(self.0.load(Ordering::SeqCst))
+    /// How much later than promised an event may be observed: the longest stall, and a second for threads that
+    /// wait for a processor.
+    pub(super) fn allowance(&self) -> Duration {
+        *self.ticks.lock().tick() + Duration::from_secs(1)
+    }
+
+    /// Lets the caller repeat a check whose lease of `ttl` has expired, and reports that.
+    ///
+    /// Panics unless the machine has stalled for half of `ttl` since the last repeat, and after three repeats.
+    #[track_caller]
+    pub(super) fn excuse_expiry(&mut self, ttl: Duration) {
+        let stall = std::mem::take(self.ticks.lock().tick());
+        let report = format!("a lease of {ttl:?} was lost; the longest stall was {stall:?}");
+        assert!(stall >= ttl / 2 && self.repeats < 3, "{report}");
+        self.repeats += 1;
+        // The test harness captures `eprintln!`, and shows it only after a failure.
+        writeln!(
+            std::io::stderr(),
+            "{}: repeating: {report}",
+            Location::caller()
+        )
+        .ok();
     }
 }
 

@@ -31,7 +31,9 @@
 //! two worker threads. All of them may run at the same time on one server: their keys end in random digits. They
 //! mostly wait for leases to end, so `cargo test -- --test-threads 16` is much faster than one after another. No
 //! test depends on the speed of the machine: what must never happen is asserted exactly, what must happen in the
-//! end may take up to [`PATIENCE`], and all times derive from the TTL that the store granted.
+//! end may take up to [`PATIENCE`], and all times derive from the TTL that the store granted. A promised time limit
+//! is extended by a second and by the measured stalls of the machine. A check whose lease expires during such a stall
+//! is repeated, and says so on standard error.
 //!
 //! # The clauses
 //!

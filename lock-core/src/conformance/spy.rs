@@ -35,6 +35,8 @@ pub(super) struct Seen {
     pub(super) releases: AtomicUsize,
     /// When the last attempt or renewal reached the spy.
     pub(super) last: Mutex<Option<Instant>>,
+    /// The longest time that the store took to answer an attempt or a renewal.
+    slowest: Mutex<Duration>,
     notifications: AtomicU8,
     /// How much later than the store attempts and renewals are answered, in milliseconds.
     delay: AtomicUsize,
@@ -65,6 +67,15 @@ impl Seen {
         self.last.lock().expect("there was a request")
     }
 
+    pub(super) fn slowest(&self) -> Duration {
+        *self.slowest.lock()
+    }
+
+    fn answered(&self, after: Duration) {
+        let mut slowest = self.slowest.lock();
+        *slowest = after.max(*slowest);
+    }
+
     async fn pass<T>(
         &self,
         count: &AtomicUsize,
@@ -72,8 +83,10 @@ impl Seen {
         answer: impl Future<Output = T>,
     ) -> T {
         count.fetch_add(requests, Ordering::SeqCst);
-        *self.last.lock() = Some(Instant::now());
+        let sent = Instant::now();
+        *self.last.lock() = Some(sent);
         let answer = answer.await;
+        self.answered(sent.elapsed());
         let delay = self.delay.load(Ordering::SeqCst);
         if delay > 0 {
             tokio::time::sleep(Duration::from_millis(delay as u64)).await;

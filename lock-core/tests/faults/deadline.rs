@@ -21,7 +21,8 @@ fn setup() -> (MemoryLock, Faulty, LockClient) {
 
 async fn acquire(client: &LockClient, wait: Duration) -> Result<LockGuard, Error> {
     let call = client.lock("k").wait(wait).acquire();
-    let returned = timeout(Duration::from_secs(60), call).await;
+    // The timer shares the call's thread and is polled after it, so a stall delays both.
+    let returned = timeout(wait + Duration::from_secs(2), call).await;
     returned.expect("the call does not wait for the store")
 }
 

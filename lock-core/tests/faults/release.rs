@@ -140,10 +140,15 @@ async fn no_renewal_outlives_its_guard() {
         }
     }
     eventually("all is free", async || is_free(&store, "k").await).await;
+    // The watchdog's thread sends this release after any renewal that it had begun.
+    drop(client.lock("last").manual_renewal().await.unwrap());
+    eventually("the watchdog has run", async || {
+        is_free(&store, "last").await
+    })
+    .await;
     let calls = faulty.faults.renew.calls();
     tokio::time::sleep(150 * MS).await;
-    // The watchdog may have been about to send one when the last guard was dropped.
-    assert!(faulty.faults.renew.calls() <= calls + 1);
+    assert_eq!(faulty.faults.renew.calls(), calls);
     assert_eq!(client.held_count(), 0);
 }
 

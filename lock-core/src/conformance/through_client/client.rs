@@ -63,11 +63,12 @@ pub async fn a_wait_ends_at_its_limit(subject: &dyn Subject) {
     let key = key("limit");
     let holder = client(subject).await;
     let guard = holder.acquire(&key).await.expect("the lock");
-    let waiter = client(subject).await;
+    let spy = Spy::on(subject.open().await);
+    let waiter = LockClient::new(spy.store());
     // A TTL that is much longer than the wait, and one that is much shorter.
     for (ttl, wait) in [(LONG, 300), (SHORT, 1500)] {
         let wait = Duration::from_millis(wait);
-        let start = Instant::now();
+        let (stalls, start) = (Stalls::watch(), Instant::now());
         let refused = waiter.lock(&key).ttl(ttl).wait(wait).acquire().await;
         let Err(Error::Timeout {
             key: about,
@@ -82,7 +83,14 @@ pub async fn a_wait_ends_at_its_limit(subject: &dyn Subject) {
             waited >= wait && start.elapsed() >= wait,
             "{waited:?} of {wait:?}"
         );
-        assert!(waited < wait + PATIENCE / 2, "{waited:?} of {wait:?}");
+        // A wait below a second gets one full attempt.
+        let deadline = wait.max(spy.seen.slowest());
+        let latest = deadline + Duration::from_millis(100) + stalls.allowance();
+        assert!(
+            start.elapsed() < latest,
+            "{:?} of {wait:?}",
+            start.elapsed()
+        );
         let told = busy.expect("an answer").holder.expect("a holder");
         assert_eq!(told.owner, guard.owner());
         // A call waits 100 ms for its cancellation. After that, the cancellation goes on in the background.
@@ -99,32 +107,35 @@ pub async fn a_wait_ends_at_its_limit(subject: &dyn Subject) {
 
 /// A wait without limit lasts as long as the holder, for longer than a TTL of either. Clause 8.
 pub async fn a_wait_without_limit_outlasts_every_ttl(subject: &dyn Subject) {
-    let key = key("forever");
-    let viewer = Actor::open(subject, &key, "viewer").await;
     let (holder, waiter) = (client(subject).await, client(subject).await);
-    let stalls = Stalls::watch();
-    let acquire = holder.lock(&key).ttl(WATCHED);
-    let guard = acquire.acquire().await.expect("the lock");
-    let (token, held) = (guard.token(), guard.ttl() * 3 / 2);
-    let acquire = waiter.lock(&key).ttl(SHORT).wait(Wait::Forever);
-    let waiting = tokio::spawn(acquire.acquire());
-    until("it queues", || async {
-        viewer
-            .looks()
-            .await
-            .is_some_and(|info| !info.waiters.is_empty())
-    })
-    .await;
-    tokio::time::sleep(held).await;
-    let was_held = guard.is_held();
-    guard.release().await.ok();
-    let next = timeout(PATIENCE, waiting).await.expect("it is its turn");
-    let next = next.expect("no panic").expect("the lock");
-    assert!(next.token() > token);
-    if stalls.longest() < held / 6 {
-        assert!(was_held && next.waited() >= held, "{:?}", next.waited());
+    let mut stalls = Stalls::watch();
+    loop {
+        let key = key("forever");
+        let viewer = Actor::open(subject, &key, "viewer").await;
+        let acquire = holder.lock(&key).ttl(WATCHED);
+        let guard = acquire.acquire().await.expect("the lock");
+        let (token, held) = (guard.token(), guard.ttl() * 3 / 2);
+        let acquire = waiter.lock(&key).ttl(SHORT).wait(Wait::Forever);
+        let waiting = tokio::spawn(acquire.acquire());
+        until("it queues", || async {
+            let info = viewer.looks().await;
+            info.is_some_and(|info| !info.waiters.is_empty()) || !guard.is_held()
+        })
+        .await;
+        tokio::time::sleep(held).await;
+        if !guard.is_held() {
+            waiting.abort();
+            stalls.excuse_expiry(guard.ttl());
+            continue;
+        }
+        guard.release().await.expect("it was held");
+        let next = timeout(PATIENCE, waiting).await.expect("it is its turn");
+        let next = next.expect("no panic").expect("the lock");
+        assert!(next.token() > token);
+        assert!(next.waited() >= held, "{:?}", next.waited());
+        next.release().await.ok();
+        return;
     }
-    next.release().await.ok();
 }
 
 /// Clients that wait are served in the order of their arrival, one at a time and with growing tokens.
@@ -253,10 +264,21 @@ pub async fn clients_that_give_up_leave_no_trace(subject: &dyn Subject) {
     let is_empty = async || holder.sees().await.waiters.is_empty();
     until("all have left the queue", is_empty).await;
     holder.leaves().await;
-    // An attempt that its deadline has cut off may still be applied, and is then canceled again.
-    let next = holder.rival("next");
-    let is_granted = async || matches!(next.tries().await, Attempt::Granted(_));
-    until("the lock is free", is_granted).await;
+    // An attempt that its deadline has cut off may still be granted. That is undone within a second, plus the time
+    // that the store takes to answer.
+    let (stalls, free, next) = (Stalls::watch(), Instant::now(), holder.rival("next"));
+    let (mut sent, mut slowest) = (free, Duration::ZERO);
+    while let Attempt::Busy(busy) = next.tries().await {
+        slowest = slowest.max(sent.elapsed());
+        let latest = Duration::from_secs(1) + slowest + stalls.allowance();
+        assert!(
+            sent - free < latest,
+            "abandoned for {:?}: {busy:?}",
+            sent - free
+        );
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        sent = Instant::now();
+    }
 }
 
 /// An increment that is not atomic, by many tasks of several clients, loses nothing; tokens grow in

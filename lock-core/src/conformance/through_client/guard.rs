@@ -10,7 +10,8 @@ use futures_util::future::join_all;
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
-    Attempt, Error, FencingToken, Handoff, LockClient, LostReason, Outcome, RunError,
+    Attempt, DistributedLock, Error, FencingToken, Handoff, LockClient, LostReason, Outcome,
+    RunError,
     conformance::{
         PATIENCE, Subject,
         actor::{Actor, LONG, SHORT, Stalls, WATCHED, client, key, poll_times, until},
@@ -21,38 +22,30 @@ use crate::{
 /// The watchdog renews a lock for several TTLs after its client is dropped; no other owner acquires it, and the
 /// release succeeds. Clauses 5 and 6.
 pub async fn renewals_keep_a_lock_for_many_ttls(subject: &dyn Subject) {
-    let key = key("many-ttls");
-    let rival = Actor::open(subject, &key, "rival").await;
-    let stalls = Stalls::watch();
-    let client = client(subject).await;
-    let guard = client
-        .lock(&key)
-        .ttl(WATCHED)
-        .acquire()
-        .await
-        .expect("the lock");
-    drop(client);
-    let (start, token) = (Instant::now(), guard.token());
-    while start.elapsed() < guard.ttl() * 4 && guard.is_held() {
-        if let Attempt::Granted(grant) = rival.tries().await {
-            assert!(!guard.is_held(), "two owners: {grant:?}");
-            break;
+    let mut stalls = Stalls::watch();
+    loop {
+        let key = key("many-ttls");
+        let rival = Actor::open(subject, &key, "rival").await;
+        let client = client(subject).await;
+        let guard = client.lock(&key).ttl(WATCHED).acquire().await;
+        let guard = guard.expect("the lock");
+        drop(client);
+        let (start, token) = (Instant::now(), guard.token());
+        while start.elapsed() < guard.ttl() * 4 && guard.is_held() {
+            if let Attempt::Granted(grant) = rival.tries().await {
+                assert!(!guard.is_held(), "two owners: {grant:?}");
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        if !guard.is_held() {
+            stalls.excuse_expiry(guard.ttl());
+            continue;
+        }
+        assert_eq!(guard.token(), token);
+        guard.release().await.expect("it was held");
+        rival.enters().await;
+        return;
     }
-    if stalls.longest() >= guard.ttl() / 2 {
-        return renewals_stalled(guard).await;
-    }
-    assert!(guard.is_held(), "lost after {:?}", start.elapsed());
-    assert_eq!(guard.token(), token);
-    guard.release().await.expect("it was held");
-    rival.enters().await;
-}
-
-/// The machine stood still for half a TTL: the guard may be lost, but then it knows that.
-async fn renewals_stalled(guard: crate::LockGuard) {
-    let held = guard.is_held();
-    assert_eq!(guard.release().await.is_ok(), held);
 }
 
 /// No other owner is granted the lock before its holder knows that it is lost. Clause 6.
@@ -392,8 +385,32 @@ pub async fn no_renewal_outlives_its_guard(subject: &dyn Subject) {
     let spy = Spy::on(subject.open().await);
     let client = LockClient::new(spy.store());
     let viewers = subject.open().await;
-    let stalls = Stalls::watch();
-    let ttl = WATCHED;
+    let mut stalls = Stalls::watch();
+    let ttl = viewers.capabilities().min_ttl.as_duration().max(WATCHED);
+    while let Err(error) = release_around_renewals(&client, &viewers).await {
+        assert!(
+            matches!(
+                error,
+                Error::Lost {
+                    reason: LostReason::Expired,
+                    ..
+                }
+            ),
+            "{error}"
+        );
+        stalls.excuse_expiry(ttl);
+    }
+    assert_eq!(client.held_count(), 0);
+    let before = spy.seen.renewals();
+    tokio::time::sleep(ttl).await;
+    assert_eq!(spy.seen.renewals(), before, "a renewal without a guard");
+}
+
+/// Releases or drops 40 guards, and checks that their locks are free. Returns the first failed release.
+async fn release_around_renewals(
+    client: &LockClient,
+    viewers: &Arc<dyn DistributedLock>,
+) -> Result<(), Error> {
     let mut rounds = JoinSet::new();
     for round in 0..40_u64 {
         let (client, viewers) = (client.clone(), viewers.clone());
@@ -401,7 +418,7 @@ pub async fn no_renewal_outlives_its_guard(subject: &dyn Subject) {
             let key = key("released");
             let guard = client
                 .lock(&key)
-                .ttl(ttl)
+                .ttl(WATCHED)
                 .acquire()
                 .await
                 .expect("the lock");
@@ -421,17 +438,7 @@ pub async fn no_renewal_outlives_its_guard(subject: &dyn Subject) {
             }
         });
     }
-    let released = rounds.join_all().await;
-    assert_eq!(client.held_count(), 0);
-    let longest = viewers.capabilities().min_ttl.as_duration().max(ttl);
-    for released in released {
-        if stalls.longest() < longest / 2 {
-            released.expect("a guard that is released in time is not lost");
-        }
-    }
-    let before = spy.seen.renewals();
-    tokio::time::sleep(longest).await;
-    assert_eq!(spy.seen.renewals(), before, "a renewal without a guard");
+    rounds.join_all().await.into_iter().collect()
 }
 
 /// A lock moves to another process: there it is renewed and released, here no longer. Clauses 3 and
@@ -503,21 +510,28 @@ pub async fn a_lost_lock_can_be_acquired_again(subject: &dyn Subject) {
     timeout(PATIENCE, lost.lost())
         .await
         .expect("the lease ends");
-    let stalls = Stalls::watch();
-    let again = client
-        .lock(&key)
-        .ttl(WATCHED)
-        .wait(PATIENCE)
-        .acquire()
-        .await;
-    let again = again.expect("the lock is free");
+    let mut stalls = Stalls::watch();
+    let acquire = || async {
+        let again = client
+            .lock(&key)
+            .ttl(WATCHED)
+            .wait(PATIENCE)
+            .acquire()
+            .await;
+        again.expect("the lock is free")
+    };
+    let mut again = acquire().await;
     assert!(again.token() > lost.token());
     assert!(matches!(lost.release().await, Err(Error::Lost { .. })));
-    tokio::time::sleep(again.ttl() * 3 / 2).await;
-    if stalls.longest() < again.ttl() / 2 {
-        rival.is_refused().await;
-        assert!(again.is_held());
-        again.release().await.expect("it was held");
+    loop {
+        tokio::time::sleep(again.ttl() * 3 / 2).await;
+        if again.is_held() {
+            break;
+        }
+        stalls.excuse_expiry(again.ttl());
+        again = acquire().await;
     }
+    rival.is_refused().await;
+    again.release().await.expect("it was held");
     until("it is free", || async { rival.looks().await.is_none() }).await;
 }
