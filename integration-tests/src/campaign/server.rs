@@ -15,7 +15,7 @@ use crate::{
         postgres::PostgresServer,
         redis::RedisServer,
         sentinel::Watched,
-        zookeeper::{NO_LIMITS, SHORT_TICKS, SNAPSHOT_SYNC, ZooKeeper},
+        zookeeper::{NO_LIMITS, SHORT_TICKS, ZooKeeper, election_workaround},
     },
 };
 
@@ -76,9 +76,10 @@ impl Servers {
             Deployment::Mysql => Self::Mysql(MySqlServer::on(clock)),
             Deployment::Etcd => Self::Etcd(EtcdCluster::one()),
             Deployment::Etcd3 => Self::Etcd(EtcdCluster::divisible()),
-            Deployment::Zookeeper => {
-                Self::Zookeeper(ZooKeeper::with(3, &[SHORT_TICKS, NO_LIMITS, SNAPSHOT_SYNC]))
-            }
+            Deployment::Zookeeper => Self::Zookeeper(ZooKeeper::with(
+                3,
+                &[SHORT_TICKS, NO_LIMITS, election_workaround()],
+            )),
             Deployment::Pair | Deployment::Redlock | Deployment::Sqlite => deployment.start(),
         }
     }

@@ -20,7 +20,7 @@ use crate::servers::{
     postgres::PostgresServer,
     redis::RedisServer,
     sentinel::Watched,
-    zookeeper::{SNAPSHOT_SYNC, ZooKeeper},
+    zookeeper::{ZooKeeper, election_workaround},
 };
 
 /// A store in one of the topologies that it supports.
@@ -82,7 +82,7 @@ impl Deployment {
             Self::Mysql => Servers::Mysql(MySqlServer::start()),
             Self::Etcd => Servers::Etcd(EtcdCluster::with(1, &STOCK_ETCD)),
             Self::Etcd3 => Servers::Etcd(EtcdCluster::with(3, &STOCK_ETCD)),
-            Self::Zookeeper => Servers::Zookeeper(ZooKeeper::with(3, &[SNAPSHOT_SYNC])),
+            Self::Zookeeper => Servers::Zookeeper(ZooKeeper::with(3, &[election_workaround()])),
             Self::Sqlite => Servers::Sqlite(tempfile::tempdir().expect("a temporary directory")),
         }
     }

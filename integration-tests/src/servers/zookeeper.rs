@@ -31,9 +31,14 @@ pub const NO_LIMITS: &str = "maxSessionTimeout=3600000\nmaxClientCnxns=0\n";
 pub const SHORT_TICKS: &str =
     "tickTime=100\nmaxSessionTimeout=3600000\ninitLimit=100\nsyncLimit=20\n";
 
-/// The server's switch for tests with which a follower always gets a snapshot (`LearnerHandler` in its source). On
-/// Debian 12's version, an election stalls now and then if it gets only the writes that it has missed.
-pub const SNAPSHOT_SYNC: &str = "forceSnapshotSync=true\n";
+/// Settings that avoid the stalled elections of Debian 12's version: a switch for tests with which a follower always
+/// gets a snapshot (`LearnerHandler` in its source). A server that [`CLASSPATH`] names keeps its stock settings.
+pub fn election_workaround() -> &'static str {
+    match std::env::var_os(CLASSPATH) {
+        Some(_) => "",
+        None => "forceSnapshotSync=true\n",
+    }
+}
 
 /// Settings with which the user `me` logs in by SASL, with the password `right`.
 pub const SASL: &str =

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use integration_tests::{
     claims::*,
-    servers::zookeeper::{SHORT_TICKS, SNAPSHOT_SYNC, ZooKeeper},
+    servers::zookeeper::{SHORT_TICKS, ZooKeeper, election_workaround},
 };
 use lock_core::{DistributedLock, LostReason};
 use lock_zookeeper::ZooKeeperLock;
@@ -13,7 +13,7 @@ use crate::{client, patient};
 
 #[tokio::test]
 async fn a_lock_outlives_the_leader() {
-    let mut ensemble = ZooKeeper::with(3, &[SNAPSHOT_SYNC]);
+    let mut ensemble = ZooKeeper::with(3, &[election_workaround()]);
     let holder = client(&ensemble.url()).await;
     let other = client(&ensemble.url()).await;
     let guard = holder.lock("l").ttl(ms(15_000)).acquire().await.unwrap();

@@ -17,15 +17,13 @@ use crate::{Common, finding, patient};
 async fn no_session_has_more_paths_than_fit_in_a_packet() {
     let common = Common::of(1);
     // A long path above the locks reaches the limit with few of them.
-    let path = format!("/{}{}", common.1, "x".repeat(40_000));
+    let path = format!("/{}{}", common.1, "x".repeat(20_000));
     let store = patient(&format!("{}{path}", common.0.url())).await;
     let bare = common.bare().await;
-    let claims: Vec<_> = (0..28)
+    let claims: Vec<_> = (0..60)
         .map(|n| with_ttl(claim(&format!("l{n}")), 900_000))
         .collect();
-    for claim in &claims {
-        granted(&store, claim).await;
-    }
+    join_all(claims.iter().map(|claim| granted(&store, claim))).await;
     let mut bytes = HashMap::<_, usize>::new();
     for claim in &claims {
         let lock = format!("{path}/distlock/{}", claim.key);

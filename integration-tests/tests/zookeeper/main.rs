@@ -10,7 +10,7 @@ mod neighbors;
 mod reach;
 mod views;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use integration_tests::{
@@ -23,8 +23,7 @@ use integration_tests::{
     taker::Taker,
 };
 use lock_core::{
-    DistributedLock, Finding, HoldId, LockClient, Renewal, Severity,
-    conformance::{ALL, Subject, run},
+    DistributedLock, Finding, HoldId, LockClient, Renewal, Severity, conformance::Subject,
 };
 use lock_zookeeper::ZooKeeperLock;
 use zookeeper_client::Client;
@@ -62,26 +61,16 @@ impl Subject for Common {
     }
 }
 
-lock_core::conformance_tests!(Common::of(3));
+mod one {
+    use super::Common;
 
-/// An ensemble with one member, so that none can be behind.
-#[test]
-#[ignore = "a long proof"]
-fn one_server_passes_the_suite_as_well() {
-    let server = Common::of(1);
-    let behaviours = Mutex::new(ALL.iter());
-    let next = || behaviours.lock().unwrap().next();
-    std::thread::scope(|scope| {
-        for _ in 0..6 {
-            scope.spawn(|| {
-                while let Some((name, behaviour)) = next() {
-                    println!("{name}");
-                    let subject = Common(server.0.clone(), HoldId::random().to_string());
-                    run(behaviour(&subject));
-                }
-            });
-        }
-    });
+    lock_core::conformance_tests!(Common::of(1));
+}
+
+mod three {
+    use super::Common;
+
+    lock_core::conformance_tests!(Common::of(3));
 }
 
 /// The memory store and ZooKeeper give the same answers about shared locks.
@@ -99,11 +88,7 @@ async fn store(url: &str) -> ZooKeeperLock {
 /// A store for tests that are not about timeouts.
 async fn patient(url: &str) -> ZooKeeperLock {
     let builder = ZooKeeperLock::builder(url).unwrap();
-    builder
-        .operation_timeout(4 * PATIENCE)
-        .connect()
-        .await
-        .unwrap()
+    builder.operation_timeout(PATIENCE).connect().await.unwrap()
 }
 
 async fn client(url: &str) -> LockClient {
