@@ -118,7 +118,7 @@ impl Deployment {
 ///
 /// test_deployments! {
 ///     a_lock_is_granted;
-///     #[ignore = "a long proof"]
+///     #[ignore = "slow"]
 ///     a_connection_may_break, except Sqlite: "it has no connections";
 /// }
 ///

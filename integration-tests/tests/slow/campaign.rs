@@ -10,9 +10,9 @@ use integration_tests::{
 };
 
 test_deployments! {
-    #[ignore = "a long proof"]
+    #[ignore = "slow"]
     locks_hold_under_faults;
-    #[ignore = "a long proof"]
+    #[ignore = "slow"]
     locks_hold_during_maintenance;
 }
 
@@ -72,7 +72,7 @@ fn locks_hold_during_maintenance(deployment: Deployment) {
 
 /// Without enough to do, without a stale write, a run has shown nothing, and says so.
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn a_run_without_power_is_void() {
     let report = campaign(
         "sqlite",
@@ -93,7 +93,7 @@ fn a_run_without_power_is_void() {
 
 /// A resource that does not check lets late writers through, and the campaign sees it.
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn a_resource_that_checks_nothing_is_found() {
     let report = campaign(
         "sqlite",

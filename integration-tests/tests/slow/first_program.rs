@@ -51,7 +51,7 @@ fn block<'a>(page: &'a str, language: &str) -> &'a str {
 }
 
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn the_first_examples_run_in_an_empty_folder() {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);
@@ -96,7 +96,7 @@ async fn main() {
 
 /// What is published is complete, also for one store.
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn the_command_line_is_built_from_its_package() {
     let folder = tempfile::tempdir().unwrap();
     let mut package = cargo();

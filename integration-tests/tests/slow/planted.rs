@@ -78,7 +78,7 @@ const CHECKS: &[(Bug, Check)] = &[
 ];
 
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn every_bug_is_found() {
     let planted: Vec<Bug> = CHECKS.iter().map(|(bug, _)| *bug).collect();
     assert_eq!(planted, Bug::all());

@@ -440,7 +440,7 @@ fn check(mistake: Mistake, fail_over: bool) -> impl Checker<Protocol> {
 
 /// Exclusion, tokens and writes hold in every state.
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn the_protocol_holds() {
     let checker = check(Mistake::None, false);
     println!("{} states", checker.unique_state_count());
@@ -450,7 +450,7 @@ fn the_protocol_holds() {
 
 /// After a failover that forgets, two may hold the lock, and their tokens tell them apart.
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn after_a_fail_over_tokens_hold() {
     let checker = check(Mistake::None, true);
     println!("{} states", checker.unique_state_count());
@@ -468,7 +468,7 @@ const MISTAKES: [(Mistake, &str, bool); 6] = [
 ];
 
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn every_mistake_has_a_counterexample() {
     for (mistake, property, fail_over) in MISTAKES {
         let model = Protocol { mistake, fail_over };

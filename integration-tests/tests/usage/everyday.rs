@@ -29,11 +29,11 @@ test_deployments! {
     the_command_line_uses_the_locks_of_an_application;
     the_store_reports_its_capabilities;
     jobs_go_on_after_a_quiet_spell_and_a_restart, except Sqlite: "it has no network";
-    #[ignore = "a long proof"]
+    #[ignore = "slow"]
     a_job_may_take_longer_than_its_ttl;
-    #[ignore = "a long proof"]
+    #[ignore = "slow"]
     the_lock_of_a_program_that_was_cut_short_is_free_after_its_ttl;
-    #[ignore = "a long proof"]
+    #[ignore = "slow"]
     a_server_may_restart_during_a_job, except Sqlite: "it has no server";
 }
 

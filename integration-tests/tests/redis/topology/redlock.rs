@@ -57,7 +57,7 @@ fn shared() -> Common {
 lock_core::conformance_tests!(shared());
 
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn the_suite_passes_on_five_servers() {
     let suite = Command::new(std::env::current_exe().unwrap())
         .args(["redlock::conformance::", "--test-threads", "12"])

@@ -289,7 +289,7 @@ fn stock(folder: &Path) -> Option<u32> {
 }
 
 #[tokio::test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 async fn a_sale_sells_what_was_there_while_three_masters_die() {
     let sale = program::example("flash_sale");
     let folder = tempfile::tempdir().unwrap();

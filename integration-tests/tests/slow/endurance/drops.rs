@@ -6,7 +6,7 @@ use lock_core::conformance::cancel::drop_acquires;
 use super::place::{Place, times};
 
 test_deployments! {
-    #[ignore = "a long proof"]
+    #[ignore = "slow"]
     dropped_acquires_leave_nothing,
         except Redlock | Zookeeper: "an orphan must outlast the test, and their TTL is at most a minute";
 }

@@ -16,7 +16,7 @@ use super::place::{Place, times};
 const AT_ONCE: usize = 500;
 
 test_deployments! {
-    #[ignore = "a long proof"]
+    #[ignore = "slow"]
     what_is_valid_is_taken_and_the_rest_refused;
 }
 

@@ -13,7 +13,7 @@ use super::place::{Place, times};
 const HOLDERS: usize = 8;
 
 test_deployments! {
-    #[ignore = "a long proof"]
+    #[ignore = "slow"]
     a_stopped_holder_knows_it_at_its_first_step;
 }
 

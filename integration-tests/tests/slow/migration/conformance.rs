@@ -19,7 +19,7 @@ impl Subject for Pair {
 
 /// One test, so that all behaviors share the servers. They mostly wait for leases.
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn a_pair_of_servers_conforms() {
     const CONCURRENT: usize = 12;
     let (new, old) = (PostgresServer::start(), RedisServer::start());

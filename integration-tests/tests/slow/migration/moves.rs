@@ -21,7 +21,7 @@ const CLIENTS: usize = 4;
 const GRANTS_PER_STEP: u64 = 5;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 async fn clients_move_from_redis_to_postgres_to_etcd_and_back() {
     let servers =
         [Deployment::Redis, Deployment::Postgres, Deployment::Etcd].map(Deployment::start);
@@ -29,7 +29,7 @@ async fn clients_move_from_redis_to_postgres_to_etcd_and_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 async fn clients_move_from_sqlite_to_zookeeper() {
     let (file, ensemble) = (Deployment::Sqlite.start(), ZooKeeper::of(1));
     move_through(&[file.url(), ensemble.url()]).await;

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 test_deployments! {
     clients_survive_a_failing_network, except Sqlite: "it has no network";
     waiters_that_gave_up_meanwhile_leave_the_queue, except Sqlite: "it has no network";
-    #[ignore = "a long proof"]
+    #[ignore = "slow"]
     an_election_survives_failing_networks, except Sqlite: "it has no network",
         except Sentinel | Cluster | Redlock | Pair | Etcd3: "one deployment of each store is enough";
 }
