@@ -6,6 +6,8 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::host;
+
 /// A point in time on a [`Clock`], in nanoseconds since an arbitrary origin. Arithmetic saturates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Moment(u64);
@@ -70,37 +72,13 @@ pub struct SystemClock;
 
 impl Clock for SystemClock {
     fn now(&self) -> Moment {
-        Moment::from_nanos(since_boot())
+        Moment::from_nanos(host::now())
     }
 
     fn sleep_until(&self, at: Moment) -> BoxFuture<'_, ()> {
         // No loop until `at`: while tokio's time is paused, each sleep ends at once.
-        Box::pin(tokio::time::sleep(at.since(self.now())))
+        Box::pin(host::sleep(at.since(self.now())))
     }
-}
-
-#[cfg(unix)]
-fn since_boot() -> u64 {
-    use rustix::time::{ClockId, clock_gettime};
-
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    const CLOCK: ClockId = ClockId::Boottime;
-    // Counts the time in suspend on macOS.
-    #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    const CLOCK: ClockId = ClockId::Monotonic;
-
-    let time = clock_gettime(CLOCK);
-    (time.tv_sec as u64) * 1_000_000_000 + time.tv_nsec as u64
-}
-
-#[cfg(not(unix))]
-fn since_boot() -> u64 {
-    use std::{sync::OnceLock, time::Instant};
-
-    // The performance counter, which goes on in suspend on Windows.
-    static START: OnceLock<Instant> = OnceLock::new();
-    let start = START.get_or_init(Instant::now);
-    u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX) + 1_000_000_000
 }
 
 /// A clock for tests that moves only when you advance it. Clones share the same time.

@@ -11,6 +11,11 @@
 
 // docs.rs shows which feature an item needs; that takes a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]
+// Time, tasks and randomness come only from `host`; see `clippy.toml`.
+#![cfg_attr(
+    not(test),
+    warn(clippy::disallowed_methods, clippy::iter_over_hash_type)
+)]
 
 mod acquire;
 mod admission;
@@ -19,10 +24,12 @@ pub mod backend;
 mod client;
 mod clock;
 #[cfg(feature = "conformance")]
+#[allow(clippy::disallowed_methods, clippy::iter_over_hash_type)]
 pub mod conformance;
 mod election;
 mod error;
 mod guard;
+mod host;
 mod majority;
 mod memory;
 mod metrics;

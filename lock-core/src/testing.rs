@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::{
     Clock, DistributedLock, LockClient, LockClientBuilder, LockKey, ManualClock, MemoryLock,
-    client::Inner,
+    client::Inner, host,
 };
 
 /// An in-memory store whose time, availability and locks a test controls.
@@ -117,7 +117,7 @@ impl TestStore {
         const MIN_STEP: Duration = Duration::from_millis(1);
         let end = self.clock.now() + time;
         loop {
-            tokio::task::yield_now().await;
+            host::yield_now().await;
             let now = self.clock.now();
             let mut step = end.since(now);
             for client in self.clients() {

@@ -9,6 +9,7 @@ use std::{
 type Layers = &'static [&'static str];
 
 const CORE: Layers = &[
+    "host",
     "types error clock store atomic",
     "backend",
     "memory majority migration",

@@ -1,8 +1,6 @@
 //! Scheduled jobs that run on only one instance.
 
-use std::time::Instant;
-
-use crate::{Acquire, AcquireAll, Busy, Error, GuardSet, LockGuard, RunError, Wait};
+use crate::{Acquire, AcquireAll, Busy, Error, GuardSet, LockGuard, RunError, Wait, host::Instant};
 
 /// The result of [`run_once`](Acquire::run_once).
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -472,6 +472,7 @@ impl<'a> Acquisition<'a> {
             self.inner.sleep(safety_retry(busy)).await;
         };
         let notified = tokio::select! {
+            biased;
             () = pass.is_next() => return,
             () = self.inner.store.wait(pending.claim(), busy) => true,
             () = timer => false,

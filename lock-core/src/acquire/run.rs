@@ -2,7 +2,7 @@
 
 use std::{
     future::poll_fn,
-    panic::resume_unwind,
+    panic::{AssertUnwindSafe, resume_unwind},
     pin::pin,
     sync::{
         Arc,
@@ -11,10 +11,14 @@ use std::{
     task::Poll,
 };
 
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::{
+    FutureExt,
+    stream::{FuturesUnordered, StreamExt},
+};
+use tokio::sync::oneshot;
 use tracing::Instrument;
 
-use crate::{Error, LockGuard, LockKey, LostReason, Result, RunError, watchdog::held::Held};
+use crate::{Error, LockGuard, LockKey, LostReason, Result, RunError, host, watchdog::held::Held};
 
 /// One guard or several.
 pub(crate) trait Guards: Send + Sync + 'static {
@@ -130,9 +134,11 @@ where
             None => Ok(done),
         }
     };
-    match tokio::spawn(task.in_current_span()).await {
-        Ok(result) => result,
-        Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+    let (report, result) = oneshot::channel();
+    let task = AssertUnwindSafe(task.in_current_span()).catch_unwind();
+    host::spawn(task.map(|result| drop(report.send(result))));
+    match result.await {
+        Ok(result) => result.unwrap_or_else(|panic| resume_unwind(panic)),
         // The runtime is shutting down.
         Err(_) => Err(match first_key {
             Some(key) => RunError::Lost {

@@ -14,7 +14,7 @@ mod gate;
 mod queued;
 
 use std::{
-    collections::{HashMap, HashSet, hash_map::Entry},
+    collections::{BTreeSet, HashMap, hash_map::Entry},
     future::pending,
     sync::Arc,
     time::Duration,
@@ -54,7 +54,7 @@ pub(crate) struct Admission {
 struct State {
     gates: HashMap<LockKey, Gate>,
     /// The gates that need ticks.
-    ticking: HashSet<LockKey>,
+    ticking: BTreeSet<LockKey>,
     last_call: u64,
 }
 
@@ -268,6 +268,7 @@ impl Pass<'_> {
         };
         let clock = &self.admission.clock;
         tokio::select! {
+            biased;
             () = signals.first.notified() => {}
             () = clock.sleep_until(clock.now() + limit) => {}
         }

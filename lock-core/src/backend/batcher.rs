@@ -4,19 +4,15 @@
 //! request leaves when fewer than two commands are in flight and every ready task has run once: the server
 //! works on one batch while this process prepares the next.
 
-use std::{
-    collections::VecDeque,
-    fmt,
-    ops::Deref,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::VecDeque, fmt, ops::Deref, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::{runtime::Handle, sync::oneshot, task::yield_now};
+use tokio::sync::oneshot;
 
-use super::timeout;
-use crate::StoreError;
+use crate::{
+    StoreError,
+    host::{self, Instant, timeout, yield_now},
+};
 
 /// The number of commands in flight at which the next batch waits.
 const MAX_IN_FLIGHT: usize = 2;
@@ -251,10 +247,10 @@ impl<T: Transport> Batcher<T> {
         if state.in_flight >= MAX_IN_FLIGHT || !state.queue.iter().any(is_due) {
             return;
         }
-        let Ok(runtime) = Handle::try_current() else {
+        if !host::has_runtime() {
             // Without a runtime here, the callers see the closed channel and send unbatched.
             return state.queue.clear();
-        };
+        }
         state.in_flight += 1;
         drop(state);
         let mut in_flight = InFlight {
@@ -262,7 +258,7 @@ impl<T: Transport> Batcher<T> {
             alone_in: None,
             requests: None,
         };
-        runtime.spawn(async move {
+        host::spawn(async move {
             yield_now().await;
             let batch = in_flight.take_batch();
             if !batch.is_empty() {

@@ -9,9 +9,12 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{sync::oneshot, task::yield_now};
+use tokio::sync::oneshot;
 
-use crate::StoreError;
+use crate::{
+    StoreError,
+    host::{self, yield_now},
+};
 
 /// Batches of requests `R` with answers `A`. Each key has at most one batch in flight, and keys do not wait
 /// for each other. Batches run in a task, so no caller depends on another one being polled.
@@ -71,7 +74,7 @@ where
         };
         if is_first {
             let (queues, key) = (self.0.clone(), Some(key));
-            tokio::spawn(Task { queues, key }.run(serve));
+            host::spawn(Task { queues, key }.run(serve));
         }
         let ended = || StoreError::transient("the runtime that sent this request has shut down");
         answer.await.unwrap_or_else(|_| Err(ended()))

@@ -25,7 +25,11 @@ pub use state::{
     Change, GroupRecord, LockState, Outcome, Permits, Queued, millis, moment, permits,
 };
 pub use text::{end_of_prefix, version_numbers};
-pub use time::{backoff, jitter, timeout};
+pub use time::{backoff, jitter};
+
+pub use crate::host::{Elapsed, timeout};
+#[cfg(feature = "simulation")]
+pub use crate::host::{Host, enter as enter_host};
 
 /// A future that is compiled only in the crate that creates it. An `async fn` is compiled again in each crate
 /// that awaits it, with everything that it awaits.

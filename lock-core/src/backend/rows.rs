@@ -1,16 +1,13 @@
 //! Shared locks in a store that keeps each lock in a row: load it, decide here, and compare-and-swap.
 
-use std::{
-    fmt,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
 use super::{Change, Group, KeyBatcher, LockState, Outcome, jitter};
 use crate::{
     Claim, FencingToken, HoldId, LockKey, Mode, OwnerId, Release, SharedRenewal, StoreError, Ttl,
+    host::{Instant, sleep},
 };
 
 /// How many waiters at the front of a queue are loaded for a change.
@@ -237,7 +234,7 @@ async fn apply<R: Rows>(
             Written::Changed if begin.elapsed() > rows.timeout() => break,
             Written::Changed => {
                 if let Some(pause) = conflict_pause(tries) {
-                    tokio::time::sleep(pause).await;
+                    sleep(pause).await;
                 }
             }
         }

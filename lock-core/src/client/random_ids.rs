@@ -5,6 +5,8 @@ use std::fmt;
 use parking_lot::Mutex;
 use uuid::Builder;
 
+use crate::host;
+
 /// Ids from the operating system's random source, fetched many at a time: a call for each id would take
 /// as long as everything else about a lock in memory.
 ///
@@ -17,8 +19,7 @@ impl RandomIds {
         let mut left = self.0.lock();
         let bytes = left.pop().unwrap_or_else(|| {
             let mut fetched = [[0; 16]; 64];
-            getrandom::fill(fetched.as_flattened_mut())
-                .unwrap_or_else(|error| panic!("the system has no random numbers: {error}"));
+            host::fill_random(fetched.as_flattened_mut());
             left.extend(fetched);
             left.pop()
                 .unwrap_or_else(|| unreachable!("there are some now"))

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use crate::{
     Error, LockClient, LockGuard, LockKey, LostReason, Moment, Release, Result, StoreError,
-    backend::timeout, client::Inner, watchdog::held::Held,
+    backend::timeout, client::Inner, host, watchdog::held::Held,
 };
 
 /// How long work has to notice that its lock is lost, and to drop the guard.
@@ -195,7 +195,7 @@ async fn close(inner: &Inner, is_in_use: impl Fn(&Held) -> bool) -> ShutdownRepo
     let is_running = |(held, _): &Closed| held.has_guards() && is_in_use(held);
     let stopped = async {
         while in_use.iter().any(is_running) {
-            tokio::time::sleep(POLL).await;
+            host::sleep(POLL).await;
         }
     };
     timeout(GRACE, stopped).await.ok();

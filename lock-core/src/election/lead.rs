@@ -74,8 +74,9 @@ impl Acquire {
                 Err(error) => return Err(error),
             };
             tokio::select! {
-                () = inner.sleep(backoff.after(term)) => {}
+                biased;
                 () = inner.lifecycle.reached(Phase::Draining) => return Err(Error::Closed),
+                () = inner.sleep(backoff.after(term)) => {}
             }
         }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     Error, FencingToken, Holder, LockClient, LockKey, Moment, OwnerId, Result,
-    client::shutdown::Phase,
+    client::shutdown::Phase, host,
 };
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
@@ -104,6 +104,7 @@ impl Observer {
         loop {
             if inner.clock.now() < self.next_poll {
                 tokio::select! {
+                    biased;
                     () = inner.clock.sleep_until(self.next_poll) => {}
                     () = inner.lifecycle.reached(Phase::Closed) => {}
                 }
@@ -111,7 +112,7 @@ impl Observer {
             inner.check_open(Phase::Closed)?;
             let polled = self.client.inspect(&key).await;
             let holder = polled.map(|lock| lock?.holder);
-            let jitter = (self.interval / 5).mul_f64(fastrand::f64());
+            let jitter = (self.interval / 5).mul_f64(host::random_fraction());
             self.next_poll = inner.clock.now() + (self.interval - jitter);
             let current = match &holder {
                 Ok(holder) => Reported::Holder(holder.as_ref().map(|it| (it.owner, it.token))),

@@ -2,11 +2,10 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
-use tokio::time::sleep;
 
 use super::{
     Majority,
@@ -17,6 +16,7 @@ use crate::{
     Busy, Claim, FencingToken, HoldId, Holder, LockKey, Membership, Mode, SharedAttempt,
     StoreError,
     backend::{CLAIM_WINDOW, backoff, timeout},
+    host::{Instant, sleep},
     store::dispatch,
 };
 

@@ -18,7 +18,7 @@ use voters::Voters;
 use crate::{
     Attempt, Busy, Capabilities, Claim, DistributedLock, Durability, Error, FencingToken, Finding,
     GroupInfo, LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
-    SharedRenewal, Sharing, StoreError, store::cannot_share,
+    SharedRenewal, Sharing, StoreError, host::sleep, store::cannot_share,
 };
 
 /// A store that holds a lock while a majority of independent stores grant it, as in the Redlock
@@ -158,7 +158,7 @@ impl DistributedLock for Majority {
 
     async fn wait(&self, claim: &Claim, busy: &Busy) {
         if let Some(pause) = self.disputes.pause_of(claim) {
-            return tokio::time::sleep(pause).await;
+            return sleep(pause).await;
         }
         match self.disputes.queue_of(claim).or(self.voters.first()) {
             Some(index) => self.voters[index].store.wait(claim, busy).await,

@@ -1,16 +1,17 @@
 //! Releasing a lock in all stores.
 
-use std::time::Instant;
-
-use tokio::time::sleep;
-
 use super::{
     Majority,
     acquire::FIRST_ANSWER,
     answers::Answers,
     voters::{STRAGGLER_TIMEOUT, Voter},
 };
-use crate::{Claim, Mode, Release, StoreError, backend::backoff, store::dispatch};
+use crate::{
+    Claim, Mode, Release, StoreError,
+    backend::backoff,
+    host::{self, Instant, sleep},
+    store::dispatch,
+};
 
 impl Majority {
     /// Releases a hold, or cancels a request, that has asked for this mode.
@@ -91,7 +92,7 @@ fn repeat_release(voter: &Voter, claim: Claim, mode: Mode) {
         return;
     };
     let store = voter.store.clone();
-    tokio::spawn(async move {
+    host::spawn(async move {
         let (begin, _permit) = (Instant::now(), permit);
         let mut failures = 0;
         while begin.elapsed() < claim.ttl.as_duration() {

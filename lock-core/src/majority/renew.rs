@@ -8,7 +8,7 @@ use super::{
     voters::Voters,
 };
 use crate::{
-    Claim, DistributedLock, FencingToken, Mode, OwnerId, Renewal, SharedRenewal, StoreError,
+    Claim, DistributedLock, FencingToken, Mode, OwnerId, Renewal, SharedRenewal, StoreError, host,
     store::dispatch,
 };
 
@@ -113,7 +113,7 @@ impl Majority {
             witness.filter(|_| matches!(held, Verdict::Held(_)) && !missing.is_empty())
         {
             let (voters, claim) = (self.voters.clone(), claim.clone());
-            tokio::spawn(restore(voters, claim, mode, witness, missing));
+            host::spawn(restore(voters, claim, mode, witness, missing));
         }
         Ok(held)
     }

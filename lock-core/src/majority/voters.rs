@@ -1,17 +1,16 @@
 //! The stores of a majority lock, and how long to wait for each.
 
-use std::{
-    ops::Deref,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{ops::Deref, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::answers::{Answers, no_answer};
-use crate::{DistributedLock, StoreError, backend::timeout};
+use crate::{
+    DistributedLock, StoreError,
+    host::{Instant, timeout},
+};
 
 /// How much longer a store may take once a majority has answered.
 pub(super) const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(200);

@@ -4,10 +4,9 @@
 //! new store while it waits in the old one, so it has a position in both queues.
 
 use futures_util::future::join_all;
-use tokio::time::sleep;
 
 use super::{Both, mark::Tokens, requests::Stage, side::Side, view};
-use crate::{Busy, Claim, Membership, Mode, SharedAttempt, StoreError};
+use crate::{Busy, Claim, Membership, Mode, SharedAttempt, StoreError, host::sleep};
 
 impl Both {
     pub(super) async fn attempt(
@@ -109,6 +108,7 @@ impl Both {
             return self.new.store.wait(claim, busy).await;
         };
         tokio::select! {
+            biased;
             () = self.old.store.wait(claim, busy) => {}
             // The next attempt renews the grant in the new store.
             () = sleep(lease / 3) => {}

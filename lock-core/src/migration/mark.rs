@@ -9,10 +9,8 @@
 
 use std::{num::NonZeroU32, sync::OnceLock, time::Duration};
 
-use tokio::time::sleep;
-
 use super::{Both, side::Side};
-use crate::{Error, FencingToken, LockKey, Result, StoreError};
+use crate::{Error, FencingToken, LockKey, Result, StoreError, host::sleep};
 
 const MAX_NAME_LEN: usize = 64;
 

@@ -268,6 +268,7 @@ impl DistributedLock for Both {
 
     async fn server_changed(&self) {
         tokio::select! {
+            biased;
             () = self.new.store.server_changed() => {}
             () = self.old.store.server_changed() => {}
         }

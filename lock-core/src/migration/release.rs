@@ -3,10 +3,9 @@
 use std::{pin::pin, time::Duration};
 
 use futures_util::future::join;
-use tokio::time::timeout;
 
 use super::Both;
-use crate::{Claim, Mode, Release, StoreError};
+use crate::{Claim, Mode, Release, StoreError, host::timeout};
 
 /// How long the release in the new store waits for that in the old one. Releasing the old store first lets the
 /// next waiter find it free, but an unresponsive old store must not keep the new one locked.

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
-
 use super::{
     Both,
     mark::{Mark, Tokens},
@@ -11,7 +9,7 @@ use super::{
 };
 use crate::{
     Claim, Holder, LockKey, Mode, Page, Renewal, SharedAttempt, StoreError, TokenSource,
-    store::dispatch,
+    host::sleep, store::dispatch,
 };
 
 /// A second, in the tokens of a store that takes them from its clock.

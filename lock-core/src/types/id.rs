@@ -3,7 +3,9 @@
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
+use uuid::{Builder, Uuid};
+
+use crate::host;
 
 /// The random 128-bit ID of a lock's owner.
 ///
@@ -29,7 +31,9 @@ macro_rules! id {
         impl $name {
             /// Generates an ID from the operating system's random source.
             pub fn random() -> Self {
-                Self(Uuid::new_v4())
+                let mut bytes = [0; 16];
+                host::fill_random(&mut bytes);
+                Self(Builder::from_random_bytes(bytes).into_uuid())
             }
 
             /// Returns the ID as a number.

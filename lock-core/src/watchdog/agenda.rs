@@ -1,7 +1,7 @@
 //! What the watchdog has to do, and when: plain state without I/O, clocks or tasks.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     mem,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -10,6 +10,7 @@ use std::{
 use crate::{
     Claim, Mode, Moment, Release, Renewal, StoreError,
     backend::backoff,
+    host,
     watchdog::held::{Held, LeaseStart},
 };
 
@@ -18,8 +19,8 @@ use crate::{
 pub(crate) struct Agenda {
     /// The locks granted since the last round. Most are released before the next one, so nothing is
     /// planned for them yet.
-    new: HashMap<u64, (Arc<Held>, LeaseStart)>,
-    watched: HashMap<u64, Watched>,
+    new: BTreeMap<u64, (Arc<Held>, LeaseStart)>,
+    watched: BTreeMap<u64, Watched>,
     due: BTreeSet<(Moment, u64)>,
     /// When to connect for renewals, if a lock is still held by then.
     connect_at: Option<Moment>,
@@ -209,7 +210,7 @@ impl Agenda {
 
     /// Plans what the new locks need.
     fn plan_new(&mut self) {
-        for (id, (held, granted)) in self.new.drain() {
+        for (id, (held, granted)) in mem::take(&mut self.new) {
             let mut watched = Watched {
                 at: Moment::NEVER,
                 renew_at: Moment::NEVER,
@@ -272,10 +273,8 @@ impl Agenda {
     pub(crate) fn forget_all(&mut self) -> Vec<Arc<Held>> {
         self.plan_new();
         self.due.clear();
-        self.watched
-            .drain()
-            .map(|(_, watched)| watched.held)
-            .collect()
+        let watched = mem::take(&mut self.watched).into_values();
+        watched.map(|watched| watched.held).collect()
     }
 
     pub(crate) fn is_watched(&self, id: u64) -> bool {
@@ -473,7 +472,7 @@ impl Watched {
     fn plan_renewal(&mut self, granted: LeaseStart) {
         if !self.held.manual {
             let due = self.held.renewal_due(granted.ttl.as_duration());
-            let spread = (due.end - due.start).mul_f64(fastrand::f64());
+            let spread = (due.end - due.start).mul_f64(host::random_fraction());
             self.renew_at = granted.sent + due.start + spread;
         }
     }

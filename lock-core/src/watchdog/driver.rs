@@ -7,9 +7,7 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
-        mpsc,
     },
-    thread,
     time::Duration,
 };
 
@@ -19,29 +17,19 @@ use futures_util::{
     stream::{FuturesUnordered, StreamExt},
 };
 use parking_lot::Mutex;
-use tokio::{runtime, sync::Semaphore, time::timeout};
+use tokio::sync::Semaphore;
 
 use super::{Shared, Withdrawal};
 use crate::{
     DistributedLock, LockKey, Moment, Renewal, StoreError,
+    host::{self, timeout},
     store::dispatch,
     watchdog::{held::Held, renewals},
 };
 
-/// Starts the thread, which runs until the client is gone and nothing is left to do. Returns once it has a
-/// runtime, which needs file descriptors.
+/// Starts the thread, which runs until the client is gone and nothing is left to do.
 pub(super) fn spawn(shared: Arc<Shared>) -> io::Result<()> {
-    let (report, started) = mpsc::sync_channel(1);
-    let run = move || match runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => {
-            report.send(Ok(())).ok();
-            runtime.block_on(rounds(&shared));
-        }
-        Err(error) => drop(report.send(Err(error))),
-    };
-    let thread = thread::Builder::new().name("distlock-watchdog".into());
-    thread.spawn(run)?;
-    started.recv().map_err(io::Error::other)?
+    host::spawn_thread("distlock-watchdog", async move { rounds(&shared).await })
 }
 
 /// How many locks are renewed at once. With more than a store can answer in time, all requests would time out
@@ -71,14 +59,14 @@ pub(super) async fn rounds(shared: &Shared) {
         if round.finished && jobs.is_empty() {
             break;
         }
+        // Every branch leads to a new round. The first two come before the timers, which may always be ready.
         tokio::select! {
-            () = shared.wake.notified() => {}
-            () = shared.clock.sleep_until(round.next) => {}
-            () = &mut tick => {
-                for key in shared.admission.tick() {
-                    jobs.push(look_up_holders(shared, &handle, key).boxed());
-                }
-                tick.set(shared.admission.tick_is_due());
+            biased;
+            Some(()) = jobs.next(), if !jobs.is_empty() => {
+                // Take all other answers that are here before the next round.
+                while let Some(Some(())) = jobs.next().now_or_never() {}
+                shared.answered.notify_waiters();
+                shared.answered_blocking.notify_all();
             }
             () = &mut server_changed => {
                 let locks = shared.agenda.lock().renew_all(shared.clock.now());
@@ -86,12 +74,14 @@ pub(super) async fn rounds(shared: &Shared) {
                 shared.metrics.server_changed();
                 server_changed = self::server_changed(shared);
             }
-            Some(()) = jobs.next(), if !jobs.is_empty() => {
-                // Take all other answers that are here before the next round.
-                while let Some(Some(())) = jobs.next().now_or_never() {}
-                shared.answered.notify_waiters();
-                shared.answered_blocking.notify_all();
+            () = &mut tick => {
+                for key in shared.admission.tick() {
+                    jobs.push(look_up_holders(shared, &handle, key).boxed());
+                }
+                tick.set(shared.admission.tick_is_due());
             }
+            () = shared.wake.notified() => {}
+            () = shared.clock.sleep_until(round.next) => {}
         }
     }
     drop(jobs);

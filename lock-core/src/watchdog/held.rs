@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use crate::{
     Claim, Clock, FencingToken, LostReason, Mode, Moment, OwnerId, Renewal, SharedRenewal,
-    StoreError, Ttl, metrics::Holding, watchdog::lease::Lease,
+    StoreError, Ttl, host, metrics::Holding, watchdog::lease::Lease,
 };
 
 /// How much earlier than by the client's clock a timer of tokio might fire.
@@ -234,7 +234,7 @@ impl Held {
     /// Returns when the lock is lost. The watchdog announces that, and in case it cannot, this has a timer too.
     pub(crate) async fn lost(&self, clock: &dyn Clock) -> LostReason {
         // Outside a runtime there are no timers.
-        let mut has_timer = tokio::runtime::Handle::try_current().is_ok();
+        let mut has_timer = host::has_runtime();
         loop {
             let changed = self.changed.notified();
             if let Some(reason) = self.check_lost(clock.now()) {
@@ -245,6 +245,7 @@ impl Held {
                 continue;
             };
             tokio::select! {
+                biased;
                 () = changed => {}
                 // While tokio's time is paused, every sleep ends early: another one would spin.
                 () = clock.sleep_until(deadline + ROUNDING) => has_timer = clock.now() >= deadline,

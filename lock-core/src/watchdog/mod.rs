@@ -17,7 +17,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use parking_lot::{Condvar, Mutex};
@@ -29,6 +29,7 @@ pub(crate) use agenda::Withdrawal;
 use crate::{
     Clock, DistributedLock, LockKey, OwnerId, StoreError,
     admission::Admission,
+    host::{self, Instant},
     metrics::Metrics,
     watchdog::held::{Held, LeaseStart},
 };
@@ -183,15 +184,18 @@ impl Watchdog {
     /// The client is gone: blocks until the store has confirmed every withdrawal that is due, for at
     /// most `limit`.
     pub(crate) fn finish(&self, limit: Duration) {
-        if self.is_forked() || !self.started.load(Ordering::Acquire) {
+        if self.is_forked() || !host::may_block() || !self.started.load(Ordering::Acquire) {
             return;
         }
         self.close();
-        let until = Instant::now() + limit;
+        let begin = Instant::now();
         let mut agenda = self.shared.agenda.lock();
         while !agenda.has_withdrawn() {
             let answered = &self.shared.answered_blocking;
-            if answered.wait_until(&mut agenda, until).timed_out() {
+            if answered
+                .wait_for(&mut agenda, limit.saturating_sub(begin.elapsed()))
+                .timed_out()
+            {
                 tracing::warn!(
                     "locks that were not released in time stay held until their leases expire"
                 );

@@ -4,10 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use lock_core::{
     StoreError,
-    backend::{jitter, timeout},
+    backend::{Elapsed, jitter, timeout},
 };
 use sqlx::Connection;
-use tokio::time::{Instant, error::Elapsed, sleep};
+use tokio::time::{Instant, sleep};
 
 use crate::{
     connection::{Backend, Connector, Session, no_answer},

@@ -1,0 +1,222 @@
+//! The only source of time, tasks and randomness in this crate.
+//!
+//! Normally each function forwards to tokio or the operating system. With the feature `simulation`, it first asks
+//! the [`Host`] of the current thread, so that the real client runs in virtual time and a seed replays exactly.
+//! `clippy.toml` lists the functions that only this module may call.
+
+#![allow(clippy::disallowed_methods)]
+
+use std::{io, pin::pin, sync::mpsc, thread, time::Duration};
+
+use tokio::runtime;
+
+#[cfg(feature = "simulation")]
+pub use simulated::{Host, enter};
+
+/// Returns from the calling function with the simulated host's result, if the thread has such a host.
+macro_rules! if_simulated {
+    (|$host:pat_param| $result:expr) => {
+        #[cfg(feature = "simulation")]
+        if let Some($host) = simulated::current() {
+            return $result;
+        }
+    };
+}
+
+/// Returns the nanoseconds on a monotonic clock that counts time spent suspended.
+pub(crate) fn now() -> u64 {
+    if_simulated!(|host| host.now());
+    since_boot()
+}
+
+#[cfg(unix)]
+fn since_boot() -> u64 {
+    use rustix::time::{ClockId, clock_gettime};
+
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    const CLOCK: ClockId = ClockId::Boottime;
+    // Counts the time in suspend on macOS.
+    #[cfg(not(any(target_os = "linux", target_os = "android")))]
+    const CLOCK: ClockId = ClockId::Monotonic;
+
+    let time = clock_gettime(CLOCK);
+    (time.tv_sec as u64) * 1_000_000_000 + time.tv_nsec as u64
+}
+
+#[cfg(not(unix))]
+fn since_boot() -> u64 {
+    use std::{sync::OnceLock, time::Instant};
+
+    // The performance counter, which goes on in suspend on Windows.
+    static START: OnceLock<Instant> = OnceLock::new();
+    let start = START.get_or_init(Instant::now);
+    u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX) + 1_000_000_000
+}
+
+/// A reading of the host's clock, for measuring how long a server takes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Instant(u64);
+
+impl Instant {
+    pub(crate) fn now() -> Self {
+        Self(now())
+    }
+
+    pub(crate) fn elapsed(self) -> Duration {
+        Duration::from_nanos(now().saturating_sub(self.0))
+    }
+}
+
+/// Waits for `duration`, counted from this call. It follows tokio's time if a test has paused that.
+pub(crate) fn sleep(duration: Duration) -> impl Future<Output = ()> + Send + use<> {
+    #[cfg(feature = "simulation")]
+    return match simulated::current() {
+        Some(host) => futures_util::future::Either::Left(host.sleep(duration)),
+        None => futures_util::future::Either::Right(tokio::time::sleep(duration)),
+    };
+    #[cfg(not(feature = "simulation"))]
+    tokio::time::sleep(duration)
+}
+
+/// The error of [`timeout`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("deadline has elapsed")]
+pub struct Elapsed(());
+
+/// Like [`tokio::time::timeout`], but by the host's clock: a server takes real time to answer, even in a test that
+/// has paused tokio's time.
+///
+/// # Errors
+///
+/// When `limit` has passed.
+///
+/// # Cancel safety
+///
+/// That of `work`.
+pub async fn timeout<F: Future>(limit: Duration, work: F) -> Result<F::Output, Elapsed> {
+    let start = Instant::now();
+    let mut work = pin!(work);
+    #[cfg(feature = "simulation")]
+    if let Some(elapsed) = simulated::current().map(|host| host.sleep(limit)) {
+        return tokio::select! {
+            biased;
+            output = work => Ok(output),
+            () = elapsed => Err(Elapsed(())),
+        };
+    }
+    loop {
+        let left = limit.saturating_sub(start.elapsed());
+        match tokio::time::timeout(left, &mut work).await {
+            Err(_) if start.elapsed() < limit => {}
+            outcome => return outcome.map_err(|_| Elapsed(())),
+        }
+    }
+}
+
+/// Returns whether this thread can sleep and spawn tasks.
+pub(crate) fn has_runtime() -> bool {
+    if_simulated!(|_| true);
+    runtime::Handle::try_current().is_ok()
+}
+
+/// Returns whether other threads make progress while this one blocks.
+pub(crate) fn may_block() -> bool {
+    if_simulated!(|_| false);
+    true
+}
+
+/// Runs `task` on the current runtime.
+pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    if_simulated!(|host| host.spawn(Box::pin(task)));
+    tokio::spawn(task);
+}
+
+/// Runs `task` on a new thread with its own runtime. Returns once that exists, which needs file descriptors.
+pub(crate) fn spawn_thread(
+    name: &str,
+    task: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    if_simulated!(|host| host.spawn_thread(Box::pin(task)));
+    let (report, started) = mpsc::sync_channel(1);
+    let run = move || match runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => {
+            report.send(Ok(())).ok();
+            runtime.block_on(task);
+        }
+        Err(error) => drop(report.send(Err(error))),
+    };
+    thread::Builder::new().name(name.into()).spawn(run)?;
+    started.recv().map_err(io::Error::other)?
+}
+
+/// Lets the other ready tasks run. Outside a runtime, tokio wakes the task at once, which suits a simulation too.
+pub(crate) async fn yield_now() {
+    tokio::task::yield_now().await;
+}
+
+/// Returns a number from 0 to 1, for jitter.
+pub(crate) fn random_fraction() -> f64 {
+    if_simulated!(|host| host.random_fraction());
+    fastrand::f64()
+}
+
+/// Fills `bytes` from the operating system's random source, which a forked process does not repeat.
+pub(crate) fn fill_random(bytes: &mut [u8]) {
+    if_simulated!(|host| host.fill_random(bytes));
+    getrandom::fill(bytes)
+        .unwrap_or_else(|error| panic!("the system has no random numbers: {error}"));
+}
+
+#[cfg(feature = "simulation")]
+mod simulated {
+    use std::{cell::RefCell, io, rc::Rc, time::Duration};
+
+    use futures_util::future::BoxFuture;
+
+    /// One thread of a simulated process. Each method replaces the function of the same name.
+    #[allow(missing_docs)]
+    pub trait Host {
+        fn now(&self) -> u64;
+        fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
+        fn spawn(&self, task: BoxFuture<'static, ()>);
+        fn spawn_thread(&self, task: BoxFuture<'static, ()>) -> io::Result<()>;
+        fn random_fraction(&self) -> f64;
+        fn fill_random(&self, bytes: &mut [u8]);
+    }
+
+    thread_local! {
+        static CURRENT: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
+    }
+
+    /// Sets the host of the current thread, and returns the previous one. `None` is the real host.
+    pub fn enter(host: Option<Rc<dyn Host>>) -> Option<Rc<dyn Host>> {
+        CURRENT.replace(host)
+    }
+
+    pub(super) fn current() -> Option<Rc<dyn Host>> {
+        // A guard in a thread-local variable may be dropped after this variable.
+        CURRENT.try_with(|host| host.borrow().clone()).ok()?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_that_takes_real_time_arrives_in_paused_time() {
+        let (answer, answered) = tokio::sync::oneshot::channel();
+        thread::spawn(move || {
+            thread::sleep(20 * MS);
+            answer.send("here")
+        });
+        assert_eq!(timeout(10_000 * MS, answered).await, Ok(Ok("here")));
+        let start = Instant::now();
+        assert!(timeout(20 * MS, pending::<()>()).await.is_err());
+        assert!(start.elapsed() >= 20 * MS);
+    }
+}
