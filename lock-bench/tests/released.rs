@@ -6,12 +6,13 @@
 use lock_bench::Record;
 use serde_json::{Value, json};
 
-const STORES: &str = "memory sqlite redis postgres etcd";
+const STORES: &str = "memory sqlite redis postgres etcd redlock zookeeper mysql";
 const SCENARIOS: &str = "pairs reentry handover handover_processes death held waiting waiting_apart \
-    clients growth";
+    clients growth rush readers semaphore lock_all latency";
 const METRICS: &str = "pair_latency pairs_per_second reentry_latency handover_latency \
     handovers_per_second turns_per_second requests_per_handover death_to_grant requests_per_second \
-    connections client_cpu client_memory cpu_per_renewal memory_per_lock";
+    connections client_cpu client_memory cpu_per_renewal memory_per_lock sales_per_second longest_wait \
+    failed_buyers added_delay";
 
 fn record() -> Value {
     json!({

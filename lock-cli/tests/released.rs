@@ -6,6 +6,8 @@
 #[path = "released/second.rs"]
 mod second;
 mod support;
+#[path = "released/third.rs"]
+mod third;
 
 use std::{io::Read, net::TcpListener, process::Stdio, thread};
 

@@ -9,23 +9,33 @@ use std::{
     sync::LazyLock,
 };
 
-/// A released commit. Both call themselves version 0.1.0.
+/// A released commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
     /// Exclusive locks on SQLite, Redis, Postgres and etcd.
     First,
     /// Adds shared locks, Sentinel, Cluster, Redlock and ZooKeeper.
     Second,
+    /// Adds MySQL, switching stores and plain Redis locks.
+    Third,
 }
 
 impl Release {
     /// Every release, oldest first.
-    pub const ALL: [Self; 2] = [Self::First, Self::Second];
+    pub const ALL: [Self; 3] = [Self::First, Self::Second, Self::Third];
+
+    fn version(self) -> &'static str {
+        match self {
+            Self::First | Self::Second => "0.1.0",
+            Self::Third => "0.1.1",
+        }
+    }
 
     fn commit(self) -> &'static str {
         match self {
             Self::First => "6172af1593c59ac52238a49d18ac1077bba5beac",
             Self::Second => "67e622631f1ab67b13fb61981e6fda6d889d6a46",
+            Self::Third => "949bdafb44bdd74955195c0c74cd304c64f5e77d",
         }
     }
 
@@ -110,8 +120,12 @@ fn unpack(release: Release, into: &Path) {
     replace(&program, "name = \"distlock\"", &name);
     // Cargo tells the packages of two workspaces in one target directory apart only by name, version
     // and relative path.
-    let version = "[workspace.package]\nversion = \"0.1.0";
-    replace(&root, version, &format!("{version}+{commit}"));
+    let version = format!("[workspace.package]\nversion = \"{}", release.version());
+    replace(&root, &version, &format!("{version}+{commit}"));
+    // These sources never change, so an incremental build would only take time and space.
+    let config = into.join(".cargo");
+    fs::create_dir_all(&config).expect("a directory");
+    fs::write(config.join("config.toml"), "build.incremental = false\n").expect("a file");
     if release == Release::First {
         // The other lock libraries need dependencies that are not in the lock file.
         replace(&root, "    \"integration-tests/peers\",\n", "");

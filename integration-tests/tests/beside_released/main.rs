@@ -8,6 +8,7 @@
 mod exclusive;
 mod shared;
 mod side;
+mod switching;
 
 use std::{fs, process::Stdio};
 
@@ -15,15 +16,15 @@ use integration_tests::{
     process::Process,
     program::{Release, distlock, released},
     servers::{
-        cluster::RedisCluster, etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer,
-        sentinel::Watched, zookeeper::ZooKeeper,
+        cluster::RedisCluster, etcd::EtcdCluster, mysql::MySqlServer, postgres::PostgresServer,
+        redis::RedisServer, sentinel::Watched, zookeeper::ZooKeeper,
     },
 };
 
 use side::{Side, Store, until};
 
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn both_use_one_file_of_sqlite() {
     for release in Release::ALL {
         let folder = tempfile::tempdir().unwrap();
@@ -33,7 +34,7 @@ fn both_use_one_file_of_sqlite() {
 }
 
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn both_use_one_redis() {
     for release in Release::ALL {
         let servers = [RedisServer::start(), RedisServer::start()];
@@ -45,7 +46,7 @@ fn both_use_one_redis() {
 }
 
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn both_use_one_postgres() {
     for release in Release::ALL {
         let servers = [PostgresServer::start(), PostgresServer::start()];
@@ -57,7 +58,7 @@ fn both_use_one_postgres() {
 }
 
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn both_use_one_etcd() {
     for release in Release::ALL {
         let servers = [EtcdCluster::one(), EtcdCluster::one()];
@@ -69,21 +70,21 @@ fn both_use_one_etcd() {
 }
 
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn both_use_one_sentinel_master() {
     let servers = Watched::start();
     share_by_prefix(&format!("{}?acks=1", servers.url()));
 }
 
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn both_use_one_redis_cluster() {
     let cluster = RedisCluster::start();
     share_by_prefix(&cluster.url());
 }
 
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn both_use_one_redlock() {
     let servers = [(); 3].map(|()| RedisServer::durable());
     let addresses = servers.each_ref().map(RedisServer::address);
@@ -91,15 +92,24 @@ fn both_use_one_redlock() {
 }
 
 #[test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 fn both_use_one_zookeeper() {
     // The test leaves a lock with a TTL of ten minutes.
     let server = ZooKeeper::with(1, &["maxSessionTimeout=3600000"]);
     share_by_prefix(&server.url());
 }
 
+#[test]
+#[ignore = "slow"]
+fn both_use_one_mysql() {
+    let server = MySqlServer::start();
+    // Each prefix has its own tables.
+    let store = |prefix| Store::at(server.url()).with("DISTLOCK_PREFIX", prefix);
+    share(Release::Third, ["old", "new"].map(store));
+}
+
 #[tokio::test]
-#[ignore = "a long proof"]
+#[ignore = "slow"]
 async fn a_database_of_postgres_is_migrated_while_it_is_used() {
     for release in Release::ALL {
         migrate_while_in_use(release).await;
@@ -149,11 +159,13 @@ async fn migrate_while_in_use(release: Release) {
 /// For the stores that the second release added. They have no schema, so two prefixes are as good as
 /// two servers.
 fn share_by_prefix(url: &str) {
-    let store = |prefix: &str| Store {
-        url: url.to_owned(),
-        prefix: Some(prefix.to_owned()),
-    };
-    share(Release::Second, ["old", "new"].map(store));
+    for release in [Release::Second, Release::Third] {
+        let store = |first| {
+            let prefix = format!("{release:?}_{first}");
+            Store::at(url.to_owned()).with("DISTLOCK_PREFIX", &prefix)
+        };
+        share(release, ["old", "new"].map(store));
+    }
 }
 
 /// On two empty stores: each version is the first on one of them, and creates what it needs there.
@@ -170,7 +182,7 @@ fn share(release: Release, stores: [Store; 2]) {
         one.is_followed_by(other);
         match release {
             Release::First => sides[0].waits_for_readers(&sides[1]),
-            Release::Second => shared::check(one, other),
+            Release::Second | Release::Third => shared::check(one, other),
         }
     }
 }

@@ -13,13 +13,19 @@ use serde_json::Value;
 #[derive(Clone)]
 pub(crate) struct Store {
     pub(crate) url: String,
-    /// The first release ignores it.
-    pub(crate) prefix: Option<String>,
+    /// More settings, as variables. The first release ignores them.
+    settings: Vec<(&'static str, String)>,
 }
 
 impl Store {
     pub(crate) fn at(url: String) -> Self {
-        Self { url, prefix: None }
+        let settings = Vec::new();
+        Self { url, settings }
+    }
+
+    pub(crate) fn with(mut self, variable: &'static str, value: &str) -> Self {
+        self.settings.push((variable, value.to_owned()));
+        self
     }
 
     pub(crate) fn is_redlock(&self) -> bool {
@@ -50,12 +56,7 @@ impl Side {
         command
             .args(args.split(' '))
             .env("DISTLOCK_URL", &self.store.url);
-        command.envs(
-            self.store
-                .prefix
-                .iter()
-                .map(|prefix| ("DISTLOCK_PREFIX", prefix)),
-        );
+        command.envs(self.store.settings.iter().cloned());
         command
     }
 
@@ -87,8 +88,9 @@ impl Side {
             };
             assert!(info["holder"].is_object(), "{info}");
             remove_times(info);
-            // `list` shows no members.
-            info.as_object_mut().unwrap().remove("members");
+            // Only `inspect` shows the members, and only `list` the stores of a move.
+            let fields = info.as_object_mut().unwrap();
+            fields.retain(|name, _| name != "members" && name != "stores");
             info.take()
         });
         assert_eq!(inspected, listed);
