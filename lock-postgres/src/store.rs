@@ -9,11 +9,12 @@ use lock_core::{
     SharedRenewal, StoreError,
     backend::{Modes, jitter},
 };
-use sqlx::{AssertSqlSafe, PgPool, postgres::PgConnectOptions};
+use sqlx::{PgPool, postgres::PgConnectOptions};
 use tokio::{select, time::sleep};
 
 use crate::{
     builder::PostgresLockBuilder,
+    connection::Query,
     connection::primary::Server,
     error::store_error,
     handle::PostgresLock,
@@ -103,8 +104,7 @@ impl PostgresLock {
                 .connector
                 .names
                 .sql("UPDATE public.distlock_floor SET token = greatest(token, $1)");
-            let query = sqlx::query(AssertSqlSafe(sql))
-                .bind(i64::try_from(token.as_u64()).unwrap_or(i64::MAX - 1));
+            let query = Query::new(sql).bind(i64::try_from(token.as_u64()).unwrap_or(i64::MAX - 1));
             session.rows(query).await.map_err(store_error)
         };
         match raised.await {

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use lock_core::LockKey;
-use sqlx::{AssertSqlSafe, Row};
+use sqlx::Row;
 
 use crate::{
-    connection::{Session, metrics, request::Request},
+    connection::{Query, Session, metrics, request::Request},
     schema::Names,
 };
 
@@ -78,7 +78,7 @@ impl Sweeper {
         session: &mut Session,
         names: &Names,
     ) -> Result<Vec<Request>, sqlx::Error> {
-        let query = sqlx::query(AssertSqlSafe(names.sql(SWEEP)))
+        let query = Query::new(names.sql(SWEEP))
             .bind(self.after.clone().unwrap_or_default())
             .bind(self.keep_idle.as_secs_f64())
             .bind(STEP);

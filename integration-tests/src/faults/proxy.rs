@@ -103,6 +103,8 @@ pub struct Faults {
     /// Pieces that were delayed or held.
     late: AtomicU64,
     swallow: AtomicU64,
+    /// Pieces of replies that pass before the first is swallowed.
+    swallow_after: AtomicU64,
     swallowed: AtomicU64,
     /// Bytes of requests that still get through before the connection is reset; -1: all.
     request_budget: AtomicI64,
@@ -310,6 +312,12 @@ impl Faults {
         self.swallow.fetch_add(count, Ordering::SeqCst);
     }
 
+    /// As [`Faults::swallow_next_reply`], for the n-th piece from now on.
+    pub fn swallow_reply(&self, n: u64) {
+        self.swallow_after.store(n - 1, Ordering::SeqCst);
+        self.swallow_next_reply();
+    }
+
     /// How many pieces were dropped.
     pub fn swallowed(&self) -> u64 {
         self.swallowed.load(Ordering::SeqCst)
@@ -368,6 +376,7 @@ impl Faults {
         self.blackhole(false);
         self.refuse(false);
         self.swallow.store(0, Ordering::SeqCst);
+        self.swallow_after.store(0, Ordering::SeqCst);
         self.request_budget.store(-1, Ordering::SeqCst);
         self.reply_budget.store(-1, Ordering::SeqCst);
         self.lose_reply(0);
@@ -503,12 +512,11 @@ async fn carry(mut from: OwnedReadHalf, to: &OwnedWriteHalf, way: Way, shared: &
 impl Faults {
     /// Whether this piece of a server goes on, after it was replaced if that was asked for.
     fn pass_reply(&self, piece: &mut Vec<u8>) -> bool {
-        let swallows = self
-            .swallow
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
-                left.checked_sub(1)
-            });
-        if swallows.is_ok() {
+        let count_down = |counter: &AtomicU64| {
+            let decrement = |left: u64| left.checked_sub(1);
+            (counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, decrement)).is_ok()
+        };
+        if !count_down(&self.swallow_after) && count_down(&self.swallow) {
             self.swallowed.fetch_add(1, Ordering::SeqCst);
             return false;
         }

@@ -6,6 +6,7 @@ mod commits;
 mod conflicts;
 mod conformance;
 mod connection;
+mod contention;
 mod counting;
 mod examine;
 mod expiry;

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use crate::connection::request::Request;
+use crate::connection::{latch, request::Request};
 
 /// The longest TTL whose release may be lost. That is how long it would delay the next holder.
 const MAX_TTL: Duration = Duration::from_secs(60);
@@ -30,8 +30,9 @@ pub(super) fn may_defer(request: &Request) -> bool {
 
 /// The statement that sends a batch to `function`, and defers the commit if `$12` allows it and nothing was granted.
 pub(super) fn batch_statement(function: &str) -> String {
+    let process = latch::after_all("$4", "$1");
     format!(
         "SELECT run.*, CASE WHEN bool_and(answer <> 'granted') OVER () THEN {DEFER} END AS deferred
-            FROM {function}($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) run"
+            FROM {function}({process}, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) run"
     )
 }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use crate::{
-    connection::{commit::DEFER, request::Request},
+    connection::{commit::DEFER, latch, request::Request},
     schema::Names,
 };
 
@@ -44,13 +44,14 @@ impl FastPath {
         // The row is looked up from its newest version backwards, as in the function. If another session has just
         // changed it, this statement does not see the new version, but the function does: each statement in a
         // volatile function has its own snapshot. https://www.postgresql.org/docs/current/xfunc-volatility.html
+        let has_latch = latch::if_free("$4[1]");
         let statement = |change: &str, answer: &str, holds: u8, defer: &str| {
             names.sql(&format!(
                 "WITH done AS (
                     UPDATE public.distlock_lock l SET {change}
                         AND l.ctid = (SELECT ctid FROM public.distlock_lock
-                            WHERE key >= $4[1] AND key <= $4[1] ORDER BY key DESC LIMIT 1
-                            FOR UPDATE SKIP LOCKED)
+                            WHERE key >= $4[1] AND key <= $4[1] AND {has_latch}
+                            ORDER BY key DESC LIMIT 1 FOR UPDATE SKIP LOCKED)
                     RETURNING l.token
                 )
                 SELECT '{answer}' AS answer, token AS r_token, {holds} AS r_holds, NULL AS r_owner,

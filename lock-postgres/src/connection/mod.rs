@@ -3,9 +3,11 @@
 pub(crate) mod commit;
 pub(crate) mod facts;
 pub(crate) mod fast_path;
+pub(crate) mod latch;
 pub(crate) mod login;
 pub(crate) mod metrics;
 pub(crate) mod primary;
+mod query;
 pub(crate) mod reconnect;
 pub(crate) mod request;
 pub(crate) mod session;
@@ -22,6 +24,7 @@ use uuid::Uuid;
 
 pub(crate) use self::{
     facts::ServerFacts,
+    query::Query,
     session::{Backend, Session, one},
 };
 use crate::{

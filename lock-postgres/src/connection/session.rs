@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use lock_core::StoreError;
-use sqlx::{AssertSqlSafe, Connection, PgConnection, Row, postgres::PgRow};
+use sqlx::{AssertSqlSafe, PgConnection, Row, postgres::PgRow};
 
-use super::{Connector, ServerFacts};
+use super::{Connector, Query, ServerFacts};
 use crate::{
     connection::{
         commit,
         fast_path::FastPath,
         request::{Columns, Reply, Request},
     },
-    error::store_error,
+    error::{breaks_connection, store_error},
     schema::Names,
 };
 
@@ -66,8 +66,7 @@ impl Session {
             && !self.facts.synchronous_standbys
             && requests.iter().all(|it| commit::may_defer(it));
         let statement = fast_path.unwrap_or_else(|| self.run.clone());
-        let query = sqlx::query(AssertSqlSafe(statement))
-            .persistent(!self.pooled)
+        let query = Query::new(statement)
             .bind(connector.process)
             .bind(may_notify)
             .bind(columns.operations)
@@ -80,15 +79,7 @@ impl Session {
             .bind(columns.pids)
             .bind(columns.alone)
             .bind(may_defer);
-        let rows = if self.pooled {
-            let begin = AssertSqlSafe(self.begin.clone());
-            let mut transaction = self.connection.begin_with(begin).await?;
-            let rows = query.fetch_all(&mut *transaction).await?;
-            transaction.commit().await?;
-            rows
-        } else {
-            query.fetch_all(&mut self.connection).await?
-        };
+        let rows = self.rows(query).await?;
         if rows.len() != requests.len() {
             return Err(sqlx::Error::Protocol(format!(
                 "{} answers to {} requests",
@@ -102,21 +93,26 @@ impl Session {
             .collect()
     }
 
-    /// Runs a query of one statement and returns its rows.
-    pub(crate) async fn rows(
-        &mut self,
-        query: sqlx::query::Query<'_, sqlx::Postgres, sqlx::postgres::PgArguments>,
-    ) -> Result<Vec<PgRow>, sqlx::Error> {
-        let query = query.persistent(!self.pooled);
-        if self.pooled {
-            let begin = AssertSqlSafe(self.begin.clone());
-            let mut transaction = self.connection.begin_with(begin).await?;
-            let rows = query.fetch_all(&mut *transaction).await?;
-            transaction.commit().await?;
-            Ok(rows)
-        } else {
-            query.fetch_all(&mut self.connection).await
+    /// Runs a statement in its own transaction, and returns its rows.
+    ///
+    /// The server commits without waiting for this process, so a slow or paused process keeps no row locked.
+    pub(crate) async fn rows(&mut self, query: Query<'_>) -> Result<Vec<PgRow>, sqlx::Error> {
+        let connection = &mut self.connection;
+        if !self.pooled {
+            let arguments = query.arguments()?;
+            let query = sqlx::query_with(AssertSqlSafe(query.sql), arguments);
+            return query.fetch_all(connection).await;
         }
+        // One message. With parameters, sqlx would prepare, execute and commit in a round trip each.
+        let sql = format!("{}; {}; COMMIT", self.begin, query.with_constants()?);
+        let transaction = sqlx::raw_sql(AssertSqlSafe(sql));
+        let rows = transaction.fetch_all(&mut *connection).await;
+        if rows.as_ref().is_err_and(|error| !breaks_connection(error)) {
+            // An error skips the rest of the message, and leaves the transaction open.
+            // https://www.postgresql.org/docs/current/protocol-flow.html#PROTOCOL-FLOW-MULTI-STATEMENT
+            sqlx::raw_sql("ROLLBACK").execute(connection).await?;
+        }
+        rows
     }
 
     /// Ends a server process whose connection was abandoned during a statement, so that the statement cannot
@@ -125,7 +121,7 @@ impl Session {
         let (false, Some(started)) = (self.pooled, &backend.started) else {
             return Ok(());
         };
-        let query = sqlx::query(
+        let query = Query::new(
             "SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_get_activity($1)
              WHERE extract(epoch FROM backend_start)::text = $2",
         )
@@ -142,7 +138,7 @@ impl Session {
 
 /// Runs a query that returns one row.
 pub(crate) async fn one(session: &mut Session, sql: &str) -> Result<PgRow, StoreError> {
-    let query = sqlx::query(AssertSqlSafe(sql.to_owned()));
+    let query = Query::new(sql);
     let row = session.rows(query).await.map_err(store_error)?.pop();
     row.ok_or_else(|| StoreError::permanent("the server returned no row"))
 }

@@ -7,12 +7,12 @@ use lock_core::{
     FencingToken, Holder, LockInfo, LockKey, LockPage, OwnerId, Page, Release, StoreError, Waiter,
     backend::{change_grant, end_of_prefix},
 };
-use sqlx::{AssertSqlSafe, Row, postgres::PgRow};
+use sqlx::{Row, postgres::PgRow};
 use uuid::Uuid;
 
 use crate::{
     connection::{
-        Session,
+        Query, Session,
         request::{Answer, Request, unexpected_reply},
         session::Statement,
     },
@@ -136,7 +136,7 @@ impl Statement for View {
         match self {
             Self::Key(key) => {
                 let sql = names.sql(&format!("{LOOK} AND l.key = $1"));
-                let query = sqlx::query(AssertSqlSafe(sql)).bind(key.as_str());
+                let query = Query::new(sql).bind(key.as_str());
                 session.rows(query).await
             }
             Self::Pinned { key, proof } => {
@@ -147,9 +147,7 @@ impl Statement for View {
                             'public.distlock_lock'::regclass::oid::bigint AS lock_table OFFSET 0) pin
                      LEFT JOIN ({LOOK} AND l.key = $1) info ON true"
                 ));
-                let query = sqlx::query(AssertSqlSafe(sql))
-                    .bind(key.as_str())
-                    .bind(proof);
+                let query = Query::new(sql).bind(key.as_str()).bind(*proof);
                 session.rows(query).await
             }
             Self::Prefix {
@@ -164,7 +162,7 @@ impl Statement for View {
                 // Without an end, the index would be read up to its last entry. This text comes after every
                 // key, since keys have 255 bytes at most.
                 let end = end_of_prefix(prefix).unwrap_or_else(|| char::MAX.to_string().repeat(64));
-                let query = sqlx::query(AssertSqlSafe(sql))
+                let query = Query::new(sql)
                     .bind(prefix)
                     .bind(after)
                     .bind(end)

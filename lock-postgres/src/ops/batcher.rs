@@ -31,13 +31,9 @@ use crate::{
     },
 };
 
-/// How long a request is retried while another session has locked the row of its lock. Batches lock rows only
-/// briefly, so the cause is another program's transaction.
+/// How long a request is retried while another session has locked the row of its lock. Batches wait for each
+/// other's latches, so the cause is another program's transaction.
 const LOCKED_LIMIT: Duration = Duration::from_secs(1);
-
-/// For this long, such a request is repeated at once. A handover often meets the previous holder rejoining the
-/// queue, whose statement takes less time than the shortest timer.
-const BRIEFLY_LOCKED: Duration = Duration::from_micros(1500);
 
 /// How long a release waits for the attempt of the next waiter, if that may be one of this process: the client
 /// has sent it at the same time. Both in one statement take one commit, which lasts much longer.
@@ -305,7 +301,8 @@ impl Batcher {
                 let now = Instant::now();
                 let age = now - *queued.locked.get_or_insert(now);
                 if age < LOCKED_LIMIT {
-                    let pause = self.locked_pause(&queued.request, age);
+                    let pause =
+                        (age / 4).clamp(Duration::from_millis(2), Duration::from_millis(50));
                     queued.send_by = Some(now + pause.mul_f64(0.5 + fastrand::f64() / 2.0));
                     self.delayed.push(queued);
                     return;
@@ -335,20 +332,6 @@ impl Batcher {
             }
         };
         let _ = queued.reply.send(answer);
-    }
-
-    /// The pause before a request is repeated that has found the row of its lock locked for `age`. Many sessions
-    /// may compete for the row: those that join the queue back off, so that handovers and withdrawals get through.
-    fn locked_pause(&self, request: &Request, age: Duration) -> Duration {
-        const MS: Duration = Duration::from_millis(1);
-        let is_queued = request.hold().and_then(|hold| self.waiters.is_queued(hold));
-        if request.is_acquire() && is_queued == Some(false) {
-            (age * 2).clamp(2 * MS, 400 * MS)
-        } else if age < BRIEFLY_LOCKED {
-            Duration::ZERO
-        } else {
-            (age / 4).clamp(2 * MS, 50 * MS)
-        }
     }
 
     fn wake(&self, reply: &Reply) {

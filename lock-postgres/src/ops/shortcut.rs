@@ -11,13 +11,14 @@ use serde_json::{Value, json};
 
 use crate::record::Write;
 
-/// Whether the shortcut `s` was written to the lock `loaded`. `$6` is the process.
+/// Whether the shortcut `s` was written to the lock `loaded`. `LATCHED` stands for the process, once the
+/// statement has the lock's latch.
 pub(super) const WRITE: &str = "
     CASE WHEN loaded.queued > 0 THEN false
     WHEN s.members IS NOT NULL THEN
         CASE WHEN (loaded.owner IS NULL OR loaded.expires <= loaded.now) AND loaded.permit_limit IS NULL
             AND loaded.last_token < 9223372036854775807
-        THEN (public.distlock_share_v3($6, false, loaded.key, loaded.version,
+        THEN (public.distlock_share_v3(LATCHED, false, loaded.key, loaded.version,
             greatest(loaded.last_token + 1, loaded.now), s.owner, s.holds,
             jsonb_set(jsonb_set(s.members::jsonb,
                 '{members,0,since}', to_jsonb((loaded.now + s.since) / 1000)),
@@ -30,7 +31,7 @@ pub(super) const WRITE: &str = "
                 AND members#>'{0,owner}' = s.leaving->0 AND members#>'{0,holds,0,0}' = s.leaving->1
                 AND (members#>>'{0,expires}')::bigint > loaded.now / 1000
             FROM (SELECT loaded.members::jsonb->'members' AS members OFFSET 0) record)
-        THEN (public.distlock_share_v3($6, false, loaded.key, loaded.version,
+        THEN (public.distlock_share_v3(LATCHED, false, loaded.key, loaded.version,
             NULL, NULL, '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}')).answer = 'done'
         END
     END";

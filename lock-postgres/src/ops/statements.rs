@@ -1,7 +1,7 @@
 //! The statements for shared locks.
 
 use crate::{
-    connection::{Session, session::Statement},
+    connection::{Query, Session, latch, session::Statement},
     error::sqlstate,
     ops::shortcut,
     record::{Write, uuid, uuids},
@@ -12,7 +12,7 @@ use lock_core::{
     HoldId, LockKey, Mode,
     backend::{FRONT, Focus, permits},
 };
-use sqlx::{AssertSqlSafe, postgres::PgRow};
+use sqlx::postgres::PgRow;
 use std::num::NonZeroU32;
 use uuid::Uuid;
 
@@ -93,10 +93,10 @@ impl Statement for Load {
                 FROM ({LOAD} OFFSET 0) loaded CROSS JOIN json_to_record(loaded.shortcut::json) s ({})
                 ORDER BY loaded.key COLLATE "C" OFFSET 0) done
             ORDER BY done.n"#,
-            shortcut::WRITE,
+            shortcut::WRITE.replace("LATCHED", &latch::after_one("loaded.key", "$6")),
             shortcut::FIELDS
         );
-        let query = sqlx::query(AssertSqlSafe(names.sql(&sql)))
+        let query = Query::new(names.sql(&sql))
             .bind(keys.collect::<Vec<_>>())
             .bind(fronts.collect::<Vec<_>>())
             .bind(holds.collect::<Vec<_>>())
@@ -115,9 +115,10 @@ pub(crate) struct WriteAll {
 
 /// Rows are written in the order of their keys, as in all batches, so that batches do not deadlock. A volatile
 /// function in the select list runs after the sort ("SELECT List" in Postgres' reference for `SELECT`).
+/// `LATCHED` stands for the process, once the statement has the lock's latch.
 const WRITE: &str = r#"
     SELECT (done.result).answer, (done.result).wake FROM (
-        SELECT w.n, public.distlock_share_v3($1, $2, w.key, w.was, w.token, w.owner, w.holds, w.members,
+        SELECT w.n, public.distlock_share_v3(LATCHED, $2, w.key, w.was, w.token, w.owner, w.holds, w.members,
             w.label, w.host, w.pid, w.since, w.expires, w.revocation, w.entered, w.notified) AS result
         FROM json_to_recordset($3::text::json) AS w (n integer, key text, was text, token bigint, owner uuid,
             holds uuid[], members text, label text, host text, pid bigint, since bigint, expires bigint,
@@ -150,7 +151,8 @@ impl WriteAll {
         let writes = writes.map(|(n, write)| write.to_json(n));
         let writes: Result<serde_json::Value, _> = writes.collect();
         let writes = writes.map_err(|error| sqlx::Error::Encode(error.into()))?;
-        let query = sqlx::query(AssertSqlSafe(names.sql(WRITE)))
+        let sql = WRITE.replace("LATCHED", &latch::after_one("w.key", "$1"));
+        let query = Query::new(names.sql(&sql))
             .bind(self.process)
             .bind(may_notify)
             .bind(writes.to_string());
@@ -171,7 +173,7 @@ impl Statement for SetMode {
         let sql = "UPDATE public.distlock_queue SET permits = $3, permit_limit = $4
             WHERE key = $1 AND hold = $2";
         let permits = permits(self.mode);
-        let query = sqlx::query(AssertSqlSafe(names.sql(sql)))
+        let query = Query::new(names.sql(sql))
             .bind(self.key.as_str())
             .bind(uuid(self.hold))
             .bind(permits.map(|(permits, _)| i64::from(permits.get())))
@@ -194,7 +196,7 @@ impl Statement for SetLimit {
             }
             None => "DELETE FROM public.distlock_limit WHERE key = $1",
         };
-        let query = sqlx::query(AssertSqlSafe(names.sql(sql))).bind(key.as_str());
+        let query = Query::new(names.sql(sql)).bind(key.as_str());
         let query = match limit {
             Some(limit) => query.bind(i64::from(limit.get())),
             None => query,

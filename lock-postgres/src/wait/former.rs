@@ -3,11 +3,11 @@
 
 use async_trait::async_trait;
 use lock_core::{HoldId, LockKey};
-use sqlx::{AssertSqlSafe, Row, postgres::PgRow};
+use sqlx::{Row, postgres::PgRow};
 use uuid::Uuid;
 
 use crate::{
-    connection::{Session, request::Request, session::Statement},
+    connection::{Query, Session, request::Request, session::Statement},
     record::uuids,
     schema::Names,
 };
@@ -43,7 +43,7 @@ const REMOVE: &str = "
 #[async_trait]
 impl Statement for RemoveFormer {
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
-        let query = sqlx::query(AssertSqlSafe(names.sql(REMOVE)))
+        let query = Query::new(names.sql(REMOVE))
             .bind(self.process)
             .bind(uuids(&self.current));
         session.rows(query).await

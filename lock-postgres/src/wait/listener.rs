@@ -142,11 +142,6 @@ impl Waiters {
         }
     }
 
-    /// Whether a waiter has its position in the queue; `None` if the claim is not a waiter.
-    pub(crate) fn is_queued(&self, hold: HoldId) -> Option<bool> {
-        Some(self.waiters.lock().get(&hold)?.position.is_some())
-    }
-
     pub(crate) fn is_notified(&self, hold: HoldId) -> bool {
         let waiters = self.waiters.lock();
         waiters.get(&hold).is_none_or(|waiter| waiter.notified)

@@ -1,0 +1,117 @@
+//! Many clients on one lock, directly and behind PgBouncer: a healthy server fails no request.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use integration_tests::{proxy::Proxy, servers::pgbouncer::PgBouncer};
+use lock_core::{DistributedLock, LockClient, Mode, Release};
+
+use crate::support::{Place, busy, claim, granted, key, queued, secs, until};
+
+/// The replies of one client stop at each step of its request in turn, as if its process were paused there.
+#[tokio::test]
+async fn a_stalled_client_behind_a_pooler_blocks_no_other_client() {
+    let place = Place::shared();
+    let pooler = PgBouncer::start(&place.server);
+    let store = place.builder_at(&pooler.url()).connect().await.unwrap();
+    for mode in [Mode::Exclusive, Mode::READ] {
+        for step in 1.. {
+            let proxy = Proxy::start(format!("127.0.0.1:{}", pooler.port()));
+            let proxy = proxy.await.unwrap();
+            let url = format!("postgres://postgres@{}/postgres", proxy.address());
+            let stalled = place.builder_at(&url).operation_timeout(secs(600));
+            let stalled = stalled.connect().await.unwrap();
+            let name = format!("{mode:?} {step}");
+            let (first, second) = (claim(&name, 600_000), queued(&name, 600_000));
+            store.try_acquire_shared(&first, mode).await.unwrap();
+
+            proxy.faults().swallow_reply(step);
+            tokio::select! {
+                biased;
+                () = until(secs(60), async || proxy.faults().swallowed() > 0) => {}
+                answer = stalled.try_acquire_shared(&second, mode) => {
+                    if proxy.faults().swallowed() == 0 {
+                        answer.unwrap();
+                        break;
+                    }
+                }
+            }
+            let released = store.release_shared(&first).await;
+            assert_eq!(released.unwrap(), Release::Released { holds: 0 }, "{name}");
+        }
+    }
+}
+
+/// Makes every write of a lock's row as slow as a commit with a distant standby, so that the row is always locked.
+async fn slow_down(place: &Place) {
+    place.store().await;
+    let (schema, lock) = (&place.schema, place.table("lock"));
+    let sql = format!(
+        "CREATE FUNCTION \"{schema}\".slow() RETURNS trigger LANGUAGE plpgsql AS $$
+         BEGIN PERFORM pg_sleep(0.04); RETURN NEW; END $$;
+         CREATE TRIGGER slow BEFORE UPDATE ON {lock} FOR EACH ROW EXECUTE FUNCTION \"{schema}\".slow()"
+    );
+    place.server.sql(&sql).await;
+}
+
+/// Clients join and leave the queue without a pause, while the holder renews and releases.
+async fn every_request_is_answered(place: &Place, url: &str) {
+    slow_down(place).await;
+    let open = async || {
+        let builder = place.builder_at(url).operation_timeout(secs(60));
+        builder.connect().await.unwrap()
+    };
+    let (holder, held) = (open().await, claim("k", 600_000));
+    granted(holder.try_acquire(&held).await.unwrap());
+    let stores = join_all((0..6).map(|_| open())).await;
+    let waiters = stores.iter().map(async |store| {
+        for _ in 0..6 {
+            let waiter = queued("k", 600_000);
+            busy(store.try_acquire(&waiter).await.unwrap());
+            store.release(&waiter).await.unwrap();
+        }
+    });
+    let renewals = async {
+        for _ in 0..6 {
+            holder.renew(&held).await.unwrap();
+        }
+    };
+    tokio::join!(join_all(waiters), renewals);
+    let released = holder.release(&held).await.unwrap();
+    assert_eq!(released, Release::Released { holds: 0 });
+}
+
+#[tokio::test]
+async fn a_row_that_is_always_in_use_fails_no_request() {
+    let place = Place::shared();
+    every_request_is_answered(&place, &place.server.url()).await;
+}
+
+#[tokio::test]
+async fn a_row_that_is_always_in_use_fails_no_request_behind_a_pooler() {
+    let place = Place::shared();
+    let pooler = PgBouncer::start(&place.server);
+    every_request_is_answered(&place, &pooler.url()).await;
+}
+
+/// Behind a pooler, values are part of the statement's text.
+#[tokio::test]
+async fn quotes_and_placeholders_pass_a_pooler_unchanged() {
+    let place = Place::shared();
+    let pooler = PgBouncer::start(&place.server);
+    let store = place.builder_at(&pooler.url()).connect().await.unwrap();
+    let (pooled, direct) = (LockClient::new(Arc::new(store)), place.client().await);
+    for text in ["it's", r"a\", r"\'", "$1 $$", "{\"a\",NULL}", "NULL", "ä🔒"] {
+        for acquire in [pooled.write(text), pooled.read(text)] {
+            let guard = acquire.label(text).await.unwrap();
+            assert!(pooled.request_release(text, text).await.unwrap());
+            for client in [&pooled, &direct] {
+                let members = client.inspect_group(key(text)).await.unwrap().members;
+                assert_eq!(members[0].asker.label(), Some(text));
+            }
+            guard.renew(secs(30)).await.unwrap();
+            assert_eq!(guard.release_requested(), Some(text));
+            guard.release().await.unwrap();
+        }
+    }
+}
