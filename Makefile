@@ -10,7 +10,7 @@ help: ## what there is to make
 demo: ## sell 100 items without and with a lock, then run a rush, on the embedded store
 	$(CARGO) run --features sqlite --example flash_sale
 
-test: ## install what the tests need and run them; STORE=redis runs those of one store
+test: ## install what the tests need and run the fast tier; STORE=redis runs both tiers for one store
 	.ci/packages
 	.ci/test
 
@@ -18,7 +18,7 @@ versions: ## the stores' tests on other servers: REDIS_SERVER=, VALKEY_SERVER=, 
 	.ci/packages
 	.ci/versions
 
-proofs: ## the long tests: short campaigns, planted bugs, the protocol as a model, endurance, the releases
+proofs: ## the slow tier: server failures, other topologies, lost replies, scale, fault injection, the releases
 	.ci/packages
 	.ci/test proofs
 
