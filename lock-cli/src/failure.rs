@@ -182,13 +182,17 @@ pub(crate) fn note(json: bool, what: &str, message: impl Display) {
 
 /// Reports that a command cannot be executed. Returns the exit code of shells: 127 if there is no such
 /// command, otherwise 126.
-pub(crate) fn not_executed(command: &OsStr, error: &io::Error, json: bool) -> i32 {
+pub(crate) fn not_executed(command: &OsStr, error: &io::Error, json: bool, restarts: bool) -> i32 {
     let name = command.to_string_lossy();
     let kind = match error.kind() {
         io::ErrorKind::NotFound => Kind::NotFound,
         _ => Kind::NotExecutable,
     };
     Failure::new(kind, format!("cannot execute {name}: {error}")).report(json, 0);
+    // A deployment is writing the program. This is `EX_TEMPFAIL` of sysexits.h.
+    if restarts && error.kind() == io::ErrorKind::ExecutableFileBusy {
+        return 75;
+    }
     kind.exit_code(0)
 }
 

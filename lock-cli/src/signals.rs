@@ -66,16 +66,13 @@ impl Signals {
         }
     }
 
-    /// Consumes the signals that have arrived, and returns one that asks this process to end.
-    pub(crate) fn take_pending_to_end(&mut self) -> Option<i32> {
+    /// Consumes the signals that have arrived, and returns their numbers.
+    pub(crate) fn take_pending(&mut self) -> Vec<i32> {
         let mut context = Context::from_waker(Waker::noop());
-        let mut found = None;
-        for (number, signal) in &mut self.0 {
-            if signal.poll_recv(&mut context).is_ready() && asks_to_end(*number) {
-                found = Some(*number);
-            }
-        }
-        found
+        let arrived = |(number, signal): &mut (i32, unix::Signal)| {
+            signal.poll_recv(&mut context).is_ready().then_some(*number)
+        };
+        self.0.iter_mut().filter_map(arrived).collect()
     }
 }
 

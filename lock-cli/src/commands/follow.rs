@@ -1,18 +1,18 @@
 //! `distlock inspect --follow`: reports each change of a lock's holder.
 
-use std::io;
+use std::{io, time::Duration};
 
-use distlock::{Holder, LockKey, OwnerId};
+use distlock::{Holder, LockKey, OwnerId, Wait};
 
 use crate::{
     failure::{Failure, warn, with_causes},
-    output,
+    output, run,
     store::Store,
 };
 
 /// Runs until the store fails permanently or stdout is closed.
 pub(crate) async fn follow(key: LockKey, store: &Store) -> Result<i32, Failure> {
-    let client = store.connect().await?;
+    let (client, _) = run::connect(store, Wait::AtMost(Duration::MAX)).await?;
     let mut observer = client.observe(&key);
     loop {
         let holder = match observer.next().await {

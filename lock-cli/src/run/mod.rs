@@ -144,7 +144,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Connects to the store, and waits for it like for a busy lock if it cannot be reached yet. Returns also the
 /// rest of the wait.
-async fn connect(store: &Store, wait: Wait) -> Result<(LockClient, Wait), Failure> {
+pub(crate) async fn connect(store: &Store, wait: Wait) -> Result<(LockClient, Wait), Failure> {
     let started = Instant::now();
     let limit = match wait {
         Wait::No => Duration::ZERO,
@@ -197,12 +197,13 @@ async fn run_under(
         environment,
         takes_terminal: terminal::is_to_be_given(),
         json: policy.json,
+        restarts: args.restart,
     };
     let job = Job::start(guard, group, start, policy);
     Ok(match job {
         Ok(job) => job.run(signals).await,
         Err(error) => Ended {
-            code: not_executed(&args.command[0], &error, policy.json),
+            code: not_executed(&args.command[0], &error, policy.json, args.restart),
             lost: None,
             is_warned: false,
             is_over: true,

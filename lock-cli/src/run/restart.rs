@@ -83,7 +83,7 @@ impl Candidate<'_> {
             never = progress => match never {},
         };
         // Signals to the standby, such as a SIGHUP to reload, are not meant for the new command.
-        self.forwarded.take_pending_to_end();
+        self.forwarded.take_pending();
 
         let elected = Instant::now();
         let outer_locks = self.outer_locks.clone();
@@ -95,7 +95,11 @@ impl Candidate<'_> {
         let is_final =
             !ended.is_over || ended.was_interrupted || cannot_start.contains(&ended.code);
         let outcome = release(guard, ended, policy).await;
-        if is_final || stop.take_pending_to_end().is_some() {
+        // Some daemons survive SIGQUIT, and print their threads. It does not explain a term that ends with a loss.
+        let is_lost = outcome.as_ref().is_err_and(|it| it.kind() == Kind::Lost);
+        let quit = SignalKind::quit().as_raw_value();
+        let signals = stop.take_pending();
+        if is_final || signals.iter().any(|signal| *signal != quit || !is_lost) {
             return outcome.map(Next::Exit);
         }
         let reason = match outcome {

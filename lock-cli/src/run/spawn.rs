@@ -27,6 +27,8 @@ pub(crate) const NAME: &str = "__start";
 const TAKES_TERMINAL: &str = "--take-terminal";
 /// An option before the command: report errors as JSON.
 const JSON: &str = "--json";
+/// An option before the command: it is started again after a transient failure.
+const RESTARTS: &str = "--restart";
 
 /// With these variables, systemd names the process for its sockets and its watchdog (`sd_listen_fds(3)`,
 /// `sd_watchdog_enabled(3)`): the one that it has started.
@@ -45,6 +47,8 @@ pub(crate) struct Start<'a> {
     pub(crate) takes_terminal: bool,
     /// Whether to report errors as JSON.
     pub(crate) json: bool,
+    /// Whether it is started again after a transient failure.
+    pub(crate) restarts: bool,
 }
 
 impl Start<'_> {
@@ -62,6 +66,7 @@ impl Start<'_> {
         command.arg(NAME);
         command.args(self.takes_terminal.then_some(TAKES_TERMINAL));
         command.args(self.json.then_some(JSON));
+        command.args(self.restarts.then_some(RESTARTS));
         command.arg("--").args(self.command);
         group.spawn(command.envs(self.environment))
     }
@@ -88,5 +93,5 @@ pub(crate) fn main(mut args: impl Iterator<Item = OsString>) -> i32 {
         terminal::take();
     }
     let error = terminal::with_callers_mask(|| command.exec());
-    not_executed(&name, &error, has(JSON))
+    not_executed(&name, &error, has(JSON), has(RESTARTS))
 }

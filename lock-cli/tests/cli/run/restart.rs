@@ -1,7 +1,7 @@
 //! Leader election: `run --restart` and `inspect --follow`.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     time::{Duration, Instant},
 };
 
@@ -101,6 +101,47 @@ fn a_command_that_cannot_start_is_not_restarted() {
     let mut run = place.distlock("run k --restart -- ./missing");
     assert_eq!(Running::start(&mut run).code(), 127);
     assert!(place.is_free("k"));
+}
+
+#[test]
+fn a_program_that_is_being_written_is_started_later() {
+    let place = Place::new();
+    fs::copy("/bin/sh", place.path("daemon")).unwrap();
+    let writing = File::options().append(true).open(place.path("daemon"));
+    let mut run = place.distlock("run k --restart -- ./daemon -c");
+    run.arg(daemon("daemon"));
+    let mut run = Running::start(run.stderr(File::create(place.path("errors")).unwrap()));
+    until("a failed start", || {
+        assert!(!run.has_ended());
+        read(&place.path("errors")).contains("rejoining")
+    });
+    drop(writing.unwrap());
+    terms(&place, 1);
+}
+
+#[test]
+fn a_sigquit_that_the_daemon_survives_does_not_end_the_campaign() {
+    let place = Place::new();
+    let script = format!("trap 'echo >> dumps' QUIT; {}", daemon("daemon"));
+    let mut run = Running::start(&mut place.run_script("k --restart --ttl 6s", &script));
+    terms(&place, 1);
+    run.signal(Signal::QUIT);
+    place.text("dumps");
+    assert_eq!(code(&mut place.distlock("release k --force")), 0);
+    until("a second term", || {
+        assert!(!run.has_ended());
+        terms(&place, 1).len() > 1
+    });
+}
+
+#[test]
+fn follow_waits_for_a_store_that_is_down_at_the_start() {
+    let place = Place::new();
+    let url = format!("unix://{}", place.path("socket").display());
+    let mut follow = place.distlock(&format!("--store {url} inspect --follow k"));
+    let mut follow = Running::start(follow.stderr(File::create(place.path("errors")).unwrap()));
+    let errors = place.text("errors");
+    assert!(errors.contains("waiting for the store") && !follow.has_ended());
 }
 
 #[test]
