@@ -5,7 +5,7 @@ use std::{fmt, future::ready, sync::Arc, time::Duration};
 use etcd_client::{Client, ConnectOptions};
 use lock_core::{
     Error, Result, StoreError,
-    backend::{Boxed, Credentials, DEFAULT_PREFIX},
+    backend::{Boxed, Credentials, DEFAULT_PREFIX, Rotation},
 };
 
 use crate::{EtcdLock, connection::Cluster, handle::Handle, settings, url};
@@ -40,6 +40,8 @@ enum Source {
     Members {
         addresses: Vec<String>,
         login: Option<Credentials>,
+        /// Whether the login is the application's callback.
+        rotates: bool,
         #[cfg(feature = "tls")]
         tls: Option<Box<etcd_client::TlsOptions>>,
     },
@@ -68,6 +70,7 @@ impl EtcdLockBuilder {
         Ok(Self::new(Source::Members {
             addresses: target.addresses,
             login: target.login.map(fixed),
+            rotates: false,
             #[cfg(feature = "tls")]
             tls: target
                 .uses_tls
@@ -134,7 +137,8 @@ impl EtcdLockBuilder {
     where
         F: Future<Output = Result<(String, String), StoreError>> + Send + 'static,
     {
-        if let Source::Members { login, .. } = &mut self.source {
+        if let Source::Members { login, rotates, .. } = &mut self.source {
+            *rotates = true;
             *login = Some(Arc::new(move || Box::pin(provider())));
         }
         self
@@ -196,6 +200,7 @@ impl EtcdLockBuilder {
             Source::Members {
                 addresses,
                 login,
+                rotates,
                 #[cfg(feature = "tls")]
                 tls,
             } => {
@@ -212,6 +217,7 @@ impl EtcdLockBuilder {
                     None => options,
                 };
                 Cluster::new(&addresses, options, login, limit)
+                    .with_rotation(Rotation::new(rotates))
             }
         };
         let handle = Handle::open(cluster, &self.prefix, self.lease_pool).await;

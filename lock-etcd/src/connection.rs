@@ -21,7 +21,7 @@ use futures_util::{
 };
 use lock_core::{
     StoreError,
-    backend::{self, Credentials, timeout},
+    backend::{self, Credentials, Rotation, timeout},
 };
 use metrics::counter;
 use parking_lot::Mutex;
@@ -36,6 +36,7 @@ use crate::error::{Failure, Recovery};
 pub(crate) struct Cluster {
     options: ConnectOptions,
     login: Option<Credentials>,
+    rotation: Rotation,
     operation_timeout: Duration,
     members: Mutex<Members>,
     /// When the list of members was last read.
@@ -98,6 +99,7 @@ impl Cluster {
         Self {
             options,
             login,
+            rotation: Rotation::default(),
             operation_timeout,
             members: Mutex::new(Members {
                 all: all.collect(),
@@ -109,6 +111,10 @@ impl Cluster {
             listed: Mutex::new(Instant::now()),
             max_txn_ops: AtomicUsize::new(MAX_TXN_OPS),
         }
+    }
+
+    pub(crate) fn with_rotation(self, rotation: Rotation) -> Self {
+        Self { rotation, ..self }
     }
 
     pub(crate) fn of_client(client: Client, operation_timeout: Duration) -> Self {
@@ -264,7 +270,12 @@ impl Cluster {
             match connect(anonymous.clone().with_user(name, password)).await {
                 // Like etcd's own client, ignores the user if the cluster does not need one.
                 Err(error) if is_auth_disabled(&error) => {}
-                connected => return Ok(connected?),
+                Ok(client) => return Ok(self.rotation.login(Ok(client))?),
+                Err(error) => {
+                    let Failure { error, recovery } = error.into();
+                    let refused = self.rotation.login(Err(error));
+                    return refused.map_err(|error| Failure { error, recovery });
+                }
             }
         }
         Ok(connect(anonymous).await?)

@@ -173,6 +173,10 @@ impl MySqlLockBuilder {
         Ok(())
     }
 
+    pub(crate) fn has_pool(&self) -> bool {
+        matches!(self.server, Server::Of(_))
+    }
+
     /// Returns the current options for a new connection. Those of a pool can change.
     pub(crate) fn options(&self) -> MySqlConnectOptions {
         let options = match &self.server {

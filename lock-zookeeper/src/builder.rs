@@ -40,6 +40,8 @@ pub struct ZooKeeperLockBuilder {
     /// `HOST:PORT` of the members.
     pub(crate) members: Vec<String>,
     pub(crate) login: Option<Credentials>,
+    /// Whether the login is the application's callback.
+    pub(crate) rotates: bool,
     /// `None` if the URL has no parameter `auth`, which means `digest`.
     pub(crate) auth: Option<Auth>,
     /// For `zks://` URLs.
@@ -77,6 +79,7 @@ impl ZooKeeperLockBuilder {
         let builder = Self {
             members: target.members,
             login: None,
+            rotates: false,
             auth: target.auth,
             #[cfg(feature = "tls")]
             certificates: target.uses_tls.then(Certificates::default),
@@ -87,7 +90,10 @@ impl ZooKeeperLockBuilder {
             operation_timeout: settings::OPERATION_TIMEOUT.default,
         };
         Ok(match target.login {
-            Some(login) => builder.credentials(move || ready(Ok(login.clone()))),
+            Some(login) => Self {
+                rotates: false,
+                ..builder.credentials(move || ready(Ok(login.clone())))
+            },
             None => builder,
         })
     }
@@ -139,6 +145,7 @@ impl ZooKeeperLockBuilder {
         F: Future<Output = Result<(String, String), StoreError>> + Send + 'static,
     {
         self.login = Some(Arc::new(move || Box::pin(provider())));
+        self.rotates = true;
         self
     }
 

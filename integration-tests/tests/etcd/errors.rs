@@ -200,9 +200,11 @@ async fn a_password_changes_while_a_lock_is_held() {
     });
     let client = LockClient::new(Arc::new(store.connect().await.unwrap()));
     let guard = client.lock("l").ttl(ms(4000)).acquire().await.unwrap();
-    *password.lock() = "new";
     let mut root = root(&cluster).await;
     root.user_change_password("app", "new").await.unwrap();
+    let refused = client.inspect("l").await.unwrap_err();
+    assert!(refused.is_retryable(), "{refused}");
+    *password.lock() = "new";
     sleep(ms(6000)).await; // longer than its lease
     assert!(guard.is_held(), "{:?}", guard.lost().await);
     guard.release().await.unwrap();

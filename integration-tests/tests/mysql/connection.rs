@@ -8,6 +8,8 @@ use integration_tests::{
     servers::{authority::Authority, mysql::MySqlServer},
 };
 use lock_core::{DistributedLock, Release, StoreErrorKind::Permanent};
+use lock_mysql::MySqlLock;
+use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
 
 use crate::support::{Place, builder, refused};
 
@@ -93,4 +95,22 @@ async fn tls_verifies_the_server() {
         config.tls = Some(tls);
         assert_eq!(config.connect().await.is_ok(), is_trusted);
     }
+}
+
+#[tokio::test]
+async fn a_pools_password_may_arrive_late() {
+    let server = MySqlServer::start();
+    let create = "CREATE USER app IDENTIFIED BY 'first'; GRANT ALL ON test.* TO app";
+    server.sql(create).await;
+    let options: MySqlConnectOptions = server.url().parse().unwrap();
+    let login = |password| options.clone().username("app").password(password);
+    let pool = MySqlPool::connect_lazy_with(login("first"));
+    let store = MySqlLock::builder_for(&pool).connect().await.unwrap();
+
+    server.sql("ALTER USER app IDENTIFIED BY 'second'").await;
+    server.end_sessions().await;
+    let error = store.try_acquire(&claim("k")).await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
+    pool.set_connect_options(login("second"));
+    granted(&store, &claim("k")).await;
 }

@@ -181,9 +181,11 @@ async fn a_password_changes_while_a_lock_is_held() {
         .unwrap();
     let client = LockClient::new(Arc::new(store));
     let guard = client.lock("l").ttl(ms(3000)).acquire().await.unwrap();
-    *password.lock() = "new";
     server.command(&["ACL", "SETUSER", "app", "resetpass", ">new"]);
     server.command(&["CLIENT", "KILL", "USER", "app"]);
+    let refused = client.inspect("l").await.unwrap_err();
+    assert!(refused.is_retryable(), "{refused}");
+    *password.lock() = "new";
     sleep(ms(4000)).await; // longer than its lease
     assert!(guard.is_held());
     guard.release().await.unwrap();

@@ -2,7 +2,10 @@
 
 use std::{
     future::{pending, ready},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU32, Ordering::SeqCst},
+    },
 };
 
 use integration_tests::{
@@ -22,17 +25,29 @@ async fn held_locks_survive_a_rotation() {
     let builder = ZooKeeperLock::builder(&url)
         .unwrap()
         .operation_timeout(PATIENCE);
-    let builder = builder
-        .credentials(move || ready(Ok(("me".to_owned(), current.lock().unwrap().to_string()))));
+    let logins = Arc::new(AtomicU32::new(0));
+    let counted = logins.clone();
+    let builder = builder.credentials(move || {
+        counted.fetch_add(1, SeqCst);
+        ready(Ok(("me".to_owned(), current.lock().unwrap().to_string())))
+    });
     let store = builder.connect().await.unwrap();
     let [renewed, released] = ["renewed", "released"].map(|key| with_ttl(claim(key), 600_000));
     let token = granted(&store, &renewed).await.token;
     granted(&store, &released).await;
 
+    let logins_before = logins.load(SeqCst);
     server.kill(0);
     server.set_password("rotated");
-    *password.lock().unwrap() = "rotated";
     server.launch(0);
+    // The new password arrives late.
+    eventually("a new session is refused", async || {
+        let error = store.renew(&renewed).await.unwrap_err();
+        assert!(error.is_transient(), "{error}");
+        error.to_string().contains("password") && logins.load(SeqCst) > logins_before
+    })
+    .await;
+    *password.lock().unwrap() = "rotated";
 
     eventually("the lock is renewed", async || {
         match store.renew(&renewed).await {

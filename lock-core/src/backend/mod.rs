@@ -7,6 +7,7 @@ mod grant;
 mod group;
 mod key_batcher;
 mod modes;
+mod rotation;
 mod rows;
 mod setting;
 mod state;
@@ -19,6 +20,7 @@ pub use grant::change_grant;
 pub use group::{Group, GroupMember, fits, larger, next, shared_asker, sole_member};
 pub use key_batcher::KeyBatcher;
 pub use modes::{Modes, may_be_upgrade};
+pub use rotation::Rotation;
 pub use rows::{FRONT, Focus, RowEngine, Rows, Update, Written, conflict_pause, outcome_unknown};
 pub use setting::{DEFAULT_PREFIX, NameRule, Setting};
 pub use state::{

@@ -1,7 +1,7 @@
 //! Logging in, and running statements.
 
 use futures_util::TryStreamExt;
-use lock_core::StoreError;
+use lock_core::{StoreError, backend::Rotation};
 use metrics::counter;
 use parking_lot::Mutex;
 use sqlx::{
@@ -28,6 +28,7 @@ pub(crate) struct Connector {
     pub(crate) server_changes: watch::Sender<()>,
     /// The last server that accepted writes; empty after it has refused one.
     server: Mutex<Option<String>>,
+    rotation: Rotation,
 }
 
 /// The result of one statement.
@@ -44,6 +45,7 @@ impl Connector {
     pub(crate) fn new(options: MySqlLockBuilder) -> Self {
         Self {
             statements: Statements::new(&options.prefix),
+            rotation: Rotation::new(options.has_pool()),
             options,
             server_changes: watch::Sender::new(()),
             server: Mutex::new(None),
@@ -64,7 +66,8 @@ impl Connector {
             .disable_statement_logging();
         #[cfg(feature = "tls")]
         install_crypto_provider(&options);
-        let mut session = Session(options.connect().await.map_err(store_error)?);
+        let connected = options.connect().await.map_err(store_error);
+        let mut session = Session(self.rotation.login(connected)?);
         counter!("distlock_connections_total", "store" => "mysql", "for" => "requests")
             .increment(1);
         // READ COMMITTED takes no gap locks, with which writes to different locks would deadlock.

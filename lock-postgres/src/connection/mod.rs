@@ -18,7 +18,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::{StoreError, Ttl, backend::timeout};
+use lock_core::{
+    StoreError, Ttl,
+    backend::{Rotation, timeout},
+};
 use sqlx::{ConnectOptions, Connection, postgres::PgConnectOptions};
 use uuid::Uuid;
 
@@ -29,7 +32,7 @@ pub(crate) use self::{
 };
 use crate::{
     builder::{Pooler, PostgresLockBuilder, SynchronousCommit},
-    connection::primary::{Primary, Timeline},
+    connection::primary::{Primary, Server, Timeline},
     schema::{self, LOCK_TIMEOUT, Names},
 };
 
@@ -37,6 +40,7 @@ use crate::{
 pub(crate) struct Connector {
     pub(crate) primary: Primary,
     settings: Vec<(&'static str, String)>,
+    rotation: Rotation,
     mode: AtomicU8,
     pub(crate) names: Names,
     pub(crate) request_timeout: Duration,
@@ -81,6 +85,7 @@ impl Connector {
         Self {
             primary: Primary::new(builder.server.clone()),
             settings,
+            rotation: Rotation::new(matches!(builder.server, Server::Of(_))),
             mode: AtomicU8::new(match builder.pooler {
                 Pooler::Detect => UNKNOWN,
                 Pooler::None => DIRECT,
@@ -196,7 +201,8 @@ impl Connector {
     ) -> Result<(Session, Option<Timeline>), StoreError> {
         let host = with_defaults(host.clone());
         let session = self.log_in(&host).await;
-        let mut session = session.map_err(|error| error.at(&host))?;
+        let session = session.map_err(|error| error.at(&host));
+        let mut session = self.rotation.login(session)?;
         let log = if self.primary.can_move() {
             Timeline::read(&mut session.connection).await
         } else {

@@ -4,7 +4,7 @@ use std::{convert::Infallible, fmt, sync::Arc, time::Duration};
 
 use lock_core::{
     StoreError, StoreErrorKind,
-    backend::{Credentials, timeout},
+    backend::{Credentials, Rotation, timeout},
 };
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, Pipeline, ProtocolVersion,
@@ -42,6 +42,7 @@ pub(crate) struct Server {
     /// Set if it is one of the servers of a Redlock.
     voter: Option<Voter>,
     credentials: Option<Credentials>,
+    rotation: Rotation,
     operation_timeout: Duration,
     /// How many replicas must acknowledge a grant or a renewal.
     acks: u32,
@@ -84,6 +85,7 @@ impl Server {
             sentinels,
             is_node: false,
             voter: None,
+            rotation: Rotation::new(credentials.is_some()),
             credentials,
             operation_timeout,
             acks,
@@ -330,7 +332,7 @@ impl Server {
                 opened => opened,
             }
         });
-        let connection = connection.await?;
+        let connection = self.rotation.login(connection.await)?;
         Ok(Link {
             connection,
             master,

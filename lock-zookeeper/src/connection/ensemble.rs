@@ -14,7 +14,7 @@ use futures_util::{
 };
 use lock_core::{
     StoreError,
-    backend::{backoff, timeout},
+    backend::{Rotation, backoff, timeout},
 };
 use tokio::{
     net::TcpStream,
@@ -35,6 +35,7 @@ const LONG: Duration = Duration::from_secs(24 * 60 * 60);
 #[derive(Debug)]
 pub(crate) struct Ensemble {
     pub(crate) options: ZooKeeperLockBuilder,
+    rotation: Rotation,
     thread: Thread,
 }
 
@@ -65,7 +66,11 @@ pub(crate) struct Unchecked {
 impl Ensemble {
     pub(crate) fn new(options: ZooKeeperLockBuilder) -> Result<Self, StoreError> {
         let thread = Thread::start()?;
-        Ok(Self { options, thread })
+        Ok(Self {
+            rotation: Rotation::new(options.rotates),
+            options,
+            thread,
+        })
     }
 
     /// The runtime for timers that must run even if the application blocks its own.
@@ -222,7 +227,8 @@ impl Ensemble {
         };
         // A little less than the operation timeout, so that the caller gets the reason.
         let limit = self.options.operation_timeout - self.hedge_delay() / 2;
-        timeout(limit, connecting).await.unwrap_or(Err(error))
+        let connected = timeout(limit, connecting).await;
+        self.rotation.login(connected.unwrap_or(Err(error)))
     }
 
     /// The members, repeated so that the client keeps trying to reconnect about once a second.
@@ -263,7 +269,7 @@ impl Ensemble {
             }
         };
         let connected = timeout(self.options.operation_timeout, connecting).await;
-        connected.unwrap_or(Err(error))
+        self.rotation.login(connected.unwrap_or(Err(error)))
     }
 
     /// Tries each address once. Dropping the future stops that.

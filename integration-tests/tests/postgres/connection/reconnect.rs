@@ -252,6 +252,7 @@ async fn a_pools_new_password_is_used() {
     })
     .await;
     assert!(!format!("{error:?}").contains("first"), "{error:?}");
+    assert!(error.unwrap().is_retryable());
 
     pool.set_connect_options(options("second"));
     until(secs(20), async || client.inspect("k").await.is_ok()).await;
