@@ -1,9 +1,11 @@
 //! Following who leads.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
+
+use parking_lot::Mutex;
 
 use crate::{
-    Error, FencingToken, Holder, LockClient, LockKey, Moment, OwnerId, Result,
+    Error, FencingToken, Holder, LockClient, LockKey, Moment, OwnerId, Result, backend::Boxed,
     client::shutdown::Phase, host,
 };
 
@@ -24,6 +26,7 @@ impl LockClient {
             key: key.try_into().map_err(Error::from),
             interval: DEFAULT_INTERVAL,
             next_poll: Moment::default(),
+            in_flight: None,
             reported: Reported::Nothing,
         }
     }
@@ -59,7 +62,23 @@ pub struct Observer {
     key: Result<LockKey>,
     interval: Duration,
     next_poll: Moment,
+    /// Kept here, so that it survives a call of `next` that is dropped.
+    in_flight: Option<Request>,
     reported: Reported,
+}
+
+/// One poll of the store.
+struct Request {
+    sent: Moment,
+    /// The mutex is never locked; it keeps the observer `Sync`.
+    reply: Mutex<Boxed<Result<Option<Holder>>>>,
+}
+
+impl fmt::Debug for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut request = f.debug_struct("Request");
+        request.field("sent", &self.sent).finish_non_exhaustive()
+    }
 }
 
 /// What the caller was last told.
@@ -97,10 +116,15 @@ impl Observer {
     ///
     /// # Cancel safety
     ///
-    /// This method is cancel safe: no change is lost, and the next poll is not postponed.
+    /// This method is cancel safe: no change is lost, and the next call continues a poll that is in
+    /// flight.
     pub async fn next(&mut self) -> Result<Option<Holder>> {
         let key = self.checked_key()?;
         let inner = &self.client.inner;
+        // Nothing has waited for this reply for so long that it would be outdated.
+        let timeout = inner.options.operation_timeout;
+        self.in_flight
+            .take_if(|request| request.sent + 2 * timeout <= inner.clock.now());
         loop {
             if inner.clock.now() < self.next_poll {
                 tokio::select! {
@@ -110,10 +134,18 @@ impl Observer {
                 }
             }
             inner.check_open(Phase::Closed)?;
-            let polled = self.client.inspect(&key).await;
-            let holder = polled.map(|lock| lock?.holder);
+            let request = self.in_flight.get_or_insert_with(|| {
+                let (client, key) = (self.client.clone(), key.clone());
+                let reply = async move { Ok(client.inspect(key).await?.and_then(|it| it.holder)) };
+                Request {
+                    sent: inner.clock.now(),
+                    reply: Mutex::new(Box::pin(reply)),
+                }
+            });
+            let (sent, holder) = (request.sent, request.reply.get_mut().await);
+            self.in_flight = None;
             let jitter = (self.interval / 5).mul_f64(host::random_fraction());
-            self.next_poll = inner.clock.now() + (self.interval - jitter);
+            self.next_poll = sent + (self.interval - jitter);
             let current = match &holder {
                 Ok(holder) => Reported::Holder(holder.as_ref().map(|it| (it.owner, it.token))),
                 Err(error) if error.is_retryable() => Reported::Outage,
