@@ -47,6 +47,8 @@ mod atomic {
 pub use acquire::Acquire;
 pub use acquire::all::{AcquireAll, GuardSet};
 pub use acquire::once::Outcome;
+#[doc(hidden)]
+pub use acquire::run::Workers;
 pub use client::LockClient;
 pub use client::builder::LockClientBuilder;
 pub use client::owner::Owner;

@@ -3,8 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    Claim, HoldId, Mode, Moment, SharedAttempt, StoreError, StoreErrorKind, admission::Pass,
-    client::Inner, store::dispatch, watchdog::Withdrawal,
+    Claim, HoldId, Mode, Moment, SharedAttempt, StoreError, StoreErrorKind,
+    admission::Pass,
+    client::{
+        Inner,
+        shutdown::{Activity, Phase},
+    },
+    store::dispatch,
+    watchdog::Withdrawal,
 };
 
 /// A lock request without a guard. Dropping it cancels the request at the store.
@@ -21,6 +27,8 @@ pub(crate) struct Pending<'a> {
     last_limit: Duration,
     /// `None` for a claim that does not wait.
     pass: Option<Pass<'a>>,
+    /// Ends after `drop` has passed the request to the watchdog.
+    _activity: Activity<'a>,
 }
 
 /// What the store has of a claim.
@@ -50,6 +58,7 @@ impl<'a> Pending<'a> {
             attempt_in_flight: false,
             last_limit: Duration::ZERO,
             pass,
+            _activity: inner.lifecycle.begin(),
         }
     }
 
@@ -78,15 +87,17 @@ impl<'a> Pending<'a> {
         let before = self.state;
         self.attempts += 1;
         self.last_limit = limit;
+        // After the activity has begun: a shutdown either waits for this request, or prevents it.
+        if self.inner.lifecycle.has_reached(Phase::Closed) {
+            return Err(StoreError::transient("the client is shut down"));
+        }
+        let mut limit = limit;
+        if before == State::Over && !self.claim.is_only_hold() {
+            limit = Box::pin(self.follow_own_release(limit)).await?;
+        }
         self.state = State::Unknown;
-        let answer = self
-            .inner
-            .send_within(
-                limit,
-                dispatch::acquire(&*self.inner.store, &self.claim, self.mode),
-                || (),
-            )
-            .await;
+        let request = dispatch::acquire(&*self.inner.store, &self.claim, self.mode);
+        let answer = self.inner.send_within(limit, request, || ()).await;
         if let (Ok(SharedAttempt::Busy(busy)), Some(pass)) = (&answer, &mut self.pass) {
             pass.refused(busy);
         }
@@ -100,6 +111,16 @@ impl<'a> Pending<'a> {
             Err(_) => self.state = before,
         }
         answer
+    }
+
+    /// Waits for the release of a guard that the owner has dropped, and returns what is left of `limit`. The store
+    /// would take an earlier attempt as reentrant, and grant it ahead of all waiters with the old token.
+    async fn follow_own_release(&self, limit: Duration) -> Result<Duration, StoreError> {
+        let (inner, claim) = (self.inner, &self.claim);
+        let begin = inner.clock.now();
+        let released = inner.watchdog.released(claim.owner, &claim.key);
+        inner.send_within(limit, released, || ()).await?;
+        Ok(limit.saturating_sub(inner.clock.now().since(begin)))
     }
 
     /// Cancels the request in the background, and continues with a new one.

@@ -1,13 +1,11 @@
 //! Work under locks: the one implementation behind every form of `run`.
 
 use std::{
+    cell::Cell,
     future::poll_fn,
     panic::{AssertUnwindSafe, resume_unwind},
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::SeqCst},
-    },
+    sync::{Arc, atomic::Ordering::SeqCst},
     task::Poll,
 };
 
@@ -15,10 +13,48 @@ use futures_util::{
     FutureExt,
     stream::{FuturesUnordered, StreamExt},
 };
-use tokio::sync::oneshot;
+use tokio::{runtime::Handle, sync::oneshot};
 use tracing::Instrument;
 
-use crate::{Error, LockGuard, LockKey, LostReason, Result, RunError, host, watchdog::held::Held};
+use crate::{Error, LockGuard, LockKey, LostReason, Result, RunError, backend::Boxed, host};
+
+/// Where the application's work runs, if the current runtime must not be blocked. The blocking API of `distlock`
+/// sets it, because its one thread drives all connections.
+#[derive(Clone, Copy, Debug)]
+pub struct Workers {
+    /// Returns the runtime for the tasks and timers of work.
+    pub runtime: fn() -> Handle,
+    /// Runs spawned work.
+    pub spawn: fn(Boxed<()>),
+}
+
+thread_local! {
+    static WORKERS: Cell<Option<Workers>> = const { Cell::new(None) };
+}
+
+impl Workers {
+    /// Uses these workers for all work that `call` polls.
+    pub fn scope<T>(self, call: impl FnOnce() -> T) -> T {
+        struct Restore(Option<Workers>);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                WORKERS.set(self.0);
+            }
+        }
+        let _restore = Restore(WORKERS.replace(Some(self)));
+        call()
+    }
+
+    /// Polls work in the workers' runtime.
+    fn poll<T>(work: impl FnOnce() -> T) -> T {
+        let Some(workers) = WORKERS.get() else {
+            return work();
+        };
+        let runtime = (workers.runtime)();
+        let _entered = runtime.enter();
+        work()
+    }
+}
 
 /// One guard or several.
 pub(crate) trait Guards: Send + Sync + 'static {
@@ -72,18 +108,16 @@ pub(crate) async fn supervise<T>(
         }
         None => tracing::Span::none(),
     };
-    let _supervised = Counted::new(guards, |held| &held.runs);
+    // Before the first check: a shutdown either sees this work, or has marked the lock as lost.
+    let _running = Running::new(guards);
     let (mut work, mut lost) = (pin!(work.instrument(span)), pin!(any_lost(guards)));
     let finished = poll_fn(|cx| {
-        // Before the check: a shutdown either sees this step, or has marked the lock as lost.
-        let step = Counted::new(guards, |held| &held.steps);
         if first_lost(guards).is_some() {
             return Poll::Ready(None);
         }
-        if let Poll::Ready(done) = work.as_mut().poll(cx) {
+        if let Poll::Ready(done) = Workers::poll(|| work.as_mut().poll(cx)) {
             return Poll::Ready(Some(done));
         }
-        drop(step);
         lost.as_mut().poll(cx).map(|_| None)
     });
     match (finished.await, first_lost(guards)) {
@@ -124,6 +158,9 @@ where
     F: Future<Output: Send + 'static> + Send + 'static,
 {
     let guards = Arc::new(acquired.map_err(RunError::NotAcquired)?);
+    for guard in guards.as_slice() {
+        guard.held().is_lent.store(true, SeqCst);
+    }
     let first_key = guards.as_slice().first().map(|guard| guard.key().clone());
     let task = async move {
         let work = async { work(guards.clone()).await };
@@ -136,7 +173,11 @@ where
     };
     let (report, result) = oneshot::channel();
     let task = AssertUnwindSafe(task.in_current_span()).catch_unwind();
-    host::spawn(task.map(|result| drop(report.send(result))));
+    let task = task.map(|result| drop(report.send(result)));
+    match WORKERS.get() {
+        Some(workers) => (workers.spawn)(Box::pin(task)),
+        None => host::spawn(task),
+    }
     match result.await {
         Ok(result) => result.unwrap_or_else(|panic| resume_unwind(panic)),
         // The runtime is shutting down.
@@ -151,22 +192,22 @@ where
     }
 }
 
-/// Adds one to a counter of each lock, until it is dropped.
-struct Counted<'a>(&'a [LockGuard], fn(&Held) -> &AtomicU32);
+/// Counts work as running under each lock, until it is dropped.
+struct Running<'a>(&'a [LockGuard]);
 
-impl<'a> Counted<'a> {
-    fn new(guards: &'a [LockGuard], counter: fn(&Held) -> &AtomicU32) -> Self {
+impl<'a> Running<'a> {
+    fn new(guards: &'a [LockGuard]) -> Self {
         for guard in guards {
-            counter(guard.held()).fetch_add(1, SeqCst);
+            guard.held().runs.fetch_add(1, SeqCst);
         }
-        Self(guards, counter)
+        Self(guards)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for Running<'_> {
     fn drop(&mut self) {
         for guard in self.0 {
-            self.1(guard.held()).fetch_sub(1, SeqCst);
+            guard.held().runs.fetch_sub(1, SeqCst);
         }
     }
 }

@@ -24,6 +24,10 @@ use crate::{
     },
 };
 
+/// After so long without a request, a server or a proxy may have ended the connection. This is the shortest idle
+/// timeout of MySQL (`wait_timeout`) and Redis (`timeout`).
+const MAY_BE_IDLE: Duration = Duration::from_secs(1);
+
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) store: Arc<dyn DistributedLock>,
@@ -177,8 +181,26 @@ impl Inner {
         Ok(())
     }
 
-    /// Sends the release of a lock whose last guard is gone.
-    pub(crate) async fn release(&self, held: &Held) -> Result<Release, StoreError> {
+    /// Sends a release whose reply tells the caller whether the lock was held to the end.
+    ///
+    /// A store resends a request if its connection turns out to be dead, and a resent release that finds nothing
+    /// cannot tell a loss from its own first copy. So after a long hold, a read tests the connection first.
+    pub(crate) async fn release_and_verify(&self, held: &Held) -> Result<Release, StoreError> {
+        let (begin, mut limit) = (self.clock.now(), self.options.operation_timeout);
+        if begin.since(held.acquired) >= MAY_BE_IDLE {
+            let read = Box::pin(self.send(self.store.inspect(&held.claim.key)));
+            read.await.ok();
+            limit = limit.saturating_sub(self.clock.now().since(begin));
+        }
+        self.release(held, limit).await
+    }
+
+    /// Sends the release of a lock, and waits for `limit` at most.
+    pub(crate) async fn release(
+        &self,
+        held: &Held,
+        limit: Duration,
+    ) -> Result<Release, StoreError> {
         let mode = held.mode();
         let release = dispatch::release(&*self.store, &held.claim, mode);
         let sent = || {
@@ -186,7 +208,6 @@ impl Inner {
                 self.admission.released(&held.claim.key);
             }
         };
-        let limit = self.options.operation_timeout;
         let answer = self.send_within(limit, release, sent).await;
         held.holding.metrics().released(&answer);
         answer

@@ -79,11 +79,10 @@ impl ReentryTable {
     /// One guard less; `true` when it was the last.
     pub(crate) fn leave(&self, held: &Arc<Held>) -> bool {
         if !held.reentrant {
-            held.guards.store(0, Ordering::Release);
-            return true;
+            return held.guards.fetch_sub(1, Ordering::SeqCst) == 1;
         }
         let mut slots = self.0.lock();
-        if held.guards.fetch_sub(1, Ordering::Relaxed) > 1 {
+        if held.guards.fetch_sub(1, Ordering::SeqCst) > 1 {
             return false;
         }
         forget(&mut slots, held);

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU8, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -14,12 +14,11 @@ use tokio::sync::Notify;
 
 use crate::{
     Error, LockClient, LockGuard, LockKey, LostReason, Moment, Release, Result, StoreError,
-    backend::timeout, client::Inner, host, watchdog::held::Held,
+    backend::timeout, client::Inner, watchdog::held::Held,
 };
 
 /// How long work has to notice that its lock is lost, and to drop the guard.
-const GRACE: Duration = Duration::from_millis(100);
-const POLL: Duration = Duration::from_millis(10);
+const GRACE: Duration = Duration::from_secs(1);
 
 /// A client only moves forward through these phases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,9 +32,40 @@ pub(crate) enum Phase {
 pub(crate) struct Lifecycle {
     phase: AtomicU8,
     changed: Notify,
+    activities: AtomicUsize,
+    /// Notified when the last activity of a closed client ends.
+    idle: Notify,
+}
+
+/// A lock request or a release that a caller's future is still responsible for. A shutdown waits for it.
+#[derive(Debug)]
+pub(crate) struct Activity<'a>(&'a Lifecycle);
+
+impl Drop for Activity<'_> {
+    fn drop(&mut self) {
+        if self.0.activities.fetch_sub(1, SeqCst) == 1 && self.0.has_reached(Phase::Closed) {
+            self.0.idle.notify_waiters();
+        }
+    }
 }
 
 impl Lifecycle {
+    pub(crate) fn begin(&self) -> Activity<'_> {
+        self.activities.fetch_add(1, SeqCst);
+        Activity(self)
+    }
+
+    /// Returns when a closed client has no activities.
+    async fn idle(&self) {
+        loop {
+            let idle = self.idle.notified();
+            if self.activities.load(SeqCst) == 0 {
+                return;
+            }
+            idle.await;
+        }
+    }
+
     pub(crate) fn has_reached(&self, phase: Phase) -> bool {
         self.phase.load(SeqCst) >= phase as u8
     }
@@ -64,8 +94,14 @@ impl LockClient {
     /// [`draining`](Self::draining) to finish early.
     ///
     /// When the limit elapses, the remaining guards are lost with [`LostReason::Closed`], which
-    /// cancels work in `run`. A lock whose work may still be running stays held until its guard is
-    /// dropped or its lease expires; see [`ShutdownReport::in_use`].
+    /// [cancels](ShutdownReport::canceled) work in `run`. Each lock is released only when its guards
+    /// are gone. One that still has a guard after another second is reported as
+    /// [`in_use`](ShutdownReport::in_use).
+    ///
+    /// The call then waits up to the operation timeout until the store has confirmed all releases
+    /// and removed all waiters. If the report [is clean](ShutdownReport::is_clean), the process may
+    /// exit at once. Keep polling or drop the client's other futures meanwhile: an acquisition or
+    /// work that is never polled again cannot finish.
     ///
     /// # Examples
     ///
@@ -93,18 +129,22 @@ impl LockClient {
         let inner = &self.inner;
         inner.lifecycle.advance(Phase::Draining);
         let end = inner.clock.now() + limit;
-        while self.held_count() > 0 && inner.clock.now() < end {
-            inner.sleep(POLL).await;
+        let mut seen = Vec::new();
+        tokio::select! {
+            biased;
+            () = holds_end(inner, &mut seen) => {}
+            () = inner.clock.sleep_until(end) => {}
         }
-        // A guard outside `run` does not show whether its work has stopped.
-        close(inner, |held| held.is_stepping() || !held.is_supervised()).await
+        close(inner, seen, |_| true).await
     }
 
     /// Releases all locks that this client and its clones hold, and reports the results.
     ///
     /// Guards are lost with [`LostReason::Closed`], and waiting acquisitions fail with
-    /// [`Error::Closed`]. A lock is not released if its work in `run` is blocking a thread
-    /// ([`ShutdownReport::in_use`]) or its `min_hold` has not elapsed ([`ShutdownReport::kept`]).
+    /// [`Error::Closed`]. A lock with work in `run`, or with an [owned](LockGuard::owned) guard, is
+    /// released only when its guards are gone, as at the end of a [`drain`](Self::drain). One whose
+    /// `min_hold` has not elapsed is [kept](ShutdownReport::kept).
+    ///
     /// If the store does not respond, the call returns after about twice the operation timeout. It
     /// does not close the store.
     ///
@@ -127,7 +167,8 @@ impl LockClient {
     /// If the future is dropped, all guards are lost, and locks that were not released expire with
     /// their leases.
     pub async fn shutdown(self) -> ShutdownReport {
-        close(&self.inner, Held::is_stepping).await
+        let has_work = |held: &Held| held.is_running() || held.is_lent.load(SeqCst);
+        close(&self.inner, Vec::new(), has_work).await
     }
 
     /// Returns whether a [`drain`](Self::drain) or [`shutdown`](Self::shutdown) has begun.
@@ -168,6 +209,13 @@ impl LockClient {
 }
 
 impl LockGuard {
+    /// Returns whether the guard's client has begun to drain or shut down.
+    ///
+    /// See [`owned`](Self::owned) for an example.
+    pub fn is_draining(&self) -> bool {
+        self.inner().lifecycle.has_reached(Phase::Draining)
+    }
+
     /// Waits until the guard's client begins to drain or shut down.
     ///
     /// See [`LockClient::drain`] for an example.
@@ -180,56 +228,110 @@ impl LockGuard {
     }
 }
 
+/// Returns when every lock of a draining client is given up or lost, and adds them to `seen`.
+async fn holds_end(inner: &Inner, seen: &mut Vec<Arc<Held>>) {
+    // Holders may acquire further holds meanwhile.
+    loop {
+        let mut locks = inner.watchdog.locks();
+        locks.retain(|held| held.has_guards() && held.lease.state().is_ok());
+        if locks.is_empty() {
+            return;
+        }
+        seen.extend_from_slice(&locks);
+        for held in locks {
+            tokio::select! {
+                biased;
+                () = held.guards_gone() => {}
+                _ = held.lost(&*inner.clock) => {}
+            }
+        }
+    }
+}
+
 /// A lock that was held when the client closed, and its local deadline at that moment.
 type Closed = (Arc<Held>, Moment);
 
-async fn close(inner: &Inner, is_in_use: impl Fn(&Held) -> bool) -> ShutdownReport {
+/// Shuts the client down. `seen` are the locks that it held during a drain. A lock for which `waits_for_guards` is
+/// true is left to its last guard; the others are released at once.
+async fn close(
+    inner: &Inner,
+    mut seen: Vec<Arc<Held>>,
+    waits_for_guards: impl Fn(&Held) -> bool,
+) -> ShutdownReport {
     inner.lifecycle.advance(Phase::Closed);
     let mut report = ShutdownReport::default();
     let end = inner.clock.now() + inner.options.operation_timeout;
     // Before the first await: nothing watches these locks any more.
-    let closed = lose_all(inner, &mut report);
-    let (mut in_use, idle): (Vec<_>, _) = closed.into_iter().partition(|(held, _)| is_in_use(held));
+    let locks = inner.watchdog.forget_all();
+    let (mut guarded, idle) = lose_all(inner, &locks, &waits_for_guards, &mut report);
     release_all(inner, idle, end, &mut report).await;
 
-    let is_running = |(held, _): &Closed| held.has_guards() && is_in_use(held);
-    let stopped = async {
-        while in_use.iter().any(is_running) {
-            host::sleep(POLL).await;
+    // The store may still have a lock that was lost, so its guard has a release to send too.
+    seen.extend(locks);
+    seen.retain(|held| !matches!(held.lease.state(), Err(LostReason::Closed)));
+    let lost = seen.iter().filter(|held| waits_for_guards(held));
+    let awaited: Vec<_> = guarded.iter().chain(lost).collect();
+    let gone = async {
+        for held in &awaited {
+            held.guards_gone().await;
         }
     };
-    timeout(GRACE, stopped).await.ok();
-    let stopped = in_use.extract_if(.., |closed| !is_running(closed));
-    release_all(inner, stopped.collect(), end, &mut report).await;
-    report.in_use = Vec::from_iter(in_use.iter().map(|(held, _)| held.claim.key.clone()));
+    timeout(GRACE, gone).await.ok();
+    let in_use = awaited.iter().filter(|held| held.has_guards());
+    report.in_use = in_use.map(|held| held.claim.key.clone()).collect();
     report.in_use.sort();
+    report.in_use.dedup();
+    guarded.retain(|held| !held.has_guards());
 
-    let left = end.since(inner.clock.now()).max(GRACE);
-    report.withdrawn = timeout(left, inner.watchdog.withdrawn()).await.is_ok();
+    let withdrawn = async {
+        inner.lifecycle.idle().await;
+        inner.watchdog.withdrawn().await
+    };
+    let left = end.since(inner.clock.now());
+    let left = left.max(GRACE.min(inner.options.operation_timeout));
+    report.withdrawn = timeout(left, withdrawn).await == Ok(true);
+    if report.withdrawn {
+        report.released += guarded.len();
+    }
+    for held in seen {
+        if let Err(reason) = held.lease.state() {
+            report.lost.insert(held.claim.key.clone(), reason);
+        }
+    }
     report
 }
 
-/// Marks all locks as lost. Returns those that were held and may be released now.
-fn lose_all(inner: &Inner, report: &mut ShutdownReport) -> Vec<Closed> {
+/// Marks locks as lost. Of those that were held, returns the ones that wait for their guards, and the ones that may
+/// be released now.
+fn lose_all(
+    inner: &Inner,
+    locks: &[Arc<Held>],
+    waits_for_guards: impl Fn(&Held) -> bool,
+    report: &mut ShutdownReport,
+) -> (Vec<Arc<Held>>, Vec<Closed>) {
     let now = inner.clock.now();
-    let mut closed = Vec::new();
-    for held in inner.watchdog.forget_all() {
-        if let Some(reason) = held.check_lost(now) {
-            report.lost.insert(held.claim.key.clone(), reason);
-            continue;
-        }
+    let (mut guarded, mut idle) = (Vec::new(), Vec::new());
+    for held in locks.iter().filter(|held| held.check_lost(now).is_none()) {
         let deadline = now + held.lease.valid_for(now);
         let is_kept = held.min_hold_end > now && held.take_release();
+        // Work on another thread may end as soon as it sees the loss.
+        let (was_running, waited) = (held.is_running(), waits_for_guards(held));
         held.lose(LostReason::Closed, now);
+        // Pairs with the count of running work in `run`.
+        std::sync::atomic::fence(SeqCst);
+        if was_running || held.is_running() {
+            report.canceled.push(held.claim.key.clone());
+        }
         if is_kept {
             report.kept += 1;
+        } else if waited || waits_for_guards(held) {
+            guarded.push(held.clone());
         } else {
-            closed.push((held, deadline));
+            idle.push((held.clone(), deadline));
         }
     }
-    // Pairs with the counter of steps in `run`.
-    std::sync::atomic::fence(SeqCst);
-    closed
+    report.canceled.sort();
+    (guarded, idle)
 }
 
 /// Releases locks for as long as the store answers, and after a failure only until `end`.
@@ -264,7 +366,7 @@ async fn release_one(inner: &Inner, held: &Held, deadline: Moment) -> Result<()>
         return Ok(());
     }
     let key = &held.claim.key;
-    let answer = inner.release(held).await;
+    let answer = inner.release(held, inner.options.operation_timeout).await;
     if let Release::Released { .. } = answer.map_err(|error| Error::store("release", key, error))? {
         return Ok(());
     }
@@ -282,26 +384,32 @@ async fn release_one(inner: &Inner, held: &Held, deadline: Moment) -> Result<()>
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct ShutdownReport {
-    /// The number of locks that were released.
+    /// The number of locks that were still held when the client closed, and were then released.
     pub released: usize,
     /// The number of locks that were not released because their
     /// [`min_hold`](crate::Acquire::min_hold) has not elapsed. They expire with their leases.
     pub kept: usize,
+    /// The locks whose work was canceled before it finished.
+    pub canceled: Vec<LockKey>,
     /// The locks that were not released because their work may still be running. Each is released when its
-    /// guard is dropped, or else expires with its lease.
+    /// last guard is dropped, or else expires with its lease.
     pub in_use: Vec<LockKey>,
-    /// The locks that had already been lost, with the reasons.
+    /// The locks that were lost during the drain or found to be lost, with the reasons.
     pub lost: BTreeMap<LockKey, LostReason>,
     /// The locks that could not be released; they expire with their leases.
     pub failed: BTreeMap<LockKey, Error>,
-    /// Whether all canceled lock requests have been withdrawn.
+    /// Whether the store has confirmed the releases of all guards that are gone, and the withdrawal
+    /// of all canceled lock requests.
     pub withdrawn: bool,
 }
 
 impl ShutdownReport {
-    /// Returns whether the client left nothing in the store, apart from the [`kept`](Self::kept)
-    /// locks.
+    /// Returns whether no work was canceled and the client left nothing in the store, apart from the
+    /// [`kept`](Self::kept) locks.
     pub fn is_clean(&self) -> bool {
-        self.failed.is_empty() && self.in_use.is_empty() && self.withdrawn
+        self.canceled.is_empty()
+            && self.failed.is_empty()
+            && self.in_use.is_empty()
+            && self.withdrawn
     }
 }

@@ -14,10 +14,14 @@ impl Acquire {
     ///
     /// If the lock is lost, including by [`max_hold`](Self::max_hold), the work is dropped. After a
     /// backoff of up to 5 s, the candidate rejoins the queue, and its next term runs a new clone of
-    /// `work`. Tasks that the work has spawned are not canceled, so keep them in a `JoinSet`.
+    /// `work`. Dropped work runs no more code, so put cleanup in a `Drop` implementation, and keep
+    /// state that outlasts a term behind a reference.
     ///
-    /// To resign, return from `work`: the lock is released and the value is returned. A value that
-    /// the work returns after the loss is discarded.
+    /// Give each task of the term an [`owned`](LockGuard::owned) guard, and have it work in that
+    /// guard's [`run`](LockGuard::run). A loss then stops the task, and no release happens under it.
+    ///
+    /// To resign, return from `work`: the value is returned, and the lock is released when no owned
+    /// guard is left. A value that the work returns after the loss is discarded.
     ///
     /// # Examples
     ///

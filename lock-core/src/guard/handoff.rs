@@ -45,6 +45,9 @@ pub struct Handoff {
     /// The permits that an upgraded guard returns to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) downgrade_to: Option<Mode>,
+    /// Whether an attempt that was given up may restore the hold after its release, which must then be repeated.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) attempt_in_flight: bool,
 }
 
 fn is_exclusive(mode: &Mode) -> bool {
@@ -117,7 +120,7 @@ impl LockClient {
             manual: false,
             renew_every: inner.options.renew_every,
             reentrant: false,
-            attempt_in_flight: false,
+            attempt_in_flight: handoff.attempt_in_flight,
             holding: inner.metrics.of(&claim.key).holding(started),
         };
         let held = inner.register(claim.clone(), granted, terms, Phase::Draining)?;

@@ -15,7 +15,7 @@ use crate::{
     Error, FencingToken, Handoff, LockKey, LostReason, Mode, Moment, OwnerId, Release, Result,
     RunError, StoreError, Ticket, Wait,
     acquire::run::{Guards, supervise},
-    client::Inner,
+    client::{Inner, shutdown::Activity},
     types::ttl,
     watchdog::{Withdrawal, held::Held},
 };
@@ -131,6 +131,41 @@ impl LockGuard {
 
     pub(crate) fn held(&self) -> &Arc<Held> {
         &self.held
+    }
+
+    /// Returns another guard for the same hold, which a task or thread can own.
+    ///
+    /// The lock is released when the last of the guards is gone, so it stays held until the task has
+    /// really stopped. This sends no request, and counts toward [`holds`](Self::holds).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// # fn export_page(_: u32) {}
+    /// let exported = locks.lock("export").with(async |guard| {
+    ///     let guard = guard.owned();
+    ///     tokio::task::spawn_blocking(move || {
+    ///         let pages = (0..10).take_while(|_| guard.is_held() && !guard.is_draining());
+    ///         pages.for_each(export_page);
+    ///     })
+    ///     .await
+    /// });
+    /// exported.await??;
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn owned(&self) -> Self {
+        self.held.is_lent.store(true, Ordering::SeqCst);
+        self.held.guards.fetch_add(1, Ordering::SeqCst);
+        Self {
+            inner: self.inner.clone(),
+            held: self.held.clone(),
+            ..*self
+        }
     }
 
     /// Returns the fencing token, which is larger than that of every earlier grant of this key.
@@ -403,8 +438,11 @@ impl LockGuard {
 
     /// Runs `work`, and cancels it if the lock is lost. Does not release the lock.
     ///
-    /// The work is never polled after a loss, but a step that blocks its thread cannot be
-    /// interrupted. It runs in the `tracing` span `work`, which records the key, owner and token.
+    /// The work is never polled after a loss, but it stops only at an `await` that is not ready, so
+    /// check [`is_held`](Self::is_held) in a loop over a full channel. Blocking steps,
+    /// `spawn_blocking` and `tokio::fs` continue to their end.
+    ///
+    /// The work runs in the `tracing` span `work`, which records the key, owner and token.
     /// See [Reacting to lock loss](Self#reacting-to-lock-loss) for an example.
     ///
     /// # Errors
@@ -421,7 +459,7 @@ impl LockGuard {
 
     /// Releases the lock, and reports whether it was held to the end.
     ///
-    /// For a reentrant lock, this decrements the hold count. If
+    /// If the owner has other guards for the lock, this decrements the hold count. If
     /// [`min_hold`](crate::Acquire::min_hold) has not elapsed, the call returns immediately and the
     /// lock is released later. No renewal starts after the release, and one in flight does not
     /// delay it.
@@ -440,6 +478,7 @@ impl LockGuard {
     pub async fn release(mut self) -> Result<()> {
         let now = self.inner.clock.now();
         let lost = self.lost_by(now);
+        self.left = true;
         let pending = self.leave(now);
         if let Some(reason) = lost {
             return Err(self.lost_error(reason)); // `pending` releases what the store may still have
@@ -476,41 +515,51 @@ impl LockGuard {
             return Err(self.lost_error(reason));
         }
         let holds = self.held.guards.load(Ordering::Relaxed);
-        if holds > 1 {
+        self.left = true;
+        let Some(mut pending) = self.leave(self.inner.clock.now()) else {
             return Err(Error::InvalidConfig {
                 what: format!(
                     "the owner has {holds} guards in this client; detach requires exactly one"
                 ),
             });
+        };
+        if !pending.needs_release {
+            // A shutdown or a renewal has ended the hold since the check above.
+            return Err(self.lost_error(self.lost_reason().unwrap_or(LostReason::Closed)));
         }
-        if let Some(mut pending) = self.leave(self.inner.clock.now()) {
-            pending.needs_release = false;
-        }
+        // Both are now up to the process that attaches the lock.
+        (pending.needs_release, pending.attempt_in_flight) = (false, false);
         Ok(Handoff {
             claim: self.held.claim(),
             token: self.token(),
             mode: self.held.mode(),
             downgrade_to: Some(self.shared).filter(|mode| *mode != Mode::READ),
+            attempt_in_flight: self.held.attempt_in_flight,
         })
     }
 
-    /// Gives up this guard's hold, once; `Some` if it was the owner's last guard here.
-    fn leave(&mut self, now: Moment) -> Option<PendingRelease> {
-        if self.left || self.inner.is_forked() {
+    /// Gives up this guard's hold; `Some` if it was the last guard here. The caller sets `left`.
+    fn leave(&self, now: Moment) -> Option<PendingRelease<'_>> {
+        let (inner, held) = (&*self.inner, &self.held);
+        if inner.is_forked() {
             return None;
         }
-        self.left = true;
-        if !self.inner.reentry.leave(&self.held) {
+        // First, so that a shutdown which finds no guard finds this.
+        let activity = inner.lifecycle.begin();
+        if !inner.reentry.leave(held) {
             return None;
         }
-        self.inner.watchdog.forget(self.held.id);
-        self.held.holding.ended(now);
+        inner.watchdog.forget(held.id);
+        held.holding.ended(now);
+        held.changed.notify_waiters();
         Some(PendingRelease {
-            needs_release: self.held.take_release(),
-            min_hold_end: Some(self.held.min_hold_end)
+            needs_release: held.take_release(),
+            attempt_in_flight: held.attempt_in_flight,
+            min_hold_end: Some(held.min_hold_end)
                 .filter(|until| self.keeps_min_hold && *until > now),
-            inner: self.inner.clone(),
-            held: self.held.clone(),
+            inner,
+            held,
+            _activity: activity,
         })
     }
 }
@@ -536,42 +585,54 @@ impl fmt::Debug for LockGuard {
 
 /// A lock whose last guard in this process is gone. When this is dropped, the watchdog sends the
 /// release if that is still to do.
-struct PendingRelease {
-    inner: Arc<Inner>,
-    held: Arc<Held>,
+struct PendingRelease<'a> {
+    inner: &'a Inner,
+    held: &'a Held,
     /// Whether a release still has to be sent.
     needs_release: bool,
+    /// Whether it has to be repeated, because an attempt that was given up may restore the hold.
+    attempt_in_flight: bool,
     /// When to send it, if not now.
     min_hold_end: Option<Moment>,
+    _activity: Activity<'a>,
 }
 
-impl PendingRelease {
+impl PendingRelease<'_> {
     /// Releases the lock. A renewal in flight does no harm: it never re-creates a hold.
     async fn release(mut self) -> Result<Release, StoreError> {
         if !self.needs_release {
             return Ok(Release::NotHeld);
         }
-        let (inner, held) = (&self.inner, &self.held);
-        let answer = inner.release(held).await;
+        let (inner, held) = (self.inner, self.held);
+        let answer = inner.release_and_verify(held).await;
         self.needs_release = answer.as_ref().is_err_and(StoreError::is_transient);
+        if answer.is_err() && !self.needs_release {
+            let now = inner.clock.now();
+            inner.watchdog.abandon(now + held.lease.valid_for(now));
+        }
         tracing::debug!(key = %held.claim.key, token = %held.token(), owner = %held.claim.owner, ?answer, "lock released");
         answer
     }
 }
 
-impl Drop for PendingRelease {
+impl Drop for PendingRelease<'_> {
     fn drop(&mut self) {
-        let (inner, held) = (&self.inner, &self.held);
-        if !held.attempt_in_flight && !self.needs_release {
+        let (inner, held) = (self.inner, self.held);
+        if !self.attempt_in_flight && !self.needs_release {
             return;
         }
         let now = inner.clock.now();
         let claim = held.claim.clone();
-        let withdrawal = if held.attempt_in_flight {
+        let withdrawal = if self.attempt_in_flight {
             Withdrawal::uncertain(claim, now, inner.options.operation_timeout)
         } else {
             let end = now + held.lease.valid_for(now);
-            Withdrawal::of_guard(claim, now, end)
+            Withdrawal::certain(claim, now, end)
+        };
+        let withdrawal = if self.needs_release {
+            withdrawal.of_guard()
+        } else {
+            withdrawal
         };
         let withdrawal = withdrawal.in_mode(held.mode());
         inner.watchdog.withdraw(match self.min_hold_end {

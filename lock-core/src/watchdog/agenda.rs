@@ -1,14 +1,14 @@
 //! What the watchdog has to do, and when: plain state without I/O, clocks or tasks.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     mem,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use crate::{
-    Claim, Mode, Moment, Release, Renewal, StoreError,
+    Claim, LockKey, Mode, Moment, OwnerId, Release, Renewal, StoreError,
     backend::backoff,
     host,
     watchdog::held::{Held, LeaseStart},
@@ -31,6 +31,10 @@ pub(crate) struct Agenda {
     last_withdrawal: u64,
     /// How many withdrawals are in flight.
     withdrawing: usize,
+    /// The releases of dropped guards that are due and not confirmed.
+    releasing: BTreeMap<(OwnerId, LockKey), Releasing>,
+    /// Until when the store may keep a hold or a waiter whose withdrawal has failed for good.
+    abandoned_until: Moment,
     /// Until when the watchdog sleeps.
     asleep_until: Moment,
     closing: bool,
@@ -44,6 +48,14 @@ struct Watched {
     renew_at: Moment,
     failures: u32,
     warned: bool,
+}
+
+/// The unconfirmed releases of one owner and lock.
+#[derive(Debug, Default)]
+struct Releasing {
+    count: usize,
+    /// Why the last try failed, unless it is being repeated.
+    failure: Option<StoreError>,
 }
 
 /// A lock request to cancel.
@@ -87,11 +99,11 @@ impl Withdrawal {
         }
     }
 
-    /// The release of a guard that was dropped.
-    pub(crate) fn of_guard(claim: Claim, now: Moment, give_up: Moment) -> Self {
+    /// The same as the release of a guard that was dropped.
+    pub(crate) fn of_guard(self) -> Self {
         Self {
             of_guard: true,
-            ..Self::certain(claim, now, give_up)
+            ..self
         }
     }
 
@@ -150,6 +162,12 @@ impl Withdrawal {
 
     pub(crate) fn is_of_waiter(&self) -> bool {
         self.queued_until.is_some()
+    }
+
+    /// The owner and the lock, if the owner's next acquisition has to wait for this release.
+    fn blocks(&self) -> Option<(OwnerId, LockKey)> {
+        let blocks = self.of_guard && !self.delayed && !self.confirmed;
+        blocks.then(|| (self.claim.owner, self.claim.key.clone()))
     }
 
     /// When it is given up.
@@ -286,9 +304,50 @@ impl Agenda {
     }
 
     pub(crate) fn withdraw(&mut self, withdrawal: Withdrawal) {
+        if let Some(hold) = withdrawal.blocks() {
+            self.releasing.entry(hold).or_default().count += 1;
+        }
+        self.plan_withdrawal(withdrawal);
+    }
+
+    fn plan_withdrawal(&mut self, withdrawal: Withdrawal) {
         self.last_withdrawal += 1;
         let key = (withdrawal.at, self.last_withdrawal);
         self.withdrawals.insert(key, withdrawal);
+    }
+
+    /// Whether an owner's releases of a lock are over, or the error of the last try.
+    pub(crate) fn has_released(&self, hold: &(OwnerId, LockKey)) -> Result<bool, StoreError> {
+        match self.releasing.get(hold) {
+            None => Ok(true),
+            Some(releasing) => releasing.failure.clone().map_or(Ok(false), Err),
+        }
+    }
+
+    /// Ends the backoff of an owner's failed releases of a lock. Returns whether there are any.
+    pub(crate) fn release_again(&mut self, hold: &(OwnerId, LockKey), now: Moment) -> bool {
+        let releasing = self.releasing.get_mut(hold);
+        if releasing.and_then(|it| it.failure.take()).is_none() {
+            return false;
+        }
+        let is_own = |_: &_, it: &mut Withdrawal| it.blocks().as_ref() == Some(hold);
+        let own: Vec<_> = self.withdrawals.extract_if(.., is_own).collect();
+        for (_, withdrawal) in own {
+            self.plan_withdrawal(Withdrawal {
+                at: now,
+                ..withdrawal
+            });
+        }
+        true
+    }
+
+    /// Notes that the store may keep something of this client until `end`.
+    pub(crate) fn abandon(&mut self, end: Moment) {
+        self.abandoned_until = self.abandoned_until.max(end);
+    }
+
+    pub(crate) fn has_abandoned(&self, now: Moment) -> bool {
+        now < self.abandoned_until
     }
 
     /// The client is gone: finish soon. Uncertain withdrawals are repeated for two more seconds.
@@ -449,15 +508,27 @@ impl Agenda {
         };
         let key = withdrawal.claim.key.clone();
         tracing::debug!(%key, ?answer, uncertain = withdrawal.uncertain, "canceled a lock request");
+        let blocked = withdrawal.blocks();
         withdrawal.tries += 1;
         withdrawal.confirmed |= answer.is_ok();
         withdrawal.at = now + withdrawal.pause();
         if self.closing {
             withdrawal.shorten_deadline(now);
         }
-        if !done && withdrawal.at <= withdrawal.end() {
-            self.withdraw(withdrawal);
+        let is_repeated = !done && withdrawal.at <= withdrawal.end();
+        if let Some(Entry::Occupied(mut releasing)) = blocked.map(|it| self.releasing.entry(it)) {
+            match &answer {
+                Err(error) if is_repeated => releasing.get_mut().failure = Some(error.clone()),
+                _ if releasing.get().count > 1 => releasing.get_mut().count -= 1,
+                _ => drop(releasing.remove()),
+            }
+        }
+        if is_repeated {
+            self.plan_withdrawal(withdrawal);
         } else if let Err(error) = answer {
+            if !withdrawal.confirmed {
+                self.abandon(withdrawal.end());
+            }
             tracing::warn!(%key, %error, "cannot cancel a lock request; its lease will expire");
         }
     }

@@ -29,18 +29,21 @@ pub(crate) struct Held {
     /// Other holds of the same owner at the time of the grant.
     pub(crate) others: u32,
     pub(crate) lease: Lease,
-    /// The guards in this process; more than one if the lock was reentered.
+    /// The guards in this process; more than one if the lock was reentered, or a guard has owned copies.
     pub(crate) guards: AtomicU32,
     /// How many calls of `run` supervise work under it.
     pub(crate) runs: AtomicU32,
-    /// How many of them are polling their work right now.
-    pub(crate) steps: AtomicU32,
+    /// Whether work has had a guard of its own, which it may have passed to any task or thread.
+    pub(crate) is_lent: AtomicBool,
     /// Whether the last guard or a shutdown has taken responsibility for the release.
     release_taken: AtomicBool,
-    /// Notified when the lease is about to end or has ended, and when the holder is asked to release.
+    /// Notified when the lease is about to end or has ended, when the holder is asked to release, and when the last
+    /// guard is gone.
     pub(crate) changed: Notify,
     /// The reason of a release request.
     pub(crate) release_request: OnceLock<Arc<str>>,
+    /// When the request for the grant was sent.
+    pub(crate) acquired: Moment,
     /// When `max_hold` is over: the lock is lost then.
     pub(crate) max_hold_end: Moment,
     /// When `min_hold` is over: the lock is not released before.
@@ -120,10 +123,11 @@ impl Held {
             lease: Lease::until(granted.deadline().min(max_hold_end)),
             guards: AtomicU32::new(1),
             runs: AtomicU32::new(0),
-            steps: AtomicU32::new(0),
+            is_lent: AtomicBool::new(false),
             release_taken: AtomicBool::new(false),
             changed: Notify::new(),
             release_request: OnceLock::new(),
+            acquired: granted.sent,
             max_hold_end,
             min_hold_end: terms.min_hold_end,
             max_hold: max_hold_end.since(granted.sent),
@@ -317,14 +321,20 @@ impl Held {
         self.guards.load(Ordering::SeqCst) > 0
     }
 
-    /// Whether work under the lock is executing right now.
-    pub(crate) fn is_stepping(&self) -> bool {
-        self.steps.load(Ordering::SeqCst) > 0
+    /// Returns when the last guard is gone.
+    pub(crate) async fn guards_gone(&self) {
+        loop {
+            let changed = self.changed.notified();
+            if !self.has_guards() {
+                return;
+            }
+            changed.await;
+        }
     }
 
-    /// Whether the work of every guard is in `run`, and so takes no step after a loss.
-    pub(crate) fn is_supervised(&self) -> bool {
-        self.runs.load(Ordering::SeqCst) >= self.guards.load(Ordering::SeqCst)
+    /// Whether work is in `run`, which a loss cancels.
+    pub(crate) fn is_running(&self) -> bool {
+        self.runs.load(Ordering::SeqCst) > 0
     }
 }
 

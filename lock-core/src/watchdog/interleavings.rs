@@ -105,7 +105,7 @@ fn what_is_dropped_is_released() {
         let give_up = NOW + TTL.as_duration();
         let claim = held.claim();
         stage.store.expects_release(claim.hold);
-        let withdrawal = Withdrawal::of_guard(claim, NOW, give_up);
+        let withdrawal = Withdrawal::certain(claim, NOW, give_up).of_guard();
         stage.watchdog.withdraw(withdrawal);
     }
     in_any_order(&[dropped, dropped, dropped]);

@@ -27,7 +27,7 @@ use agenda::Agenda;
 pub(crate) use agenda::Withdrawal;
 
 use crate::{
-    Clock, DistributedLock, LockKey, OwnerId, StoreError,
+    Clock, DistributedLock, LockKey, Moment, OwnerId, StoreError,
     admission::Admission,
     host::{self, Instant},
     metrics::Metrics,
@@ -170,15 +170,40 @@ impl Watchdog {
         }
     }
 
-    /// Returns when every withdrawal is confirmed by the store, or given up.
-    pub(crate) async fn withdrawn(&self) {
+    /// Waits until every withdrawal is confirmed by the store or given up. Returns whether the store has nothing left
+    /// of them.
+    pub(crate) async fn withdrawn(&self) -> bool {
         loop {
             let answered = self.shared.answered.notified();
-            if self.shared.agenda.lock().has_withdrawn() {
-                return;
+            {
+                let agenda = self.shared.agenda.lock();
+                if agenda.has_withdrawn() {
+                    return !agenda.has_abandoned(self.shared.clock.now());
+                }
             }
             answered.await;
         }
+    }
+
+    /// Waits until the store has confirmed the releases of the guards for `key` that `owner` has dropped. A failed
+    /// release is tried once more.
+    pub(crate) async fn released(&self, owner: OwnerId, key: &LockKey) -> Result<(), StoreError> {
+        let (hold, now) = ((owner, key.clone()), self.shared.clock.now());
+        if self.shared.agenda.lock().release_again(&hold, now) {
+            self.shared.wake.notify_one();
+        }
+        loop {
+            let answered = self.shared.answered.notified();
+            if self.shared.agenda.lock().has_released(&hold)? {
+                return Ok(());
+            }
+            answered.await;
+        }
+    }
+
+    /// Notes that the store has refused a release for good, and keeps the hold until `end`.
+    pub(crate) fn abandon(&self, end: Moment) {
+        self.shared.agenda.lock().abandon(end);
     }
 
     /// The client is gone: blocks until the store has confirmed every withdrawal that is due, for at

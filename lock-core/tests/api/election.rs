@@ -11,11 +11,12 @@ use std::{
 
 use futures_util::FutureExt;
 use lock_core::{
-    DistributedLock, Error, FencingToken, Holder, LockClient, LockKey, ManualClock, MemoryLock,
-    Observer, StoreErrorKind,
+    DistributedLock, Error, FencingToken, Holder, LockClient, LockInfo, LockKey, ManualClock,
+    MemoryLock, Observer, StoreError, StoreErrorKind,
+    store::{Decorated, Decorator, async_trait},
 };
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
+use tokio::{sync::Semaphore, task::JoinHandle};
 
 use crate::common::{Fault, Faulty, MS, eventually, is_free};
 
@@ -316,4 +317,70 @@ async fn an_observer_reports_an_outage_once_and_then_the_unchanged_leader() {
         let error = election.poll(&mut observer).unwrap().unwrap_err();
         assert!(!error.is_retryable());
     }
+}
+
+/// Answers each inspection when it gets a permit.
+#[derive(Debug)]
+struct SlowInspection {
+    sent: AtomicUsize,
+    replies: Semaphore,
+}
+
+#[async_trait]
+impl Decorator for SlowInspection {
+    async fn inspect(
+        &self,
+        store: &dyn DistributedLock,
+        key: &LockKey,
+    ) -> Result<Option<LockInfo>, StoreError> {
+        self.sent.fetch_add(1, SeqCst);
+        let reply = store.inspect(key).await;
+        self.replies.acquire().await.unwrap().forget();
+        reply
+    }
+}
+
+#[tokio::test]
+async fn an_observer_keeps_its_request_across_dropped_calls_until_it_is_outdated() {
+    let election = Election::new();
+    let (sent, replies) = (AtomicUsize::new(0), Semaphore::new(0));
+    let store = Decorated::new(election.store.clone(), SlowInspection { sent, replies });
+    let store = Arc::new(store);
+    let mut observer = election.client_of(store.clone()).observe(KEY);
+    for _ in 0..10 {
+        assert!(observer.next().now_or_never().is_none());
+    }
+    assert_eq!(store.decorator().sent.load(SeqCst), 1);
+    store.decorator().replies.add_permits(1);
+    assert_eq!(observer.next().await.unwrap(), None);
+
+    assert!(election.poll(&mut observer).is_none());
+    election.clock.advance(TTL);
+    let term = election.client().acquire(KEY).await.unwrap();
+    store.decorator().replies.add_permits(1);
+    assert_eq!(observer.next().await.unwrap().unwrap().token, term.token());
+}
+
+#[tokio::test]
+async fn a_term_lasts_until_its_tasks_have_let_go() {
+    let election = Election::new();
+    let (client, task) = (election.client(), Mutex::new(None));
+    let led = client.lock(KEY).lead(async |term| {
+        *task.lock() = Some(term.owned());
+    });
+    led.await.unwrap();
+    election.campaign(election.client().lock(KEY));
+    election.settles_at(0, 1).await;
+    assert!(task.lock().take().unwrap().is_held());
+    election.settles_at(1, 0).await;
+}
+
+#[tokio::test]
+async fn a_candidate_overrides_the_clients_max_hold() {
+    let election = Election::new();
+    let client = LockClient::builder(election.store.clone()).max_hold(SECOND);
+    let client = client.clock(Arc::new(election.clock.clone())).build();
+    let candidate = client.unwrap().lock(KEY).max_hold(Duration::MAX);
+    let led = candidate.lead(async |term| term.valid_for()).await;
+    assert!(led.unwrap() > SECOND);
 }

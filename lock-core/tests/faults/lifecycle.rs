@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::{future::join_all, poll};
-use lock_core::{Error, LockClient, LostReason, ManualClock, MemoryLock, RunError};
+use lock_core::{Error, LockClient, LockKey, LostReason, ManualClock, MemoryLock, RunError};
 use tokio::sync::oneshot;
 
 use crate::common::{Fault, Faulty, MS, eventually, is_free};
@@ -93,7 +93,7 @@ async fn no_lock_is_released_under_a_step_that_blocks() {
         } else {
             client.clone().shutdown().await
         };
-        assert_eq!(report.in_use, ["k".parse::<lock_core::LockKey>().unwrap()]);
+        assert_eq!(report.in_use, keys(["k"]));
         assert!(!report.is_clean() && !is_free(&store, "k").await);
         unblock.send(()).unwrap();
         assert!(matches!(work.await.unwrap(), Err(RunError::Lost { .. })));
@@ -102,15 +102,172 @@ async fn no_lock_is_released_under_a_step_that_blocks() {
 }
 
 #[tokio::test]
-async fn at_its_limit_a_drain_releases_suspended_work_but_not_a_plain_guard() {
+async fn at_its_limit_a_drain_cancels_and_releases_work_but_not_a_plain_guard() {
     let (store, client) = setup();
     let guard = client.acquire("plain").await.unwrap();
     let mut run = Box::pin(client.run("run", async |_| std::future::pending::<()>().await));
     assert!(poll!(&mut run).is_pending());
-    let report = client.clone().drain(Duration::ZERO).await;
-    assert_eq!((report.released, report.in_use.len()), (1, 1));
+    let (report, ran) = tokio::join!(client.clone().drain(Duration::ZERO), run);
+    assert_eq!((report.released, report.in_use), (1, keys(["plain"])));
+    assert_eq!(report.canceled, keys(["run"]));
     assert!(is_free(&store, "run").await && !is_free(&store, "plain").await);
-    assert!(!guard.is_held() && run.await.is_err());
+    assert!(!guard.is_held() && ran.is_err());
+}
+
+fn keys<const N: usize>(names: [&str; N]) -> Vec<LockKey> {
+    names.map(|name| name.parse().unwrap()).into()
+}
+
+/// A client whose clock stands still, over a store with faults.
+fn frozen() -> (ManualClock, MemoryLock, Faulty, LockClient) {
+    let clock = ManualClock::new();
+    let store = MemoryLock::with_clock(Arc::new(clock.clone()));
+    let faulty = Faulty::new(&store);
+    let client = LockClient::builder(faulty.store()).clock(Arc::new(clock.clone()));
+    let client = client.operation_timeout(LONG).build().unwrap();
+    (clock, store, faulty, client)
+}
+
+#[tokio::test]
+async fn no_lock_is_released_while_spawned_work_has_passed_on_its_guard() {
+    for drains in [true, false] {
+        let (store, client) = setup();
+        let (pass_on, passed) = oneshot::channel();
+        let work = tokio::spawn(client.lock("k").with_spawned(|guard| async {
+            pass_on.send(guard).unwrap();
+            std::future::pending::<()>().await;
+        }));
+        let guard = passed.await.unwrap();
+        let report = if drains {
+            client.clone().drain(Duration::ZERO).await
+        } else {
+            client.clone().shutdown().await
+        };
+        assert!(work.await.unwrap().is_err() && !guard.is_held());
+        assert_eq!((report.released, report.in_use), (0, keys(["k"])));
+        assert!(!is_free(&store, "k").await);
+        drop(guard);
+        eventually("it is released", async || is_free(&store, "k").await).await;
+    }
+}
+
+#[tokio::test]
+async fn a_drain_that_cancels_work_is_not_clean() {
+    let (_store, client) = setup();
+    let mut run = Box::pin(client.run("k", async |_| std::future::pending::<()>().await));
+    assert!(poll!(&mut run).is_pending());
+    let (report, _) = tokio::join!(client.clone().drain(Duration::ZERO), run);
+    assert!(!report.is_clean() && report.withdrawn, "{report:?}");
+}
+
+#[tokio::test]
+async fn a_drain_reports_a_lock_that_was_lost_meanwhile() {
+    let (_store, client) = setup();
+    let guard = client.acquire("k").await.unwrap();
+    let work = async {
+        guard.draining().await;
+        client.force_release("k", None).await.unwrap();
+        guard.release().await.unwrap_err();
+    };
+    let (report, ()) = tokio::join!(client.clone().drain(LONG), work);
+    assert_eq!(Vec::from_iter(report.lost.into_keys()), keys(["k"]));
+}
+
+#[tokio::test]
+async fn after_a_clean_drain_a_waiter_has_left_the_queue() {
+    let (store, client) = setup();
+    let other = LockClient::new(Arc::new(store.handle()));
+    let _held = other.acquire("k").await.unwrap();
+    let waiters = async || other.inspect("k").await.unwrap().unwrap().waiters.len();
+    tokio::spawn(client.lock("k").into_future());
+    eventually("it waits", async || waiters().await == 1).await;
+    assert!(client.drain(LONG).await.is_clean());
+    assert_eq!(waiters().await, 0);
+}
+
+#[tokio::test]
+async fn a_drain_waits_for_a_release_in_flight() {
+    let (_clock, store, faulty, client) = frozen();
+    let guard = client.acquire("k").await.unwrap();
+    faulty.faults.release.set_for(1, Fault::Hang);
+    let mut release = Box::pin(guard.release());
+    assert!(poll!(&mut release).is_pending());
+    let mut drain = Box::pin(client.drain(LONG));
+    assert!(poll!(&mut drain).is_pending());
+    drop(release);
+    assert!(drain.await.is_clean() && is_free(&store, "k").await);
+}
+
+#[tokio::test]
+async fn a_drain_is_not_clean_if_the_store_refuses_a_release() {
+    for is_dropped in [true, false] {
+        let (_clock, _store, faulty, client) = frozen();
+        let guard = client.acquire("k").await.unwrap();
+        faulty.faults.release.set(Fault::Forbid);
+        if is_dropped {
+            drop(guard);
+        } else {
+            guard.release().await.unwrap_err();
+        }
+        assert!(!client.drain(LONG).await.is_clean());
+    }
+}
+
+#[tokio::test]
+async fn a_detached_lock_is_not_released_after_a_failed_attempt() {
+    let (clock, store, faulty, client) = frozen();
+    faulty.faults.acquire.set_for(1, Fault::Refuse);
+    let handoff = client.try_acquire("k").await.unwrap().detach().unwrap();
+    assert!(client.shutdown().await.is_clean());
+    assert_eq!(faulty.faults.release.calls(), 0);
+
+    // The receiver repeats its release, because the failed attempt may still arrive.
+    let receiver = LockClient::builder(faulty.store()).clock(Arc::new(clock));
+    let receiver = receiver.build().unwrap();
+    let handoff = serde_json::from_str(&serde_json::to_string(&handoff).unwrap()).unwrap();
+    let guard = receiver.attach(&handoff, None).await.unwrap();
+    guard.release().await.unwrap();
+    assert!(receiver.shutdown().await.is_clean() && is_free(&store, "k").await);
+    assert_eq!(faulty.faults.release.calls(), 2);
+}
+
+/// The release fails once, and its backoff never ends on this clock.
+#[tokio::test]
+async fn an_owner_that_dropped_its_guard_acquires_after_that_release() {
+    for reads_first in [false, true] {
+        let (_clock, store, faulty, client) = frozen();
+        let other = LockClient::new(Arc::new(store.handle()));
+        let owner = client.owner();
+        let first = owner.lock("k");
+        let first = if reads_first { first.shared() } else { first };
+        let guard = first.await.unwrap();
+        let mut waiter = Box::pin(other.acquire("k"));
+        assert!(poll!(&mut waiter).is_pending());
+
+        faulty.faults.release.set_for(1, Fault::Refuse);
+        drop(guard);
+        let again = owner.lock("k").try_acquire().await;
+        assert!(matches!(again, Err(Error::Busy { .. })), "{again:?}");
+        let waiter = waiter.await.unwrap();
+        let token = waiter.token();
+        waiter.release().await.unwrap();
+        drop(owner.lock("k").try_acquire().await.unwrap());
+        assert!(owner.lock("k").try_acquire().await.unwrap().token() > token);
+    }
+}
+
+#[tokio::test]
+async fn a_lock_is_released_once_when_its_last_owned_guard_is_gone() {
+    let (_clock, store, faulty, client) = frozen();
+    let owned = client.with_lock("k", async |guard| guard.owned()).await;
+    let owned = owned.unwrap();
+    assert!(owned.is_held() && owned.owned().detach().is_err());
+    let mut drain = Box::pin(client.drain(LONG));
+    assert!(!owned.is_draining() && poll!(&mut drain).is_pending());
+    assert!(owned.is_draining() && !is_free(&store, "k").await);
+    drop(owned);
+    assert!(drain.await.is_clean() && is_free(&store, "k").await);
+    assert_eq!(faulty.faults.release.calls(), 1);
 }
 
 #[tokio::test]

@@ -5,15 +5,16 @@ mod election;
 use std::time::Duration;
 
 use integration_tests::{
-    claims::{eventually, ms, queued},
+    claims::{PATIENCE, eventually, ms, queued},
     deployment::{Deployment, Network},
     outages, test_deployments,
 };
-use lock_core::{Error, LockClient};
+use lock_core::{Error, LockClient, RunError};
 use tokio::time::sleep;
 
 test_deployments! {
     clients_survive_a_failing_network, except Sqlite: "it has no network";
+    a_dead_idle_connection_hides_no_loss, except Sqlite: "it has no network";
     waiters_that_gave_up_meanwhile_leave_the_queue, except Sqlite: "it has no network";
     #[ignore = "slow"]
     an_election_survives_failing_networks, except Sqlite: "it has no network",
@@ -27,6 +28,35 @@ fn an_election_survives_failing_networks(deployment: Deployment) {
 #[tokio::main(worker_threads = 2)]
 async fn clients_survive_a_failing_network(deployment: Deployment) {
     outages::survive(&deployment.shared()).await;
+}
+
+/// The connection is closed or silently dropped during the work, and another owner has the lock meanwhile.
+#[tokio::main(worker_threads = 2)]
+async fn a_dead_idle_connection_hides_no_loss(deployment: Deployment) {
+    let servers = deployment.shared();
+    let operator = distlock::connect(&servers.url()).await.unwrap();
+    let case = async |key: &str, end_connections: fn(&Network)| {
+        let network = Network::to(&servers).await;
+        let store = distlock::open(network.url()).await.unwrap();
+        let client = LockClient::builder(store).operation_timeout(PATIENCE);
+        let lock = client.build().unwrap().lock(key).manual_renewal();
+        let done = lock.ttl(PATIENCE).run(async |_| {
+            end_connections(&network);
+            assert!(operator.force_release(key, None).await.unwrap());
+            operator.with_lock(key, async |_| ()).await.unwrap();
+            // Until every store takes its connection for idle.
+            sleep(ms(5100)).await;
+        });
+        let done = done.await;
+        assert!(
+            matches!(done, Err(RunError::Lost { .. })),
+            "{key}: {done:?}"
+        );
+    };
+    tokio::join!(
+        case("closed", Network::close_all),
+        case("dropped", Network::forget_all)
+    );
 }
 
 /// Each of them would keep those behind it waiting, as long as their process has other waiters.

@@ -266,7 +266,7 @@ fn a_release_does_not_wait_for_a_renewal_in_flight() {
     let now = NOW + SECOND / 2;
     assert_eq!(renewed(&mut agenda, now), [1]);
     agenda.forget(1);
-    agenda.withdraw(Withdrawal::of_guard(claim(), now, now));
+    agenda.withdraw(Withdrawal::certain(claim(), now, now).of_guard());
     assert_eq!(agenda.round(now).withdraw.len(), 1);
     agenda.answered(1, now, now, Err(refused()));
     assert_eq!(agenda.watched(), 0);
