@@ -20,12 +20,17 @@
 //!
 //! * Locks are renewed in the background, however long your work blocks. But blocking work cannot be
 //!   canceled when its lock is lost, so check [`is_held`](crate::LockGuard::is_held) between steps.
-//! * Connect with `.block()` too, because a client depends on the runtime that opened it.
+//! * Work under a lock may block and may spawn tasks, which run on other threads than the
+//!   connections. Use `.block()` for lock calls inside it too. Do not spawn tasks in other futures
+//!   that you pass to `.block()`: they would share the connections' thread.
+//! * Connect with `.block()` too, because a client depends on the runtime that opened it. If a call
+//!   blocks that runtime, it fails as if the server did not answer.
 //! * If your process forks, connect afterward. An inherited client reports
 //!   [`Error::Closed`](crate::Error::Closed).
 
 use std::{
     future::pending,
+    io,
     pin::pin,
     process,
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
@@ -34,6 +39,7 @@ use std::{
     time::Duration,
 };
 
+use lock_core::Workers;
 use tokio::{
     runtime::{Builder, Handle},
     task::unconstrained,
@@ -48,8 +54,9 @@ pub trait Block: IntoFuture + Sized {
     ///
     /// # Panics
     ///
-    /// The first call starts a background thread for connections and timers, and panics if the
-    /// operating system refuses that.
+    /// The first calls start background threads for connections, timers and work, and panic if the
+    /// operating system refuses that. A call also panics if it would wait on the connections' own
+    /// thread, which could never answer it.
     fn block(self) -> Self::Output {
         let is_in_runtime = Handle::try_current().is_ok();
         let background = background();
@@ -60,9 +67,15 @@ pub trait Block: IntoFuture + Sized {
         let waker = Waker::from(signal.clone());
         let mut pause = MIN_PAUSE;
         loop {
-            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            let poll = || future.as_mut().poll(&mut Context::from_waker(&waker));
+            if let Poll::Ready(output) = WORKERS.scope(poll) {
                 return output;
             }
+            assert!(
+                thread::current().name() != Some(CONNECTIONS),
+                "`block` was called on the thread that drives distlock's connections; spawn tasks \
+                 only in work under a lock, or on a runtime of your own"
+            );
             // There, `yield_now` also leaves its wakeup to the blocked scheduler.
             let was_woken = signal.wait(is_in_runtime.then_some(pause));
             pause = if was_woken {
@@ -80,19 +93,50 @@ impl<F: IntoFuture> Block for F {}
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 
-/// The runtime that drives connections and timers between calls. A forked child starts its own.
+/// The name of the thread of [`background`].
+const CONNECTIONS: &str = "distlock-blocking";
+
+const WORKERS: Workers = Workers {
+    runtime: work_runtime,
+    // A thread for each, so that no number of blocked calls delays another.
+    spawn: |work| {
+        let thread = thread::Builder::new().name("distlock-work".into());
+        let started = thread.spawn(move || work.block());
+        started.expect("distlock can start a thread for spawned work");
+    },
+};
+
+/// The runtime that drives connections and timers between calls.
 fn background() -> Handle {
-    static RUNTIME: Mutex<Option<(u32, Handle)>> = Mutex::new(None);
-    let mut current = lock(&RUNTIME);
+    static RUNTIME: PerProcess = Mutex::new(None);
+    get_or_start(&RUNTIME, || {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let thread = thread::Builder::new().name(CONNECTIONS.into());
+        thread.spawn(move || runtime.block_on(pending::<()>()))?;
+        Ok(handle)
+    })
+}
+
+/// The runtime for the tasks that the application's work spawns.
+fn work_runtime() -> Handle {
+    static RUNTIME: PerProcess = Mutex::new(None);
+    get_or_start(&RUNTIME, || {
+        let mut builder = Builder::new_multi_thread();
+        let runtime = builder.thread_name("distlock-work").enable_all().build()?;
+        Ok(Box::leak(Box::new(runtime)).handle().clone())
+    })
+}
+
+/// A runtime and the process that started it. A forked child has none of its threads, and starts its own.
+type PerProcess = Mutex<Option<(u32, Handle)>>;
+
+fn get_or_start(runtime: &PerProcess, start: fn() -> io::Result<Handle>) -> Handle {
+    let mut current = lock(runtime);
     if let Some((_, handle)) = current.as_ref().filter(|(pid, _)| *pid == process::id()) {
         return handle.clone();
     }
-    let runtime = Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.expect("distlock can create a runtime for blocking calls");
-    let handle = runtime.handle().clone();
-    let thread = thread::Builder::new().name("distlock-blocking".into());
-    let started = thread.spawn(move || runtime.block_on(pending::<()>()));
-    started.expect("distlock can start a thread for blocking calls");
+    let handle = start().expect("distlock can start a runtime for blocking calls");
     *current = Some((process::id(), handle.clone()));
     handle
 }

@@ -2,7 +2,10 @@
 
 use std::{
     process::Command,
-    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    sync::{
+        atomic::{AtomicU32, Ordering::Relaxed},
+        mpsc,
+    },
     thread,
     time::Duration,
 };
@@ -27,6 +30,7 @@ fn calls_work_without_async(deployment: Deployment) {
         scope.spawn(|| a_loss_during_the_work_is_reported(locks));
         calls_work_inside_any_runtime(&url);
         threads_share_a_client(locks);
+        spawned_work_stalls_no_other_call(locks);
         // ZooKeeper's client library has one timer thread per process, which a fork does not copy.
         if deployment != Deployment::Zookeeper {
             let forked = Command::new(env!("CARGO_BIN_EXE_forking"))
@@ -80,6 +84,39 @@ fn threads_share_a_client(locks: &LockClient) {
         }
     });
     assert_eq!(counter.into_inner(), 40);
+}
+
+/// Each work blocks its thread until a nested call and a call of another thread have finished.
+fn spawned_work_stalls_no_other_call(locks: &LockClient) {
+    let cycle = |locks: &LockClient| locks.with_lock("unrelated", async |_| ()).block().unwrap();
+    for uses_task in [false, true] {
+        let ((started, has_started), (finish, finished)) = (mpsc::channel(), mpsc::channel());
+        let (client, lock) = (locks.clone(), locks.lock("spawned"));
+        let work = async move {
+            started.send(()).unwrap();
+            finished.recv_timeout(PATIENCE).unwrap();
+            cycle(&client);
+        };
+        let caller = thread::spawn(move || {
+            if uses_task {
+                let spawn = async |_: &_| tokio::spawn(work).await.unwrap();
+                lock.with(spawn).block()
+            } else {
+                lock.with_spawned(|_| work).block()
+            }
+        });
+        has_started.recv().unwrap();
+        cycle(locks);
+        finish.send(()).unwrap();
+        caller.join().unwrap().unwrap();
+    }
+}
+
+#[test]
+fn a_call_on_the_thread_of_the_connections_panics_instead_of_hanging() {
+    let nested = async { std::future::pending::<()>().block() };
+    let ended = async { tokio::spawn(nested).await }.block();
+    assert!(ended.unwrap_err().is_panic());
 }
 
 fn work_that_blocks_keeps_its_lock(locks: &LockClient) {
