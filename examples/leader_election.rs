@@ -1,76 +1,113 @@
-//! Three instances elect a leader, and an observer follows it through a network failure and a resignation.
+//! A service that does its work only while it leads, and hands over without an overlap when it is stopped.
 //!
-//! Each instance has its own client, as a process would. To use a real store, replace the memory
-//! store with `distlock::connect(url)`.
+//! `cargo run --example leader_election` stops three instances of one process in turn, under an observer.
 //!
-//! `cargo run --example leader_election`
+//! `cargo run --features redis --example leader_election -- redis://localhost 10.0.0.1:8080` runs one instance until
+//! it gets SIGTERM.
 
-use std::{sync::Arc, time::Duration};
+use std::{env, sync::Arc, time::Duration};
 
-use distlock::{FencingToken, Holder, LockClient, MemoryLock, Observer, Result};
-use tokio::{task::JoinSet, time::sleep};
+use distlock::{Error, LockClient, LockGuard, MemoryLock};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 
-const ELECTION: &str = "scheduler";
-const ADDRESSES: [&str; 3] = ["10.0.0.1:8080", "10.0.0.2:8080", "10.0.0.3:8080"];
-const TTL: Duration = Duration::from_secs(2);
-
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<()> {
-    let store = MemoryLock::new();
-    let links = ADDRESSES.map(|_| Arc::new(store.handle()));
-    let mut instances = JoinSet::new();
-    for (address, link) in ADDRESSES.into_iter().zip(&links) {
-        instances.spawn(instance(LockClient::new(link.clone()), address));
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    match &env::args().collect::<Vec<_>>()[1..] {
+        [] => demonstrate().await,
+        [url, address] => run_instance(url, address.clone()).await,
+        _ => anyhow::bail!("usage: leader_election [URL ADDRESS]"),
     }
+}
 
-    let locks = LockClient::new(Arc::new(store));
-    let mut leaders = locks.observe(ELECTION).every(Duration::from_millis(100));
-    let first = next_leader(&mut leaders).await?;
-
-    println!("the leader loses its network");
-    for (address, link) in ADDRESSES.into_iter().zip(&links) {
-        link.set_reachable(first.asker.label() != Some(address));
+async fn run_instance(url: &str, address: String) -> anyhow::Result<()> {
+    let mut sigterm = signal(SignalKind::terminate())?;
+    let locks = distlock::connect(url).await?;
+    // On its own task, so that it keeps running during the drain.
+    let mut candidate = tokio::spawn(campaign(locks.clone(), address));
+    tokio::select! {
+        failed = &mut candidate => return Ok(failed??),
+        _ = sigterm.recv() => {}
     }
-    let second = next_leader(&mut leaders).await?;
-
-    println!("the operator asks the leader to resign");
-    locks.request_release(ELECTION, "maintenance").await?;
-    let third = next_leader(&mut leaders).await?;
-
-    assert!(first.token < second.token && second.token < third.token);
-    instances.shutdown().await;
+    let report = locks.drain(Duration::from_secs(20)).await;
+    anyhow::ensure!(report.is_clean(), "unclean shutdown: {report:?}");
     Ok(())
 }
 
-/// Leads whenever it is elected, until it is asked to resign.
-async fn instance(locks: LockClient, address: &'static str) -> Result<()> {
-    let candidate = locks.lock(ELECTION).label(address).ttl(TTL);
-    let led = candidate.lead(async |term| {
-        // Dropping the set at the end of the term cancels its tasks.
-        let mut tasks = JoinSet::new();
-        tasks.spawn(schedule(address, term.token()));
-        let reason = term.release_request().await;
-        println!("{address} resigns: {reason}");
-    });
-    led.await
-}
-
-async fn schedule(address: &str, term: FencingToken) {
+/// Takes part in the election until the client drains.
+async fn campaign(locks: LockClient, address: String) -> distlock::Result<()> {
     loop {
-        println!("{address} schedules jobs in term {term}");
-        sleep(Duration::from_secs(1)).await;
-    }
-}
-
-async fn next_leader(leaders: &mut Observer) -> Result<Holder> {
-    loop {
-        match leaders.next().await? {
-            Some(leader) => {
-                let address = leader.asker.label().unwrap_or_default();
-                println!("observer: requests go to {address}");
-                return Ok(leader);
-            }
-            None => println!("observer: there is no leader"),
+        match locks.lock("scheduler").label(&address).lead(serve).await {
+            // This instance has stepped down. It rejoins after a pause.
+            Ok(()) => drop(timeout(Duration::from_secs(1), locks.draining()).await),
+            Err(Error::Closed) => return Ok(()),
+            Err(error) => return Err(error),
         }
     }
+}
+
+/// Serves one term, which ends when its tasks finish or one of them panics.
+async fn serve(term: &LockGuard) {
+    let _leading = Leading::announce(term);
+    let mut tasks = JoinSet::new();
+    for queue in ["mail", "reports"] {
+        // The lock is not released while the task has this guard.
+        let term = term.owned();
+        tasks.spawn(async move { term.run(work(&term, queue)).await });
+    }
+    while let Some(Ok(_)) = tasks.join_next().await {}
+    tasks.shutdown().await;
+}
+
+async fn work(term: &LockGuard, queue: &str) {
+    while term.is_held() && !term.is_draining() && term.release_requested().is_none() {
+        run_job(term, queue).await;
+    }
+}
+
+async fn run_job(term: &LockGuard, queue: &str) {
+    println!("term {}: a job for {queue} begins", term.token());
+    sleep(Duration::from_millis(200)).await;
+    println!("term {}: a job for {queue} ends", term.token());
+}
+
+/// Cleans up in `drop`, the only code of a term that still runs after a loss.
+struct Leading<'a>(&'a LockGuard);
+
+impl<'a> Leading<'a> {
+    fn announce(term: &'a LockGuard) -> Self {
+        println!("term {}: elected", term.token());
+        Self(term)
+    }
+}
+
+impl Drop for Leading<'_> {
+    fn drop(&mut self) {
+        println!("term {}: over", self.0.token());
+    }
+}
+
+/// Drains whichever instance leads, until none is left.
+async fn demonstrate() -> anyhow::Result<()> {
+    let store = MemoryLock::new();
+    let client = || LockClient::new(Arc::new(store.handle()));
+    let instances = ["10.0.0.1:8080", "10.0.0.2:8080", "10.0.0.3:8080"].map(|it| (it, client()));
+    for (address, locks) in &instances {
+        tokio::spawn(campaign(locks.clone(), (*address).to_owned()));
+    }
+    let leaders = client().observe("scheduler");
+    let mut leaders = leaders.every(Duration::from_millis(100));
+    while instances.iter().any(|(_, locks)| !locks.is_draining()) {
+        let leader = leaders.next().await?;
+        let label = leader.as_ref().and_then(|leader| leader.asker.label());
+        if let Some((address, locks)) = instances.iter().find(|it| Some(it.0) == label) {
+            println!("observer: requests go to {address}, which is now stopped");
+            let report = locks.clone().drain(Duration::from_secs(20)).await;
+            anyhow::ensure!(report.is_clean(), "unclean shutdown: {report:?}");
+        }
+    }
+    Ok(())
 }

@@ -11,4 +11,5 @@ mod outage;
 mod packets;
 mod planted;
 mod protocol;
+mod rolling_restarts;
 mod round_trips;
