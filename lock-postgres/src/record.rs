@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
 use lock_core::{
     Asker, FencingToken, HoldId, LockKey, Mode, Moment, OwnerId, StoreError,
-    backend::{Group, GroupMember, GroupRecord, LockState, Written, shared_asker},
+    backend::{Group, GroupMember, GroupRecord, LockState, Update, Written, shared_asker},
 };
 use serde::Deserialize;
 use serde_json::json;
@@ -104,7 +104,21 @@ pub(crate) fn written(row: &PgRow) -> Result<(Written, Vec<HoldId>), sqlx::Error
     Ok((written, wake.iter().flatten().map(hold_id).collect()))
 }
 
+/// How many waiters are notified at once that they may enter. Each of them notifies the next ones.
+const MAX_NOTIFIED: usize = 8;
+
 impl Write {
+    pub(crate) fn new(key: &LockKey, was: Version, update: Update<'_>) -> Self {
+        let notified = update.state.next().take(MAX_NOTIFIED);
+        Self {
+            key: key.clone(),
+            was,
+            group: update.state.group.clone(),
+            entered: update.entered,
+            notified: notified.map(|next| next.hold).collect(),
+        }
+    }
+
     /// The `n`-th record for a batch of writes.
     pub(crate) fn to_json(&self, n: usize) -> serde_json::Result<serde_json::Value> {
         let group = self.group.as_ref();

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use integration_tests::{proxy::Proxy, servers::pgbouncer::PgBouncer};
-use lock_core::{DistributedLock, LockClient, Mode, Release};
+use lock_core::{DistributedLock, LockClient, Mode, Release, SharedAttempt, SharedRenewal};
 
-use crate::support::{Place, busy, claim, granted, key, queued, secs, until};
+use crate::support::{Place, busy, claim, granted, key, millis, queued, secs, until};
 
 /// The replies of one client stop at each step of its request in turn, as if its process were paused there.
 #[tokio::test]
@@ -92,6 +92,43 @@ async fn a_row_that_is_always_in_use_fails_no_request_behind_a_pooler() {
     let place = Place::shared();
     let pooler = PgBouncer::start(&place.server);
     every_request_is_answered(&place, &pooler.url()).await;
+}
+
+/// Other readers change the row many times during each round trip of this one.
+#[tokio::test]
+async fn a_distant_reader_joins_renews_and_leaves_a_busy_group() {
+    let place = Place::shared();
+    let pooler = PgBouncer::start(&place.server);
+    for port in [place.server.port(), pooler.port()] {
+        let proxy = Proxy::start(format!("127.0.0.1:{port}")).await.unwrap();
+        let url = format!("postgres://postgres@{}/postgres", proxy.address());
+        let distant = place.builder_at(&url).operation_timeout(secs(20));
+        let (distant, near) = (distant.connect().await.unwrap(), place.store().await);
+        let first = claim("k", 600_000);
+        near.try_acquire_shared(&first, Mode::READ).await.unwrap();
+        proxy.faults().delay_replies(millis(100));
+        let renewals = async {
+            loop {
+                let renewed = near.renew_shared(&[(first.clone(), Mode::READ)]).await;
+                assert!(matches!(renewed[0], Ok(SharedRenewal::Renewed(_))));
+            }
+        };
+        let cycle = async {
+            let reader = claim("k", 600_000);
+            let attempt = distant.try_acquire_shared(&reader, Mode::READ).await;
+            assert!(matches!(attempt.unwrap(), SharedAttempt::Admitted(_)));
+            let renewed = distant.renew_shared(&[(reader.clone(), Mode::READ)]).await;
+            assert!(matches!(renewed[0], Ok(SharedRenewal::Renewed(_))));
+            distant.release_shared(&reader).await.unwrap()
+        };
+        tokio::select! {
+            () = renewals => {}
+            released = cycle => assert_eq!(released, Release::Released { holds: 0 }),
+        }
+        let members = near.inspect_group(&first.key).await.unwrap().members;
+        assert_eq!(members.len(), 1);
+        near.release_shared(&first).await.unwrap();
+    }
 }
 
 /// Behind a pooler, values are part of the statement's text.

@@ -13,6 +13,9 @@ use crate::{
 /// How many waiters at the front of a queue are loaded for a change.
 pub const FRONT: usize = 64;
 
+/// How many conflicts a change loses before it takes precedence over new ones.
+const PAUSED_TRIES: u32 = 3;
+
 /// The waiters that must be loaded besides the [`FRONT`] of the queue.
 #[derive(Clone, Debug, Default)]
 pub struct Focus {
@@ -30,6 +33,28 @@ pub struct Update<'a> {
     pub state: &'a LockState,
     /// The claims that have entered, and leave the queue.
     pub entered: Vec<HoldId>,
+}
+
+impl<'a> Update<'a> {
+    /// The update after `changes` had these `outcomes`.
+    pub fn new(
+        before: Option<&'a Group>,
+        state: &'a LockState,
+        changes: &[Change],
+        outcomes: &[Outcome],
+    ) -> Self {
+        let entered = changes
+            .iter()
+            .zip(outcomes)
+            .filter_map(|(change, outcome)| {
+                matches!(outcome, Outcome::Member(_)).then_some(entering(change)?.hold)
+            });
+        Self {
+            before,
+            state,
+            entered: entered.collect(),
+        }
+    }
 }
 
 /// The result of a compare-and-swap.
@@ -57,10 +82,13 @@ pub trait Rows: fmt::Debug + Send + Sync + 'static {
 
     /// Loads a lock as it is before `changes`. A store may save a round trip by writing their expected result in the
     /// same request. So it also returns whether an earlier copy of the request may have been applied.
+    ///
+    /// With `is_starving`, the changes have lost several conflicts, and it is safe to resend them.
     async fn load_for(
         &self,
         key: &LockKey,
         changes: &[Change],
+        _is_starving: bool,
     ) -> Result<(LockState, Self::Version, bool), StoreError> {
         let (state, version) = self.load(key, Some(Focus::of(changes))).await?;
         Ok((state, version, false))
@@ -192,7 +220,8 @@ async fn apply<R: Rows>(
     let begin = Instant::now();
     let mut may_be_applied = false;
     for tries in 1.. {
-        let (mut state, version, repeated) = rows.load_for(key, changes).await?;
+        let is_starving = tries > PAUSED_TRIES && !changes.iter().any(is_override);
+        let (mut state, version, repeated) = rows.load_for(key, changes, is_starving).await?;
         may_be_applied |= repeated;
         let before = state.group.clone();
         let outcomes: Vec<_> = changes.iter().map(|change| state.change(change)).collect();
@@ -202,17 +231,7 @@ async fn apply<R: Rows>(
             }
             return Ok(outcomes);
         }
-        let entered = changes
-            .iter()
-            .zip(&outcomes)
-            .filter_map(|(change, outcome)| {
-                matches!(outcome, Outcome::Member(_)).then_some(entering(change)?.hold)
-            });
-        let update = Update {
-            before: before.as_ref(),
-            state: &state,
-            entered: entered.collect(),
-        };
+        let update = Update::new(before.as_ref(), &state, changes, &outcomes);
         let (written, repeated) = rows.store_if_unchanged(key, version, update).await?;
         may_be_applied |= repeated;
         match written {
@@ -247,8 +266,8 @@ async fn apply<R: Rows>(
 /// behind new ones. If even that keeps failing, a transaction has probably locked the row.
 pub fn conflict_pause(tries: u32) -> Option<Duration> {
     match tries {
-        ..=3 => Some(jitter(Duration::from_millis(2) * tries)),
-        4..=20 => None,
+        ..=PAUSED_TRIES => Some(jitter(Duration::from_millis(2) * tries)),
+        _ if tries <= 20 => None,
         _ => Some(jitter(Duration::from_millis(20))),
     }
 }

@@ -14,7 +14,7 @@ use crate::{
         request::{Columns, Reply, Request},
     },
     error::{breaks_connection, store_error},
-    schema::Names,
+    schema::{LOCK_TIMEOUT, Names},
 };
 
 /// A session of the server. It only carries requests; no lock depends on it.
@@ -97,20 +97,54 @@ impl Session {
     ///
     /// The server commits without waiting for this process, so a slow or paused process keeps no row locked.
     pub(crate) async fn rows(&mut self, query: Query<'_>) -> Result<Vec<PgRow>, sqlx::Error> {
-        let connection = &mut self.connection;
         if !self.pooled {
             let arguments = query.arguments()?;
             let query = sqlx::query_with(AssertSqlSafe(query.sql), arguments);
-            return query.fetch_all(connection).await;
+            return query.fetch_all(&mut self.connection).await;
         }
         // One message. With parameters, sqlx would prepare, execute and commit in a round trip each.
         let sql = format!("{}; {}; COMMIT", self.begin, query.with_constants()?);
-        let transaction = sqlx::raw_sql(AssertSqlSafe(sql));
-        let rows = transaction.fetch_all(&mut *connection).await;
+        self.script(sql).await
+    }
+
+    /// Reads and then writes a lock in one transaction that has its latch, so that no other statement comes in
+    /// between. `decide` turns the rows of `read` into the write. Returns the rows of both.
+    ///
+    /// Other clients wait for one round trip of this process. If that takes as long as the lock timeout, the server
+    /// ends the session.
+    /// <https://www.postgresql.org/docs/current/runtime-config-client.html#GUC-IDLE-IN-TRANSACTION-SESSION-TIMEOUT>
+    pub(crate) async fn read_and_write(
+        &mut self,
+        latch: Query<'_>,
+        read: Query<'_>,
+        decide: impl FnOnce(&[PgRow]) -> Result<Option<Query<'static>>, sqlx::Error>,
+    ) -> Result<Vec<PgRow>, sqlx::Error> {
+        // Two statements, because the read needs a snapshot from after the wait.
+        let sql = format!(
+            "{}; SET LOCAL idle_in_transaction_session_timeout = '{LOCK_TIMEOUT}'; {}; {}",
+            self.begin,
+            latch.with_constants()?,
+            read.with_constants()?
+        );
+        let mut rows: Vec<_> = self.script(sql).await?.into_iter().skip(1).collect();
+        let write = decide(&rows).and_then(|write| write.map(|it| it.with_constants()).transpose());
+        let sql = match &write {
+            Ok(Some(write)) => format!("{write}; COMMIT"),
+            _ => "ROLLBACK".to_owned(),
+        };
+        rows.extend(self.script(sql).await?);
+        write.map(|_| rows)
+    }
+
+    /// Sends statements of a transaction in one message.
+    async fn script(&mut self, sql: String) -> Result<Vec<PgRow>, sqlx::Error> {
+        let script = sqlx::raw_sql(AssertSqlSafe(sql));
+        let rows = script.fetch_all(&mut self.connection).await;
         if rows.as_ref().is_err_and(|error| !breaks_connection(error)) {
             // An error skips the rest of the message, and leaves the transaction open.
             // https://www.postgresql.org/docs/current/protocol-flow.html#PROTOCOL-FLOW-MULTI-STATEMENT
-            sqlx::raw_sql("ROLLBACK").execute(connection).await?;
+            let rollback = sqlx::raw_sql("ROLLBACK");
+            rollback.execute(&mut self.connection).await?;
         }
         rows
     }

@@ -22,14 +22,11 @@ use crate::{
     error::store_error,
     ops::{
         shortcut::shortcut,
-        statements::{Load, Read, SetLimit, SetMode, WriteAll},
+        statements::{Apply, Load, Read, SetLimit, SetMode, WriteAll},
         task::ConnectionTask,
     },
     record::{self, Version, Write},
 };
-
-/// How many waiters are notified at once that they may enter. Each of them notifies the next ones.
-const MAX_NOTIFIED: usize = 8;
 
 /// How often a notification is tried while other sessions change the row. After that, waiters rely on their timers.
 const NOTIFY_TRIES: usize = 3;
@@ -41,7 +38,7 @@ type Loaded = Answer<(LockState, Seen, bool)>;
 /// The row of a lock as it was loaded.
 pub(crate) struct Seen {
     version: Version,
-    /// Whether the same statement has written the result; see [`shortcut`].
+    /// Whether the same request has written the result; see [`shortcut`] and [`Apply`].
     is_written: bool,
 }
 
@@ -67,6 +64,28 @@ impl GroupRows {
         let serve = move |reads| load_all(task.clone(), reads);
         self.loads.send((), read, serve).await?
     }
+
+    /// Applies changes under the lock's latch, and returns the lock as it was before.
+    async fn apply(&self, key: &LockKey, changes: &[Change]) -> Loaded {
+        let statement = Apply {
+            process: self.task.connector.process,
+            key: key.clone(),
+            changes: changes.to_vec(),
+        };
+        let found = self.task.send(statement).await?;
+        let loaded = found.rows.first().ok_or_else(no_floor)?;
+        let (state, version) = record::read(loaded).map_err(store_error)?;
+        let written = found.rows.get(1).map(|row| written(&self.task, row));
+        let is_written = written.transpose()? == Some(Written::Done);
+        Ok((
+            state,
+            Seen {
+                version,
+                is_written,
+            },
+            found.repeated,
+        ))
+    }
 }
 
 #[async_trait]
@@ -83,7 +102,10 @@ impl Rows for GroupRows {
         Ok((state, seen))
     }
 
-    async fn load_for(&self, key: &LockKey, changes: &[Change]) -> Loaded {
+    async fn load_for(&self, key: &LockKey, changes: &[Change], is_starving: bool) -> Loaded {
+        if is_starving {
+            return self.apply(key, changes).await;
+        }
         let shortcut = shortcut(key, changes);
         let may_write = shortcut.is_some();
         let read = Read {
@@ -99,19 +121,12 @@ impl Rows for GroupRows {
         &self,
         key: &LockKey,
         seen: Seen,
-        Update { state, entered, .. }: Update<'_>,
+        update: Update<'_>,
     ) -> Answer<(Written, bool)> {
         if seen.is_written {
             return Ok((Written::Done, false));
         }
-        let notified = state.next().take(MAX_NOTIFIED).map(|next| next.hold);
-        let write = Write {
-            key: key.clone(),
-            was: seen.version,
-            group: state.group.clone(),
-            entered,
-            notified: notified.collect(),
-        };
+        let write = Write::new(key, seen.version, update);
         let task = self.task.clone();
         let serve = move |writes| write_all(task.clone(), writes);
         self.writes.send((), write, serve).await?
@@ -132,7 +147,7 @@ async fn load_all(task: Arc<ConnectionTask>, mut reads: Vec<Read>) -> Answer<Vec
         };
         let found = task.send(statement).await?;
         if found.rows.len() != count {
-            return Err(StoreError::permanent("distlock_floor has no row"));
+            return Err(no_floor());
         }
         let read = |row: &PgRow| {
             let (state, version) = record::read(row)?;
@@ -163,15 +178,25 @@ async fn write_all(
             writes: writes.drain(..count).collect(),
         };
         match task.send(statement).await {
-            Ok(found) => answers.extend(found.rows.iter().map(|row| {
-                let (written, wake) = record::written(row).map_err(store_error)?;
-                wake.into_iter().for_each(|hold| task.waiters.notify(hold));
-                Ok((written, found.repeated))
-            })),
+            Ok(found) => {
+                let answer = |row| Ok((written(&task, row)?, found.repeated));
+                answers.extend(found.rows.iter().map(answer));
+            }
             Err(error) => answers.extend(vec![Err(error); count]),
         }
     }
     Ok(answers)
+}
+
+/// Reads the reply to a write, and wakes the waiters that it names.
+fn written(task: &ConnectionTask, row: &PgRow) -> Answer<Written> {
+    let (written, wake) = record::written(row).map_err(store_error)?;
+    wake.into_iter().for_each(|hold| task.waiters.notify(hold));
+    Ok(written)
+}
+
+fn no_floor() -> StoreError {
+    StoreError::permanent("distlock_floor has no row")
 }
 
 impl Modes for PostgresLock {

@@ -4,13 +4,13 @@ use crate::{
     connection::{Query, Session, latch, session::Statement},
     error::sqlstate,
     ops::shortcut,
-    record::{Write, uuid, uuids},
+    record::{self, Write, uuid, uuids},
     schema::Names,
 };
 use async_trait::async_trait;
 use lock_core::{
     HoldId, LockKey, Mode,
-    backend::{FRONT, Focus, permits},
+    backend::{Change, FRONT, Focus, Update, permits},
 };
 use sqlx::postgres::PgRow;
 use std::num::NonZeroU32;
@@ -78,6 +78,12 @@ const LOAD: &str = "
 #[async_trait]
 impl Statement for Load {
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
+        session.rows(self.query(names)).await
+    }
+}
+
+impl Load {
+    fn query(&self, names: &Names) -> Query<'_> {
         let keys = self.reads.iter().map(|read| read.key.as_str());
         let focus = || self.reads.iter().map(|read| read.focus.as_ref());
         let fronts = focus().map(|focus| focus.map(|_| FRONT as i64));
@@ -96,14 +102,13 @@ impl Statement for Load {
             shortcut::WRITE.replace("LATCHED", &latch::after_one("loaded.key", "$6")),
             shortcut::FIELDS
         );
-        let query = Query::new(names.sql(&sql))
+        Query::new(names.sql(&sql))
             .bind(keys.collect::<Vec<_>>())
             .bind(fronts.collect::<Vec<_>>())
             .bind(holds.collect::<Vec<_>>())
             .bind(owners.collect::<Vec<_>>())
             .bind(shortcuts.collect::<Vec<_>>())
-            .bind(self.process);
-        session.rows(query).await
+            .bind(self.process)
     }
 }
 
@@ -129,34 +134,79 @@ const WRITE: &str = r#"
 #[async_trait]
 impl Statement for WriteAll {
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
-        let sent = self.send_once(session, names, true).await;
-        match &sent {
-            // The server's queue of notifications is full. Without them, waiters poll.
-            Err(error) if sqlstate(error).as_deref() == Some("54000") => {
-                self.send_once(session, names, false).await
-            }
-            _ => sent,
+        match session.rows(self.query(names, true)?).await {
+            Err(error) if cannot_notify(&error) => session.rows(self.query(names, false)?).await,
+            sent => sent,
         }
     }
 }
 
+/// Whether the server's queue of notifications is full. Without them, waiters poll.
+fn cannot_notify(error: &sqlx::Error) -> bool {
+    sqlstate(error).as_deref() == Some("54000")
+}
+
 impl WriteAll {
+    fn query(&self, names: &Names, may_notify: bool) -> Result<Query<'static>, sqlx::Error> {
+        let writes = self.writes.iter().enumerate();
+        let writes = writes.map(|(n, write)| write.to_json(n));
+        let writes: Result<serde_json::Value, _> = writes.collect();
+        let writes = writes.map_err(|error| sqlx::Error::Encode(error.into()))?;
+        let sql = WRITE.replace("LATCHED", &latch::after_one("w.key", "$1"));
+        let query = Query::new(names.sql(&sql)).bind(self.process);
+        Ok(query.bind(may_notify).bind(writes.to_string()))
+    }
+}
+
+/// Loads a lock, applies changes and writes the result, all under its latch. A compare-and-swap could lose forever
+/// to clients with shorter round trips. There is the row of [`Load`], and that of [`WriteAll`] if the lock changed.
+pub(crate) struct Apply {
+    pub(crate) process: Uuid,
+    pub(crate) key: LockKey,
+    pub(crate) changes: Vec<Change>,
+}
+
+#[async_trait]
+impl Statement for Apply {
+    async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
+        match self.send_once(session, names, true).await {
+            Err(error) if cannot_notify(&error) => self.send_once(session, names, false).await,
+            sent => sent,
+        }
+    }
+}
+
+impl Apply {
     async fn send_once(
         &self,
         session: &mut Session,
         names: &Names,
         may_notify: bool,
     ) -> Result<Vec<PgRow>, sqlx::Error> {
-        let writes = self.writes.iter().enumerate();
-        let writes = writes.map(|(n, write)| write.to_json(n));
-        let writes: Result<serde_json::Value, _> = writes.collect();
-        let writes = writes.map_err(|error| sqlx::Error::Encode(error.into()))?;
-        let sql = WRITE.replace("LATCHED", &latch::after_one("w.key", "$1"));
-        let query = Query::new(names.sql(&sql))
-            .bind(self.process)
-            .bind(may_notify)
-            .bind(writes.to_string());
-        session.rows(query).await
+        let (process, key, changes) = (self.process, &self.key, &self.changes);
+        let latch = format!("SELECT {}", latch::after_one("$1", "true"));
+        let latch = Query::new(names.sql(&latch)).bind(key.as_str());
+        let reads = vec![Read {
+            key: key.clone(),
+            focus: Some(Focus::of(changes)),
+            shortcut: None,
+        }];
+        let decide = |rows: &[PgRow]| {
+            let Some(row) = rows.first() else {
+                return Ok(None);
+            };
+            let (mut state, version) = record::read(row)?;
+            let before = state.group.clone();
+            let outcomes: Vec<_> = changes.iter().map(|change| state.change(change)).collect();
+            let update = Update::new(before.as_ref(), &state, changes, &outcomes);
+            let writes = vec![Write::new(key, version, update)];
+            let write = || WriteAll { process, writes }.query(names, may_notify);
+            (state.group != before).then(write).transpose()
+        };
+        let load = Load { process, reads };
+        session
+            .read_and_write(latch, load.query(names), decide)
+            .await
     }
 }
 
