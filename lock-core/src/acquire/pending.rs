@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    Claim, HoldId, Mode, Moment, SharedAttempt, StoreError, StoreErrorKind,
+    Claim, Mode, Moment, SharedAttempt, StoreError, StoreErrorKind,
     admission::Pass,
     client::{
         Inner,
@@ -127,7 +127,7 @@ impl<'a> Pending<'a> {
     pub(crate) fn start_over(&mut self) {
         self.withdraw();
         self.settle();
-        self.claim.hold = HoldId::random();
+        self.claim = self.claim.successor();
     }
 
     /// Withdraws the claim now if one release within `limit` is enough. Otherwise the watchdog does it, on

@@ -43,3 +43,6 @@ pub type Credentials =
 
 /// How long the first waiter has to claim a lock that became free, before the next one may.
 pub const CLAIM_WINDOW: std::time::Duration = std::time::Duration::from_secs(2);
+
+/// How long a store may be out of reach, so that the waiters that have given up meanwhile still leave its queue.
+pub(crate) const MAX_OUTAGE: std::time::Duration = std::time::Duration::from_secs(600);

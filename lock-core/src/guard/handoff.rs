@@ -148,8 +148,10 @@ impl Handoff {
             Renewal::Gone { taken_over } => return Ok(SharedRenewal::Gone { taken_over }),
         };
         let info = inner.send(store.inspect(&claim.key)).await?;
-        let holder = info.and_then(|info| info.holder);
-        let holds = match holder.filter(|holder| holder.token == self.token) {
+        // A majority can confirm the renewal, and the next majority that answers see no holder.
+        let unconfirmed = || StoreError::transient("the lock was renewed, but has no holder");
+        let holder = info.and_then(|info| info.holder).ok_or_else(unconfirmed)?;
+        let holds = match Some(holder).filter(|holder| holder.token == self.token) {
             Some(holder) if holder.owner == claim.owner => Some(holder.holds),
             // An owner that also has a shared hold may be stored as a group.
             Some(holder) if holder.owner == OwnerId::GROUP => {

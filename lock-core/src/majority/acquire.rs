@@ -1,11 +1,9 @@
 //! Acquiring a lock: one store grants it or queues the request, and the others confirm its reply.
+//!
+//! A copy of a release can arrive at any later time. So a request keeps all its votes for as long as it continues,
+//! and once it has returned them, the client must start over with a new hold.
 
-use std::{
-    collections::{HashMap, VecDeque},
-    time::Duration,
-};
-
-use parking_lot::Mutex;
+use std::time::Duration;
 
 use super::{
     Majority,
@@ -13,8 +11,7 @@ use super::{
     voters::STRAGGLER_TIMEOUT,
 };
 use crate::{
-    Busy, Claim, FencingToken, HoldId, Holder, LockKey, Membership, Mode, SharedAttempt,
-    StoreError,
+    Busy, Claim, FencingToken, Holder, Membership, Mode, SharedAttempt, StoreError,
     backend::{CLAIM_WINDOW, backoff, timeout},
     host::{Instant, sleep},
     store::dispatch,
@@ -23,101 +20,27 @@ use crate::{
 /// How long the store that keeps the queue may take before the next one is asked.
 pub(super) const FIRST_ANSWER: Duration = Duration::from_secs(2);
 
-/// How long a reader keeps trying while the stores have different groups.
-const REGROUP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// For how many tries a queued reader keeps its position while a store is missing.
-const REGROUP_TRIES_IN_PLACE: u32 = 3;
+/// For how many rounds a reader stays while the stores have different groups, before it starts over.
+const REGROUP_ROUNDS: u32 = 3;
 
 /// The shortest pause between two tries within one attempt.
-const MIN_PAUSE: Duration = Duration::from_millis(2);
+pub(super) const MIN_PAUSE: Duration = Duration::from_millis(2);
 
 /// How long an acquisition or a release may take to reach the other stores. A grant that only a minority
 /// has for longer is stale.
 const SETTLING_TIME: Duration = Duration::from_millis(500);
-
-/// How long a waiter keeps the first store's vote while other stores refuse it.
-const KEEP_VOTE_FOR: Duration = Duration::from_secs(1);
-
-/// How many stale grants are remembered.
-const MAX_STALE: usize = 256;
-
-/// What the handles of one majority lock remember about stores that disagree.
-#[derive(Default)]
-pub(super) struct Disputes {
-    /// The waiters that are not simply in the first store's queue.
-    detours: Mutex<HashMap<HoldId, Detour>>,
-    /// Grants that have outlasted [`SETTLING_TIME`] in a minority, oldest first.
-    stale: Mutex<VecDeque<(LockKey, FencingToken)>>,
-}
-
-#[derive(Clone, Copy, Default)]
-struct Detour {
-    /// The store at which the request queues, if not the first.
-    store: Option<usize>,
-    /// Since when it has that store's vote, but no majority.
-    short_since: Option<Instant>,
-}
-
-impl Disputes {
-    /// The store at which a request queues, if not the first.
-    pub(super) fn queue_of(&self, claim: &Claim) -> Option<usize> {
-        self.detours.lock().get(&claim.hold)?.store
-    }
-
-    /// How long a waiter that has the first store's vote pauses. It is in no queue, so nothing would notify it.
-    pub(super) fn pause_of(&self, claim: &Claim) -> Option<Duration> {
-        let since = self.detours.lock().get(&claim.hold)?.short_since?;
-        Some((since.elapsed() * 3).clamp(MIN_PAUSE, STRAGGLER_TIMEOUT))
-    }
-
-    pub(super) fn forget(&self, claim: &Claim) {
-        self.detours.lock().remove(&claim.hold);
-    }
-
-    fn move_to(&self, claim: &Claim, store: usize) {
-        if claim.queue {
-            let detour = Detour {
-                store: Some(store),
-                short_since: None,
-            };
-            self.detours.lock().insert(claim.hold, detour);
-        }
-    }
-
-    /// Whether a waiter without a majority may still keep its first vote.
-    fn may_keep_vote(&self, claim: &Claim) -> bool {
-        let mut detours = self.detours.lock();
-        let since = &mut detours.entry(claim.hold).or_default().short_since;
-        since.get_or_insert_with(Instant::now).elapsed() < KEEP_VOTE_FOR
-    }
-
-    fn is_stale(&self, key: &LockKey, token: FencingToken) -> bool {
-        let stale = self.stale.lock();
-        stale.iter().any(|it| it.1 == token && it.0 == *key)
-    }
-
-    fn mark_stale(&self, key: &LockKey, token: FencingToken) {
-        let mut stale = self.stale.lock();
-        if stale.len() == MAX_STALE {
-            stale.pop_front();
-        }
-        stale.push_back((key.clone(), token));
-    }
-}
 
 /// What follows from one round of an attempt.
 enum Step {
     Done(Result<SharedAttempt, StoreError>),
     /// Start again from the same store, after a pause.
     Again,
-    /// Start again from this store.
+    /// Start again from this store, without having queued.
     MoveTo(usize),
 }
 
 /// What one attempt remembers between its rounds.
 struct Rounds {
-    begin: Instant,
     /// How many there were before this one.
     count: u32,
     /// The grant that only a minority had in the last round, and since when.
@@ -131,9 +54,8 @@ impl Majority {
         claim: &Claim,
         mode: Mode,
     ) -> Result<SharedAttempt, StoreError> {
-        let mut start = self.disputes.queue_of(claim);
+        let mut start = self.disputes.resume(claim)?;
         let mut rounds = Rounds {
-            begin: Instant::now(),
             count: 0,
             doubted: None,
         };
@@ -153,7 +75,6 @@ impl Majority {
                 Step::Done(answer) => return answer,
                 Step::Again => sleep(backoff(rounds.count, MIN_PAUSE, STRAGGLER_TIMEOUT)).await,
                 Step::MoveTo(store) => {
-                    self.disputes.move_to(claim, store);
                     (start, moves) = (Some(store), moves + 1);
                     if moves > self.voters.len() {
                         return Err(disagreement());
@@ -209,17 +130,14 @@ impl Majority {
             self.disputes.forget(claim);
             return Step::Done(Ok(SharedAttempt::Admitted(agreed)));
         }
-        // Groups begin and end at different moments in each store, so readers can be admitted to groups
-        // with different tokens. They all leave, and the first to return starts a new group.
-        if !mode.is_exclusive()
-            && grants.len() >= majority
-            && rounds.begin.elapsed() < REGROUP_TIMEOUT
-        {
-            // If a store is missing, the others may be no majority without the first store's group.
-            let keeps_position = claim.queue
-                && (rounds.count < REGROUP_TRIES_IN_PLACE || grants.len() == self.voters.len());
-            self.return_votes(claim, mode, first, keeps_position).await;
-            return Step::Again;
+        // Groups begin and end at different moments in each store, so a reader can be admitted to groups
+        // with different tokens. That ends when the earlier members have left. If several readers are in this
+        // state, they all leave, and the first to return starts a new group.
+        if !mode.is_exclusive() && grants.len() >= majority {
+            if rounds.count < REGROUP_ROUNDS {
+                return Step::Again;
+            }
+            return self.start_over(claim, mode, first).await;
         }
         let mut by_store = answers.by_store.iter().enumerate();
         let refusal = by_store.find_map(|(index, answer)| match answer {
@@ -227,20 +145,22 @@ impl Majority {
             _ => None,
         });
         let Some((refuser, busy)) = refusal else {
-            // After a permanent error the caller does not retry, so nothing may stay.
             let error = answers.failure();
-            let keeps_position = claim.queue && error.is_transient();
-            self.return_votes(claim, mode, first, keeps_position).await;
+            // After a transient error, the client retries or cancels the request.
+            if !error.is_transient() {
+                self.release_everywhere(claim, mode, Some(first)).await;
+            }
             return Step::Done(Err(error));
         };
         // Usually the last holder's release is still on its way to the other stores, so a waiter keeps its
         // turn for a while. It yields at once to a request that has an earlier store's vote, which settles a
         // split vote. Waiting where it was refused leaves the first store free for a holder that lacks its vote.
         let yields = refuser < first && !self.is_known_stale(claim, &busy);
-        let keeps_position = claim.queue && !yields && self.disputes.may_keep_vote(claim);
-        self.return_votes(claim, mode, first, keeps_position).await;
-        if claim.queue && !keeps_position {
-            return Step::MoveTo(refuser);
+        if !claim.queue {
+            self.release_everywhere(claim, mode, Some(first)).await;
+        } else if yields || !self.disputes.may_keep_vote(claim) {
+            self.disputes.redirect(claim, refuser);
+            return self.start_over(claim, mode, first).await;
         }
         Step::Done(Ok(SharedAttempt::Busy(Busy {
             remaining: busy.remaining.min(STRAGGLER_TIMEOUT),
@@ -264,9 +184,7 @@ impl Majority {
         busy: Busy,
         rounds: &mut Rounds,
     ) -> Step {
-        if let Some(detour) = self.disputes.detours.lock().get_mut(&claim.hold) {
-            detour.short_since = None;
-        }
+        self.disputes.lost_vote(claim);
         let known = &busy.holder;
         let holders = self.voters.ask(|index, store| async move {
             if index == first {
@@ -306,9 +224,8 @@ impl Majority {
             return Step::Done(Err(disagreement()));
         };
         if claim.queue {
-            let withdrawal = dispatch::release(&*self.voters[first].store, claim, mode);
-            // If this fails, the release of the lock removes the request.
-            timeout(FIRST_ANSWER, withdrawal).await.ok();
+            self.disputes.redirect(claim, next);
+            return self.start_over(claim, mode, first).await;
         }
         rounds.doubted = None;
         Step::MoveTo(next)
@@ -367,13 +284,11 @@ impl Majority {
         }
     }
 
-    /// Releases a request that got no majority: everywhere, or in all stores but `first`.
-    async fn return_votes(&self, claim: &Claim, mode: Mode, first: usize, keeps_first: bool) {
-        if keeps_first {
-            self.release_except(claim, mode, first).await;
-        } else {
-            self.release_everywhere(claim, mode, Some(first)).await;
-        }
+    /// Returns the votes of a request that is to continue with a new hold.
+    async fn start_over(&self, claim: &Claim, mode: Mode, first: usize) -> Step {
+        self.disputes.begin_return(claim);
+        self.release_everywhere(claim, mode, Some(first)).await;
+        Step::Done(Err(self.disputes.end_return(claim)))
     }
 }
 

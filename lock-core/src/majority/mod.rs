@@ -2,6 +2,7 @@
 
 mod acquire;
 mod answers;
+mod disputes;
 mod release;
 mod renew;
 mod view;
@@ -9,9 +10,9 @@ mod voters;
 
 use std::{fmt, slice, sync::Arc};
 
-use acquire::Disputes;
 use answers::no_answer;
 use async_trait::async_trait;
+use disputes::Disputes;
 use futures_util::future::{join_all, select_all, try_join_all};
 use voters::Voters;
 

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     Claim, Mode, Release, StoreError,
-    backend::backoff,
+    backend::{MAX_OUTAGE, backoff},
     host::{self, Instant, sleep},
     store::dispatch,
 };
@@ -69,12 +69,7 @@ impl Majority {
     }
 
     /// Releases a hold in all stores but `skipped`, which counts as having answered.
-    pub(super) async fn release_except(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        skipped: usize,
-    ) -> Answers<Release> {
+    async fn release_except(&self, claim: &Claim, mode: Mode, skipped: usize) -> Answers<Release> {
         let release = |index, store| async move {
             if index == skipped {
                 return Ok(Release::NotHeld);
@@ -85,8 +80,8 @@ impl Majority {
     }
 }
 
-/// Repeats a release that a store has not answered, until it answers or the lease has expired there. The hold's
-/// ID is not used again, so this releases no later hold.
+/// Repeats a release that a store has not answered, until it answers or the lease has expired there. A queue position
+/// has no lease. The hold's ID is not used again, so this releases no later hold.
 fn repeat_release(voter: &Voter, claim: Claim, mode: Mode) {
     let Ok(permit) = voter.repeats.clone().try_acquire_owned() else {
         return;
@@ -95,7 +90,11 @@ fn repeat_release(voter: &Voter, claim: Claim, mode: Mode) {
     host::spawn(async move {
         let (begin, _permit) = (Instant::now(), permit);
         let mut failures = 0;
-        while begin.elapsed() < claim.ttl.as_duration() {
+        let limit = claim
+            .ttl
+            .as_duration()
+            .max(MAX_OUTAGE * u32::from(claim.queue));
+        while begin.elapsed() < limit {
             failures += 1;
             sleep(backoff(failures, STRAGGLER_TIMEOUT, FIRST_ANSWER)).await;
             let answer = dispatch::release(&*store, &claim, mode).await;

@@ -16,15 +16,17 @@ impl Both {
     ) -> Result<SharedAttempt, StoreError> {
         let stage = self.requests.stage(claim);
         if stage == Some(Stage::Undoing) {
-            let error = StoreError::transient("the release of a partial grant was not confirmed");
-            return Err(error.requiring_new_hold());
+            return Err(start_over(
+                "the release of a partial grant was not confirmed",
+            ));
         }
         let new = match self.new.acquire(claim, mode).await? {
             SharedAttempt::Admitted(new) => new,
             SharedAttempt::Busy(busy) => {
                 if matches!(stage, Some(Stage::AwaitingOld { .. })) {
                     // Otherwise it could block the old store for the request that now has the new one.
-                    self.undo(claim, mode, &[&self.old]).await?;
+                    self.undo(claim, mode, &[&self.old, &self.new]).await?;
+                    return Err(start_over("a partial grant has expired"));
                 }
                 if claim.queue {
                     self.requests.set_stage(claim, Stage::AwaitingNew);
@@ -52,8 +54,8 @@ impl Both {
                 Ok(SharedAttempt::Busy(busy))
             }
             Err(error) => {
-                if !(claim.queue && error.is_transient()) {
-                    // If this fails too, the client cancels the request after the error.
+                // After a transient error, the client retries or cancels the request.
+                if !error.is_transient() {
                     self.undo(claim, mode, &[&self.new]).await.ok();
                 }
                 Err(error)
@@ -78,13 +80,13 @@ impl Both {
                 "the tokens of {} have not passed those of {} yet",
                 self.new, self.old
             );
-            return Err(StoreError::transient(message));
+            return Err(start_over(message));
         }
         self.requests.forget(claim);
         Ok(SharedAttempt::Admitted(combine(new, old, tokens)))
     }
 
-    /// Releases part of a request that may be attempted again.
+    /// Releases a partial grant. A copy of that release can arrive at any later time, so the hold is not used again.
     async fn undo(&self, claim: &Claim, mode: Mode, sides: &[&Side]) -> Result<(), StoreError> {
         self.requests.set_stage(claim, Stage::Undoing);
         for released in join_all(sides.iter().map(|side| side.release(claim, mode))).await {
@@ -114,6 +116,10 @@ impl Both {
             () = sleep(lease / 3) => {}
         }
     }
+}
+
+fn start_over(message: impl Into<String>) -> StoreError {
+    StoreError::transient(message).requiring_new_hold()
 }
 
 /// The grant of the pair: the shorter lease, and the ticket of the store whose tokens apply.

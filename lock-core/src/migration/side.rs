@@ -55,7 +55,11 @@ impl Side {
     }
 
     pub(super) fn name_error(&self, error: StoreError) -> StoreError {
-        StoreError::new(error.kind(), format!("{self}: {error}")).with_source(error)
+        let mut named = StoreError::new(error.kind(), format!("{self}: {error}"));
+        if error.requires_new_hold() {
+            named = named.requiring_new_hold();
+        }
+        named.with_source(error)
     }
 }
 

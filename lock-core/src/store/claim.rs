@@ -34,6 +34,17 @@ impl Claim {
     pub fn is_only_hold(&self) -> bool {
         self.owner.as_u128() == self.hold.as_u128()
     }
+
+    /// Returns the request that replaces this one once a release of it may be in flight. A store can predict it.
+    pub(crate) fn successor(&self) -> Self {
+        let hold = self.hold.as_u128().wrapping_add(1);
+        let mut next = self.clone();
+        next.hold = HoldId::from_u128(hold);
+        if self.is_only_hold() {
+            next.owner = OwnerId::from_u128(hold);
+        }
+        next
+    }
 }
 
 /// The label, host and process ID behind a lock request.

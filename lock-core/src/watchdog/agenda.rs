@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     Claim, LockKey, Mode, Moment, OwnerId, Release, Renewal, StoreError,
-    backend::backoff,
+    backend::{MAX_OUTAGE, backoff},
     host,
     watchdog::held::{Held, LeaseStart},
 };
@@ -78,9 +78,6 @@ pub(crate) struct Withdrawal {
     /// ends a queue position, and those behind it would wait for its claim window.
     queued_until: Option<Moment>,
 }
-
-/// How long a store may be out of reach, so that the waiters that have given up meanwhile still leave its queue.
-const MAX_OUTAGE: Duration = Duration::from_secs(600);
 
 impl Withdrawal {
     /// No attempt is in flight: one release is enough, and is repeated only if it fails.
@@ -574,9 +571,9 @@ impl Watched {
 }
 
 /// The pause before a failed renewal is repeated: short at first, then doubling, up to a quarter of
-/// what is left of the lease.
+/// what is left of the lease. Without a minimum, the retries would never reach the deadline.
 fn retry_delay(left: Duration, failures: u32) -> Duration {
-    backoff(failures, left / 16, left / 4)
+    backoff(failures, left / 16, left / 4).max(Duration::from_millis(1))
 }
 
 #[cfg(test)]

@@ -206,7 +206,10 @@ async fn a_grant_that_only_the_first_store_has_blocks_nothing() {
         .collect();
     assert_eq!(owners, [holder.owner]);
 
+    // A waiter first leaves the queue of the first store.
     let waiter = claim();
+    let moved = majority.try_acquire(&waiter).await.unwrap_err();
+    assert!(moved.is_transient(), "{moved}");
     let Attempt::Busy(busy) = majority.try_acquire(&waiter).await.unwrap() else {
         panic!("two holders");
     };

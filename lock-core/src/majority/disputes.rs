@@ -1,0 +1,125 @@
+//! What the handles of one majority lock remember about stores that disagree.
+
+use std::{
+    collections::{HashMap, HashSet, VecDeque},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+
+use super::{acquire::MIN_PAUSE, voters::STRAGGLER_TIMEOUT};
+use crate::{Claim, FencingToken, HoldId, LockKey, StoreError, host::Instant};
+
+/// How long a waiter keeps the first store's vote while other stores refuse it.
+const KEEP_VOTE_FOR: Duration = Duration::from_secs(1);
+
+/// How many stale grants, and how many redirects, are remembered.
+const MAX_RECENT: usize = 256;
+
+#[derive(Default)]
+pub(super) struct Disputes {
+    /// The waiters that are not simply in the first store's queue.
+    detours: Mutex<HashMap<HoldId, Detour>>,
+    /// The holds whose attempt is returning its votes, or was dropped while it did.
+    returning: Mutex<HashSet<HoldId>>,
+    /// The stores at which the successors of returned requests queue, oldest first.
+    redirects: Mutex<VecDeque<(HoldId, usize)>>,
+    /// Grants that a minority has kept for too long, oldest first.
+    stale: Mutex<VecDeque<(LockKey, FencingToken)>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Detour {
+    /// The store at which the request queues, if not the first.
+    store: Option<usize>,
+    /// Since when it has that store's vote, but no majority.
+    short_since: Option<Instant>,
+}
+
+impl Disputes {
+    /// Begins an attempt, and returns the store at which it queues, if not the first.
+    pub(super) fn resume(&self, claim: &Claim) -> Result<Option<usize>, StoreError> {
+        if self.returning.lock().contains(&claim.hold) {
+            return Err(self.end_return(claim));
+        }
+        let mut redirects = self.redirects.lock();
+        let index = redirects.iter().position(|(hold, _)| *hold == claim.hold);
+        if let Some((_, store)) = index.and_then(|index| redirects.remove(index)) {
+            self.move_to(claim, store);
+        }
+        Ok(self.queue_of(claim))
+    }
+
+    /// The store at which a request queues, if not the first.
+    pub(super) fn queue_of(&self, claim: &Claim) -> Option<usize> {
+        self.detours.lock().get(&claim.hold)?.store
+    }
+
+    /// How long a waiter that has the first store's vote pauses. It is in no queue, so nothing would notify it.
+    pub(super) fn pause_of(&self, claim: &Claim) -> Option<Duration> {
+        let since = self.detours.lock().get(&claim.hold)?.short_since?;
+        Some((since.elapsed() * 3).clamp(MIN_PAUSE, STRAGGLER_TIMEOUT))
+    }
+
+    pub(super) fn forget(&self, claim: &Claim) {
+        self.detours.lock().remove(&claim.hold);
+        self.returning.lock().remove(&claim.hold);
+    }
+
+    pub(super) fn move_to(&self, claim: &Claim, store: usize) {
+        if claim.queue {
+            let detour = Detour {
+                store: Some(store),
+                short_since: None,
+            };
+            self.detours.lock().insert(claim.hold, detour);
+        }
+    }
+
+    /// Lets a request and its successor queue at `store`.
+    pub(super) fn redirect(&self, claim: &Claim, store: usize) {
+        self.move_to(claim, store);
+        remember(&self.redirects, (claim.successor().hold, store));
+    }
+
+    pub(super) fn begin_return(&self, claim: &Claim) {
+        self.returning.lock().insert(claim.hold);
+    }
+
+    /// Returns the error that tells the client to start over.
+    pub(super) fn end_return(&self, claim: &Claim) -> StoreError {
+        self.returning.lock().remove(&claim.hold);
+        StoreError::transient("the stores do not agree on one grant").requiring_new_hold()
+    }
+
+    /// Whether a waiter without a majority may still keep its votes.
+    pub(super) fn may_keep_vote(&self, claim: &Claim) -> bool {
+        let mut detours = self.detours.lock();
+        let since = &mut detours.entry(claim.hold).or_default().short_since;
+        since.get_or_insert_with(Instant::now).elapsed() < KEEP_VOTE_FOR
+    }
+
+    /// Records that the store with the queue has refused a request.
+    pub(super) fn lost_vote(&self, claim: &Claim) {
+        if let Some(detour) = self.detours.lock().get_mut(&claim.hold) {
+            detour.short_since = None;
+        }
+    }
+
+    pub(super) fn is_stale(&self, key: &LockKey, token: FencingToken) -> bool {
+        let stale = self.stale.lock();
+        stale.iter().any(|it| it.1 == token && it.0 == *key)
+    }
+
+    pub(super) fn mark_stale(&self, key: &LockKey, token: FencingToken) {
+        remember(&self.stale, (key.clone(), token));
+    }
+}
+
+fn remember<T>(recent: &Mutex<VecDeque<T>>, item: T) {
+    let mut recent = recent.lock();
+    if recent.len() == MAX_RECENT {
+        recent.pop_front();
+    }
+    recent.push_back(item);
+}
