@@ -2,7 +2,7 @@ CARGO ?= cargo
 
 DEPLOYMENTS = redis sentinel cluster redlock postgres pair mysql etcd etcd3 zookeeper sqlite
 
-.PHONY: help demo test versions proofs released load campaign maintenance endurance mutants lint features doc bench peers wear
+.PHONY: help demo test simulate versions proofs released load campaign maintenance endurance mutants lint features doc bench peers wear
 
 help: ## what there is to make
 	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 13
@@ -13,6 +13,13 @@ demo: ## sell 100 items without and with a lock, then run a rush, on the embedde
 test: ## install what the tests need and run the fast tier; STORE=redis runs both tiers for one store
 	.ci/packages
 	.ci/test
+
+SEEDS ?= 1000
+FIRST ?= 0
+
+simulate: ## the client in virtual time: SEEDS=1000 from FIRST=0; TOPOLOGY=majority selects, TRACE=1 prints each event
+	@$(CARGO) run --quiet --profile simulate -p simulation -- --seeds $(SEEDS) --first $(FIRST) \
+		$(if $(TOPOLOGY),--topology $(TOPOLOGY)) $(if $(TRACE),--trace)
 
 versions: ## the stores' tests on other servers: REDIS_SERVER=, VALKEY_SERVER=, POSTGRES_BIN=, MYSQL8_SERVER=, MYSQL9_SERVER=, MARIADB_SERVER=, ETCD_SERVER=, ZOOKEEPER_JARS=
 	.ci/packages

@@ -13,9 +13,9 @@ use std::{
 use async_trait::async_trait;
 use clap::ValueEnum;
 use lock_core::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Grant, GroupInfo, HoldId,
-    LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
-    SharedRenewal, StoreError, Ttl,
+    Attempt, Busy, Capabilities, Claim, Clock, DistributedLock, FencingToken, Grant, GroupInfo,
+    HoldId, LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
+    SharedRenewal, StoreError, SystemClock, Ttl,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -249,7 +249,7 @@ impl DistributedLock for Sabotaged {
     }
 
     async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        let begin = Instant::now();
+        let begin = SystemClock.now();
         let answer = self.attempt(claim).await?;
         let mut memory = self.shared.memory.lock();
         memory.answered.insert(claim.hold);
@@ -259,7 +259,7 @@ impl DistributedLock for Sabotaged {
                     memory.queued.retain(|other| other.hold != claim.hold);
                 }
                 memory.last_token = memory.last_token.max(grant.token.as_u64());
-                self.granted(claim, grant, begin.elapsed())
+                self.granted(claim, grant, SystemClock.now().since(begin))
             }
             Attempt::Busy(busy) => {
                 if claim.queue && !memory.queued.iter().any(|other| other.hold == claim.hold) {
@@ -285,11 +285,11 @@ impl DistributedLock for Sabotaged {
             }
             _ => {}
         }
-        let begin = Instant::now();
+        let begin = SystemClock.now();
         let answer = self.store.renew(&self.distort(claim)).await;
         match (self.bug, answer) {
             (_, Ok(Renewal::Renewed { ttl, revocation })) => Ok(Renewal::Renewed {
-                ttl: self.renewed(claim, ttl, begin.elapsed()),
+                ttl: self.renewed(claim, ttl, SystemClock.now().since(begin)),
                 revocation,
             }),
             (Bug::RenewalRecreates, Ok(Renewal::Gone { taken_over: false })) => {

@@ -1,0 +1,69 @@
+//! Runs a range of seeds, and adds up what happened.
+
+use std::{collections::BTreeMap, fmt, ops::Range, time::Duration};
+
+use crate::{Scenario, Topology, faults::FAULT_KINDS};
+
+/// With fewer runs, a kind of fault may be missing by chance.
+const ENOUGH_RUNS: u64 = 40;
+/// Fewer grants in an average run would check too little.
+const ENOUGH_GRANTS: u64 = 50;
+
+/// The results of many runs.
+#[derive(Debug, Default)]
+pub struct Batch {
+    /// The violations, each with the command that replays it.
+    pub failures: Vec<String>,
+    runs: u64,
+    duration: Duration,
+    counts: BTreeMap<&'static str, u64>,
+}
+
+impl Batch {
+    /// Runs one scenario for each seed.
+    pub fn run(topology: Topology, seeds: Range<u64>) -> Self {
+        let mut batch = Self::default();
+        for seed in seeds {
+            let (result, record) = Scenario { topology, seed }.run(false);
+            batch.failures.extend(result.err());
+            batch.runs += 1;
+            batch.duration += record.duration;
+            for (event, count) in record.counts {
+                *batch.counts.entry(event).or_default() += count;
+            }
+        }
+        if batch.runs >= ENOUGH_RUNS {
+            batch.check_power();
+        }
+        batch
+    }
+
+    fn check_power(&mut self) {
+        let count = |event| self.counts.get(event).copied().unwrap_or(0);
+        for kind in FAULT_KINDS.iter().filter(|kind| count(**kind) == 0) {
+            self.failures
+                .push(format!("void: `{kind}` never took effect"));
+        }
+        if count("grants") < self.runs * ENOUGH_GRANTS {
+            self.failures
+                .push(format!("void: only {} grants", count("grants")));
+        }
+    }
+}
+
+impl fmt::Display for Batch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for failure in &self.failures {
+            writeln!(f, "{failure}")?;
+        }
+        for (event, count) in &self.counts {
+            writeln!(f, "{count:12} {event}")?;
+        }
+        let (hours, failed) = (self.duration.as_secs_f64() / 3600.0, self.failures.len());
+        write!(
+            f,
+            "{} seeds, {hours:.1} simulated hours, {failed} failures",
+            self.runs
+        )
+    }
+}

@@ -1,0 +1,251 @@
+//! Checks of acquisitions: their order (clause 8), their deadlines (13), and that no free lock is refused (10).
+
+use std::time::Duration;
+
+use lock_core::{Asker, Error, LockGuard, LockKey, Mode, Wait};
+
+use super::{History, Hold, Job, stores::UNDONE_WITHIN, violated, with};
+use crate::{
+    Process, now,
+    record::{count, trace},
+};
+
+const GRACE: Duration = Duration::from_millis(100);
+const SHORT_WAIT: Duration = Duration::from_secs(1);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timers of a drifting clock are rounded up to nanoseconds.
+const ROUNDING: Duration = Duration::from_micros(1);
+
+/// How a call relates to the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// It neither overtakes nor is overtaken.
+    Fifo,
+    /// It overtakes no waiter, but may leave the queue and return.
+    Yielding,
+    /// Its owner holds the lock already, so it keeps the token and passes the queue.
+    Reentrant,
+}
+
+pub(super) struct CallState {
+    pub(super) job: usize,
+    process: Process,
+    locks: Vec<(LockKey, Mode)>,
+    wait: Wait,
+    order: Order,
+    started: Duration,
+    /// When a server first refused it, which also puts a waiter in the queue.
+    refused_at: Option<Duration>,
+    has_returned: bool,
+}
+
+impl CallState {
+    pub(super) fn refused(&mut self) {
+        self.refused_at.get_or_insert(now());
+    }
+
+    /// The longest time that clause 13 allows.
+    fn limit(&self) -> Duration {
+        let full_attempts = OPERATION_TIMEOUT * self.locks.len() as u32;
+        match self.wait {
+            Wait::No => full_attempts,
+            Wait::AtMost(wait) if wait < SHORT_WAIT => wait + full_attempts,
+            Wait::AtMost(wait) => wait + GRACE,
+            Wait::Forever => Duration::MAX,
+        }
+    }
+
+    fn has_time_left(&self) -> bool {
+        !matches!(self.wait, Wait::AtMost(wait) if self.process.elapsed_since(self.started) >= wait)
+    }
+}
+
+/// Returns the call that a request in a server belongs to.
+pub(super) fn id_of(asker: &Asker) -> Option<usize> {
+    asker.label()?.strip_prefix('c')?.parse().ok()
+}
+
+/// One acquisition of a job, from its start until it returns or is dropped.
+pub(crate) struct Call {
+    id: usize,
+    job: Job,
+}
+
+impl Job {
+    pub(crate) fn call(&self, locks: Vec<(LockKey, Mode)>, wait: Wait, order: Order) -> Call {
+        with(|history| {
+            let (id, process) = (history.calls.len(), Process::current());
+            trace!(
+                "{process} c{id} of job {} asks for {locks:?}, {wait:?}",
+                self.id()
+            );
+            for (key, mode) in &locks {
+                let may_regroup = history.rules.regroups_readers && !mode.is_exclusive();
+                let key = history.key(key);
+                key.users.push((self.id(), *mode));
+                if order == Order::Fifo && wait != Wait::No && !may_regroup {
+                    key.waiting.insert(id);
+                }
+            }
+            history.calls.push(CallState {
+                job: self.id(),
+                process,
+                locks,
+                wait,
+                order,
+                started: now(),
+                refused_at: None,
+                has_returned: false,
+            });
+            let job = self.clone();
+            Call { id, job }
+        })
+    }
+}
+
+impl Call {
+    /// Returns the label that its requests must have.
+    pub(crate) fn label(&self) -> String {
+        format!("c{}", self.id)
+    }
+
+    /// Checks a grant, and returns its hold.
+    pub(crate) fn granted(&self, guard: &LockGuard) -> Hold {
+        count("grants");
+        let (key, token) = (guard.key(), guard.token());
+        trace!(
+            "{} c{} gets {key} with token {token}",
+            Process::current(),
+            self.id
+        );
+        let order = with(|history| {
+            history.check_return(self.id);
+            history.check_order(self.id, guard);
+            history.calls[self.id].order
+        });
+        Hold::register(&self.job, self.id, guard, order == Order::Reentrant)
+    }
+
+    /// Checks the result of the call, or of the work that it led to.
+    pub(crate) fn check<T>(&self, result: Result<T, Error>) -> Option<T> {
+        if let Err(error) = &result {
+            let message = || error.to_string().split(" by ").next().map(str::to_owned);
+            trace!(
+                "{} c{} fails: {}",
+                Process::current(),
+                self.id,
+                message().unwrap_or_default()
+            );
+            with(|history| {
+                history.check_return(self.id);
+                history.check_refusal(self.id, error);
+            });
+        }
+        self.job.check(result)
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        if !with(|history| history.stop_waiting(self.id)) {
+            trace!("c{} is dropped", self.id);
+        }
+    }
+}
+
+impl History {
+    /// Returns whether the call had already returned.
+    fn stop_waiting(&mut self, id: usize) -> bool {
+        let call = &mut self.calls[id];
+        for (key, _) in &call.locks {
+            self.keys.get_mut(key).map(|key| key.waiting.remove(&id));
+        }
+        std::mem::replace(&mut call.has_returned, true)
+    }
+
+    fn was_delayed(&self, call: &CallState) -> bool {
+        crate::known::DEADLINES_ARE_OVERRUN
+            || call.process.was_paused_since(call.started)
+            || self.jobs[self.jobs[call.job].root].was_parked
+    }
+
+    fn check_return(&mut self, id: usize) {
+        if self.stop_waiting(id) {
+            return;
+        }
+        let call = &self.calls[id];
+        let took = call.process.elapsed_since(call.started);
+        if took > call.limit().saturating_add(ROUNDING) && !self.was_delayed(call) {
+            let wait = call.wait;
+            violated(
+                "clause 13",
+                format_args!("c{id} with the wait {wait:?} took {took:?}"),
+            );
+        }
+    }
+
+    fn check_order(&self, id: usize, guard: &LockGuard) {
+        let (call, key) = (&self.calls[id], guard.key());
+        if call.order == Order::Reentrant || !self.rules.has_one_queue {
+            return;
+        }
+        for other in &self.keys[key].waiting {
+            let waiter = &self.calls[*other];
+            let conflicts = guard.mode().is_exclusive() || waiter.locks[0].1.is_exclusive();
+            let was_ahead = waiter.refused_at.is_some_and(|at| at < call.started);
+            // A forced release can leave the voter with the queue in disagreement for a whole lease.
+            let since = waiter.started.saturating_sub(self.rules.max_disagreement);
+            if conflicts
+                && was_ahead
+                && waiter.has_time_left()
+                && self.is_calm_since(waiter.started)
+                && !self.is_excused_since(key, since)
+            {
+                violated(
+                    "clause 8",
+                    format_args!("c{id} has overtaken c{other} at {key}"),
+                );
+            }
+        }
+    }
+
+    fn check_refusal(&self, id: usize, error: &Error) {
+        let call = &self.calls[id];
+        let key = match error {
+            Error::Timeout { key, waited, .. } => {
+                let took = call.process.elapsed_since(call.started);
+                if !crate::known::DEADLINES_ARE_OVERRUN
+                    && (call.has_time_left() || waited.abs_diff(took) > ROUNDING)
+                {
+                    violated(
+                        "clause 13",
+                        format_args!("c{id} reports a wait of {waited:?} after {took:?}"),
+                    );
+                }
+                key
+            }
+            Error::Busy { key, .. } => key,
+            _ => return,
+        };
+        if call.wait == Wait::No && call.order != Order::Reentrant && call.refused_at.is_none() {
+            violated(
+                "clause 13",
+                format_args!("c{id} got `Busy`, but no server refused it"),
+            );
+        }
+        let is_read = call.locks.contains(&(key.clone(), Mode::READ));
+        let conflicts = |(job, mode): &(usize, Mode)| {
+            let other = self.jobs[*job];
+            let is_over = other
+                .ended
+                .is_some_and(|at| at + other.lingers + UNDONE_WITHIN < call.started);
+            *job != call.job && !is_over && !(is_read && *mode == Mode::READ)
+        };
+        if self.is_calm_since(call.started) && !self.keys[key].users.iter().any(conflicts) {
+            violated(
+                "clause 10",
+                format_args!("c{id} was refused {key}, which no other job uses"),
+            );
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Disturbs a fleet during its fault period. Disturbances overlap freely.
+
+use std::{rc::Rc, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+
+use crate::{
+    Fault, MS, Process, Request, SECOND, Server, Topology, check,
+    executor::at,
+    fleet::{Fleet, Instance},
+    known, now,
+    plan::Move,
+    random::{below, between, chance, pick, up_to},
+    record::{count, trace},
+    sleep, sleep_until,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Disturbance {
+    /// One process cannot reach one server, or any.
+    Partition,
+    /// No process can reach one server.
+    Outage,
+    /// Some requests to one server, or to any, have faults.
+    FlakyNetwork,
+    Notifications,
+    Pause,
+    BlockedRuntime,
+    Crash,
+    /// A drain whose limit may cut work off, followed by an exit.
+    Restart,
+    /// A failover that loses the latest changes. A voter loses everything instead, and stays away for one TTL.
+    DataLoss,
+}
+
+impl Disturbance {
+    pub(crate) const ALL: &[Self] = &[
+        Self::Partition,
+        Self::Outage,
+        Self::FlakyNetwork,
+        Self::FlakyNetwork,
+        Self::Notifications,
+        Self::Pause,
+        Self::BlockedRuntime,
+        Self::Crash,
+        Self::Restart,
+        Self::DataLoss,
+    ];
+}
+
+/// The counters that a batch of runs must have raised. Otherwise it is void.
+pub(crate) const FAULT_KINDS: &[&str] = &[
+    "fault: blocked runtime",
+    "fault: clock drift",
+    "fault: crash",
+    "fault: data loss",
+    "fault: delayed reply",
+    "fault: delayed request",
+    "fault: duplicated request",
+    "fault: late copy",
+    "fault: late request",
+    "fault: lost notification",
+    "fault: lost reply",
+    "fault: lost request",
+    "fault: pause",
+    "fault: refused request",
+    "fault: reset connection",
+    "fault: spurious notification",
+    "fault: unpolled future",
+];
+
+/// A condition of the network on the way to one server.
+struct Condition {
+    /// The only process that it affects.
+    process: Option<Process>,
+    until: Duration,
+    probability: f64,
+    /// Each duration in these is an upper limit.
+    faults: Vec<Fault>,
+}
+
+type Conditions = Arc<Mutex<Vec<Condition>>>;
+
+fn fault_of(conditions: &Conditions, request: Request) -> Option<Fault> {
+    let mut conditions = conditions.lock();
+    conditions.retain(|it| now() < it.until);
+    let applies = |it: &&Condition| it.process.is_none_or(|only| only == request.process);
+    let condition = conditions
+        .iter()
+        .filter(applies)
+        .find(|it| chance(it.probability))?;
+    let some_of = |max| between(MS, max);
+    Some(match pick(&condition.faults) {
+        // TCP delivers everything when the partition heals.
+        Fault::Delayed(Duration::MAX) => Fault::Delayed(condition.until - now()),
+        Fault::Delayed(max) => Fault::Delayed(some_of(max)),
+        Fault::ReplyDelayed(max) => Fault::ReplyDelayed(some_of(max)),
+        Fault::Late(max) => Fault::Late(some_of(max)),
+        Fault::LateCopy(max) => Fault::LateCopy(some_of(max)),
+        fault => fault,
+    })
+}
+
+pub(crate) async fn disturb(fleet: Rc<Fleet>) {
+    let script = |server: &Server| {
+        let conditions = Conditions::default();
+        let shared = conditions.clone();
+        server.set_faults(move |request| fault_of(&shared, request));
+        conditions
+    };
+    let network: Vec<_> = fleet.servers.iter().map(script).collect();
+    let plan = &fleet.plan;
+    sleep_until(plan.fault_period.start).await;
+    while now() < plan.fault_period.end {
+        let instances = fleet.instances();
+        if !instances.is_empty() {
+            let longest = 3 * plan.ttl + 10 * SECOND;
+            let length = pick(&[between(20 * MS, longest), up_to(longest)]);
+            let length = length.min(plan.fault_period.end - now());
+            apply(&fleet, &network, pick(&instances), length);
+        }
+        sleep(up_to(plan.max_fault_gap)).await;
+    }
+}
+
+fn apply(fleet: &Rc<Fleet>, network: &[Conditions], instance: Instance, length: Duration) {
+    let (plan, process, index) = (&fleet.plan, instance.process, below(network.len()));
+    let (disturbance, server) = (pick(&plan.disturbances), fleet.servers[index].clone());
+    trace!("*** {disturbance:?} of {process} or {server} for {length:?}");
+    let condition = |process, probability, faults| Condition {
+        process,
+        until: now() + length,
+        probability,
+        faults,
+    };
+    let stall = Fault::Delayed(Duration::MAX);
+    let cut = pick(&[Fault::Refused, Fault::RequestLost, Fault::ReplyLost, stall]);
+    let affected = if chance(0.5) {
+        network
+    } else {
+        &network[index..=index]
+    };
+    match disturbance {
+        Disturbance::Partition => {
+            for conditions in affected {
+                conditions
+                    .lock()
+                    .push(condition(Some(process), 1.0, vec![cut]));
+            }
+        }
+        Disturbance::Outage => network[index].lock().push(condition(None, 1.0, vec![cut])),
+        Disturbance::FlakyNetwork => {
+            let max = plan.max_ttl();
+            let mut faults = vec![Fault::Refused, Fault::RequestLost, Fault::ReplyLost];
+            faults.extend([
+                Fault::Reset,
+                Fault::Duplicated,
+                Fault::Late(max),
+                Fault::LateCopy(max),
+            ]);
+            faults.extend([Fault::Delayed(max), Fault::ReplyDelayed(max)]);
+            let faults: Vec<_> = (0..1 + below(4)).map(|_| pick(&faults)).collect();
+            let probability = pick(&[0.02, 0.1, 0.3, 0.6]);
+            for conditions in affected {
+                conditions
+                    .lock()
+                    .push(condition(None, probability, faults.clone()));
+            }
+        }
+        Disturbance::Notifications => {
+            server.set_notification_faults(pick(&[0.1, 0.5, 1.0]), pick(&[0.0, 0.1, 0.9]));
+            at(now() + length, move || {
+                server.set_notification_faults(0.0, 0.0)
+            });
+        }
+        Disturbance::Pause => {
+            count("fault: pause");
+            process.pause(length);
+        }
+        Disturbance::BlockedRuntime => {
+            count("fault: blocked runtime");
+            process.block_application(length);
+        }
+        Disturbance::Crash => {
+            count("fault: crash");
+            fleet.retire(&instance);
+            fleet.exit(instance);
+        }
+        Disturbance::Restart => restart(fleet, instance, length),
+        Disturbance::DataLoss => lose_data(fleet, &server),
+    }
+}
+
+/// Drains an instance, exits without destructors, and starts its successor.
+pub(crate) fn restart(fleet: &Rc<Fleet>, instance: Instance, limit: Duration) {
+    fleet.retire(&instance);
+    let fleet = fleet.clone();
+    instance.process.spawn(async move {
+        count("drains");
+        trace!("{} drains", instance.process);
+        instance.client.clone().drain(limit).await;
+        fleet.exit(instance);
+    });
+}
+
+fn lose_data(fleet: &Fleet, server: &Server) {
+    let has_mark = fleet.plan.step == Some(Move::Switching) && server.to_string() == "new";
+    if has_mark && known::FAILOVER_LOSES_THE_TOKEN_SWITCH {
+        return;
+    }
+    let lost = if fleet.plan.topology == Topology::Majority {
+        check::votes_lost();
+        server.wipe(fleet.plan.max_ttl())
+    } else {
+        check::data_lost();
+        server.fail_over(between(MS, 2 * SECOND))
+    };
+    if lost > 0 {
+        count("fault: data loss");
+    }
+}

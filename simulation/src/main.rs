@@ -1,0 +1,47 @@
+//! Runs seeded scenarios; `make simulate` calls this.
+
+use std::process::ExitCode;
+
+use clap::{Parser, ValueEnum};
+use simulation::{Batch, Scenario, Topology};
+
+#[derive(Parser)]
+struct Arguments {
+    /// The topology to simulate; all by default.
+    #[arg(long)]
+    topology: Option<Topology>,
+    /// The first seed.
+    #[arg(long, default_value_t = 0)]
+    first: u64,
+    /// The number of seeds for each topology.
+    #[arg(long, default_value_t = 1000)]
+    seeds: u64,
+    /// Print every event.
+    #[arg(long)]
+    trace: bool,
+}
+
+fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    let seeds = arguments.first..arguments.first.saturating_add(arguments.seeds);
+    let mut has_failed = false;
+    for &topology in Topology::value_variants() {
+        if arguments.topology.is_some_and(|only| only != topology) {
+            continue;
+        }
+        println!("== {topology:?}");
+        if !arguments.trace {
+            let batch = Batch::run(topology, seeds.clone());
+            println!("{batch}");
+            has_failed |= !batch.failures.is_empty();
+            continue;
+        }
+        for seed in seeds.clone() {
+            let (result, record) = Scenario { topology, seed }.run(true);
+            print!("{}", record.trace.unwrap_or_default());
+            println!("seed {seed}: digest {:016x}", record.digest);
+            has_failed |= result.inspect_err(|failure| println!("{failure}")).is_err();
+        }
+    }
+    ExitCode::from(u8::from(has_failed))
+}

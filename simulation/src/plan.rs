@@ -1,0 +1,129 @@
+//! What a seed chooses: the deployment, the workload and the faults.
+
+use std::{ops::Range, time::Duration};
+
+use clap::ValueEnum;
+use lock_core::LockKey;
+
+use crate::{
+    MS, SECOND,
+    faults::Disturbance,
+    random::{below, between, chance, fraction, pick},
+    workload::Kind,
+};
+
+/// The stores that the clients use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Topology {
+    /// One server with atomic operations.
+    Single,
+    /// One server behind the row engine and the batchers.
+    Rows,
+    /// `Majority` over three or five servers.
+    Majority,
+    /// `Both` over two servers.
+    Both,
+}
+
+/// The step of a move between two stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Move {
+    /// Some processes use only the old store.
+    Beginning,
+    /// All use both, and the tokens are switched.
+    Switching,
+    /// Some use only the new store.
+    Ending,
+}
+
+#[derive(Debug)]
+pub(crate) struct Plan {
+    pub(crate) topology: Topology,
+    pub(crate) step: Option<Move>,
+    pub(crate) servers: usize,
+    pub(crate) latency: Duration,
+    pub(crate) has_drift: bool,
+    pub(crate) processes: usize,
+    pub(crate) workers: usize,
+    pub(crate) strict_fifo: bool,
+    pub(crate) has_election: bool,
+    pub(crate) keys: Vec<LockKey>,
+    pub(crate) ttl: Duration,
+    pub(crate) semaphore_limit: u32,
+    /// Each job picks one of these.
+    pub(crate) jobs: Vec<Kind>,
+    pub(crate) shared_share: f64,
+    pub(crate) dropped_share: f64,
+    pub(crate) large_burst_share: f64,
+    pub(crate) max_hold: Duration,
+    /// The share of holds that last for renewals.
+    pub(crate) long_share: f64,
+    pub(crate) max_pause: Duration,
+    /// Each fault picks one of these.
+    pub(crate) disturbances: Vec<Disturbance>,
+    pub(crate) max_fault_gap: Duration,
+    pub(crate) fault_period: Range<Duration>,
+    /// From here on, all effects of the faults must be over.
+    pub(crate) recovered_at: Duration,
+    pub(crate) end: Duration,
+}
+
+/// Returns some of `all`, each up to three times. Leaving features out lets the others meet more often.
+fn mix<T: Copy>(all: &[T]) -> Vec<T> {
+    let share = 0.2 + 0.8 * fraction();
+    let copies = |item: &T| vec![*item; usize::from(chance(share)) * (1 + below(3))];
+    let mut mix: Vec<T> = all.iter().flat_map(copies).collect();
+    mix.push(pick(all));
+    mix
+}
+
+impl Plan {
+    pub(crate) fn choose(topology: Topology) -> Self {
+        let ttl = MS * pick(&[500, 1000, 1000, 2000, 2000, 5000, 10_000, 30_000]);
+        let faults_from = 2 * SECOND + between(SECOND, 2 * ttl + SECOND);
+        let fault_period = faults_from..faults_from + between(5 * SECOND, 30 * SECOND + 2 * ttl);
+        // A late request, the longest lease that it can start, and the client's longest backoffs.
+        let recovered_at = fault_period.end + 4 * ttl + 25 * SECOND;
+        let end = recovered_at + 5 * SECOND + ttl;
+        let (processes, workers) = (2 + below(4), 1 + below(3));
+        let keys = &["a", "A", "ab", "a/b"][..1 + below(4)];
+        let mut jobs = mix(Kind::ALL);
+        jobs.push(Kind::Guard);
+        Self {
+            topology,
+            step: (topology == Topology::Both)
+                .then(|| pick(&[Move::Beginning, Move::Switching, Move::Ending])),
+            servers: match topology {
+                Topology::Single | Topology::Rows => 1,
+                Topology::Both => 2,
+                Topology::Majority => pick(&[3, 3, 5]),
+            },
+            latency: between(MS / 20, (ttl / 200).min(15 * MS)),
+            has_drift: chance(0.7),
+            processes,
+            workers,
+            strict_fifo: chance(0.2),
+            has_election: chance(0.4),
+            keys: Vec::from_iter(keys.iter().filter_map(|key| LockKey::new(*key).ok())),
+            ttl,
+            semaphore_limit: 2 + below(3) as u32,
+            jobs,
+            shared_share: pick(&[0.0, 0.2, 0.5, 0.9]),
+            dropped_share: pick(&[0.0, 0.05, 0.3]),
+            large_burst_share: pick(&[0.0, 0.05, 0.4]),
+            max_hold: between(MS, ttl / 2),
+            long_share: pick(&[0.0, 0.01, 0.05, 0.3]),
+            max_pause: end * (processes * workers) as u32 / 60,
+            disturbances: mix(Disturbance::ALL),
+            max_fault_gap: between(SECOND / 2, 8 * SECOND),
+            fault_period,
+            recovered_at,
+            end,
+        }
+    }
+
+    /// The longest lease that a job asks for.
+    pub(crate) fn max_ttl(&self) -> Duration {
+        2 * self.ttl
+    }
+}

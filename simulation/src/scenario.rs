@@ -1,0 +1,117 @@
+//! One seeded run: a calm start, a period of faults, recovery, a calm end, and a shutdown.
+
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+use lock_core::DistributedLock;
+
+use crate::{
+    MS, Process, Record, SECOND, Topology,
+    check::{self, Rules},
+    faults,
+    fleet::Fleet,
+    now,
+    plan::{Move, Plan},
+    random::{chance, pick, up_to},
+    record::{self, count, trace},
+    simulate, sleep, sleep_until, workload,
+};
+
+/// Wraps the store of each client, for example to seed a bug.
+pub type Wrapper = Rc<dyn Fn(Arc<dyn DistributedLock>) -> Arc<dyn DistributedLock>>;
+
+/// What identifies a run.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs)]
+pub struct Scenario {
+    pub topology: Topology,
+    pub seed: u64,
+}
+
+impl Scenario {
+    /// Runs the scenario. The error describes the first violation, and how to replay it.
+    pub fn run(self, is_traced: bool) -> (Result<(), String>, Record) {
+        self.run_with(is_traced, Rc::new(|store| store))
+    }
+
+    /// Like [`run`](Self::run), with a wrapper around every client's store.
+    pub fn run_with(self, is_traced: bool, wrapper: Wrapper) -> (Result<(), String>, Record) {
+        let main = main(self.topology, wrapper);
+        let run = catch_unwind(AssertUnwindSafe(|| simulate(self.seed, is_traced, main)));
+        let (result, record) = run.unwrap_or_else(|_| (Err("a panic".into()), record::finish()));
+        let (seed, topology) = (self.seed, format!("{:?}", self.topology).to_lowercase());
+        let replay = format!("make simulate TOPOLOGY={topology} FIRST={seed} SEEDS=1 TRACE=1");
+        (
+            result.map_err(|failure| format!("{failure}\n  replay: {replay}")),
+            record,
+        )
+    }
+}
+
+async fn main(topology: Topology, wrapper: Wrapper) {
+    let plan = Plan::choose(topology);
+    trace!("{plan:?}");
+    check::start(Rules {
+        calm: vec![
+            Duration::ZERO..plan.fault_period.start,
+            plan.recovered_at..Duration::MAX,
+        ],
+        has_one_queue: plan.step != Some(Move::Beginning),
+        regroups_readers: matches!(topology, Topology::Majority | Topology::Both),
+        has_voters: topology == Topology::Majority,
+        max_disagreement: plan.max_ttl() * u32::from(topology == Topology::Majority),
+    });
+    let keys = [plan.keys.clone(), vec![workload::leader_key()]].concat();
+    let (fleet, here) = (Fleet::start(plan, wrapper), Process::current());
+    let plan = &fleet.plan;
+    here.spawn(check::watch_servers(fleet.servers.clone(), keys.clone()));
+    here.spawn(faults::disturb(fleet.clone()));
+    if plan.step == Some(Move::Switching) {
+        here.spawn(switch_tokens(fleet.clone()));
+    }
+
+    // A job may wait for every other one, and each may hold its lock several times.
+    let workers = (plan.processes * (plan.workers + 1)) as u32;
+    let patience = workers * (12 * plan.ttl + 35 * SECOND);
+    sleep_until(plan.recovered_at + up_to(plan.end - plan.recovered_at)).await;
+    if chance(0.5) {
+        faults::restart(&fleet, pick(&fleet.instances()), patience);
+    }
+    sleep_until(plan.end).await;
+    while check::open_jobs() > 0 {
+        if now() > plan.end + patience {
+            record::fail(format_args!(
+                "liveness: {} jobs never end",
+                check::open_jobs()
+            ));
+        }
+        sleep(100 * MS).await;
+    }
+    sleep(plan.max_ttl() + SECOND).await;
+    check::check_empty(&fleet.servers, &keys);
+    for instance in fleet.instances() {
+        let report = instance.process.spawn(instance.client.drain(SECOND)).await;
+        if !report.as_ref().is_some_and(|report| report.is_clean()) {
+            record::fail(format_args!(
+                "liveness: an idle client drains with {report:?}"
+            ));
+        }
+    }
+}
+
+/// Does what `distlock move` does, until it succeeds or the fault period is over.
+async fn switch_tokens(fleet: Rc<Fleet>) {
+    let period = &fleet.plan.fault_period;
+    sleep_until(period.start + up_to(period.end - period.start)).await;
+    let both = fleet.open_both().await;
+    while period.contains(&now()) {
+        if both.switch_tokens().await.is_ok() {
+            return count("token switches");
+        }
+        sleep(SECOND).await;
+    }
+}

@@ -1,0 +1,232 @@
+//! A connection to a server. Requests and replies keep their order, except for late copies.
+
+use std::{
+    future::pending,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use lock_core::StoreError;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::{Operation, Request, Server, server::Data};
+use crate::{
+    Process, check,
+    executor::at,
+    now, random,
+    record::{count, is_traced, trace},
+    sleep, timeout,
+};
+
+/// How long a store waits for a reply, as the real ones do by default.
+pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What happens to one request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// It fails at once and is not applied.
+    Refused,
+    /// It is neither applied nor answered.
+    RequestLost,
+    /// It is applied, but not answered.
+    ReplyLost,
+    /// It is applied, and then the connection breaks.
+    Reset,
+    /// It is applied, and the store resends it because the connection broke.
+    Duplicated,
+    /// It arrives so much later, and so do the requests behind it.
+    Delayed(Duration),
+    /// Its reply arrives so much later, and so do the replies behind it.
+    ReplyDelayed(Duration),
+    /// The connection breaks, but the request is still applied after this time.
+    Late(Duration),
+    /// The store resends it with success, and the first copy is still applied after this time.
+    LateCopy(Duration),
+}
+
+impl Fault {
+    /// How long the fault holds up its connection.
+    fn delay(self) -> Duration {
+        match self {
+            Self::Delayed(by) | Self::ReplyDelayed(by) => by,
+            Self::RequestLost | Self::ReplyLost => OPERATION_TIMEOUT,
+            _ => Duration::ZERO,
+        }
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Refused => "fault: refused request",
+            Self::RequestLost => "fault: lost request",
+            Self::ReplyLost => "fault: lost reply",
+            Self::Reset => "fault: reset connection",
+            Self::Duplicated => "fault: duplicated request",
+            Self::Delayed(_) => "fault: delayed request",
+            Self::ReplyDelayed(_) => "fault: delayed reply",
+            Self::Late(_) => "fault: late request",
+            Self::LateCopy(_) => "fault: late copy",
+        }
+    }
+}
+
+/// The result of a request.
+pub(super) struct Reply<T> {
+    pub(super) value: T,
+    /// Whether another copy of the request may have been applied before.
+    pub(super) is_repeated: bool,
+}
+
+/// A request as the server executes it.
+pub(super) trait Statement: Send + Sync + 'static {
+    type Output: Send + 'static;
+
+    fn operation(&self) -> Operation;
+
+    /// Changes or reads the data. A failover calls it again.
+    fn execute(&self, data: &Data) -> Self::Output;
+
+    /// Is told the result of each copy that the server receives.
+    fn executed(&self, _server: &Server, _process: Process, _output: &Self::Output) {}
+
+    /// Describes the request and its result for the trace.
+    fn describe(&self, output: &Self::Output) -> String;
+}
+
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) server: Server,
+    process: Process,
+    is_closed: AtomicBool,
+    last_arrival: Mutex<Duration>,
+    last_reply: Arc<Mutex<Duration>>,
+}
+
+impl Connection {
+    pub(super) fn new(server: Server) -> Self {
+        Self {
+            server,
+            process: Process::current(),
+            is_closed: AtomicBool::new(false),
+            last_arrival: Mutex::default(),
+            last_reply: Arc::default(),
+        }
+    }
+
+    pub(super) fn close(&self) {
+        self.is_closed.store(true, Relaxed);
+    }
+
+    /// Sends a request on its first poll. Dropping the future does not recall it.
+    pub(super) async fn send<S: Statement>(
+        &self,
+        statement: S,
+    ) -> Result<Reply<S::Output>, StoreError> {
+        if self.is_closed.load(Relaxed) || self.process.is_dead() {
+            return Err(StoreError::closed());
+        }
+        let (process, operation) = (self.process, statement.operation());
+        let fault = self.server.fault_of(Request { process, operation });
+        if let Some(fault) = fault {
+            count(fault.name());
+            check::disturbed(process, now() + fault.delay());
+            trace!("{process} -> {}: {operation:?} {fault:?}", self.server);
+        }
+        let statement = Arc::new(statement);
+        let (mut delay, mut reply_delay) = (Duration::ZERO, Duration::ZERO);
+        match fault {
+            Some(Fault::Delayed(by)) => delay = by,
+            Some(Fault::ReplyDelayed(by)) => reply_delay = by,
+            Some(Fault::Late(by) | Fault::LateCopy(by)) => {
+                self.deliver(now() + by, &statement, drop);
+            }
+            Some(Fault::ReplyLost | Fault::Reset | Fault::Duplicated) => {
+                self.deliver(self.next_arrival(delay), &statement, drop);
+            }
+            Some(Fault::Refused | Fault::RequestLost) | None => {}
+        }
+        let reply = async {
+            match fault {
+                Some(Fault::RequestLost | Fault::ReplyLost) => pending().await,
+                Some(Fault::Refused | Fault::Reset | Fault::Late(_)) => {
+                    sleep(self.server.latency() * 2).await;
+                    None
+                }
+                _ => self.round_trip(&statement, delay, reply_delay).await.ok(),
+            }
+        };
+        let reply = timeout(OPERATION_TIMEOUT, reply).await;
+        let reply = reply.ok_or_else(|| StoreError::transient("the server does not answer"))?;
+        Ok(Reply {
+            value: reply.ok_or_else(|| StoreError::transient("the connection broke"))?,
+            is_repeated: matches!(fault, Some(Fault::Duplicated | Fault::LateCopy(_))),
+        })
+    }
+
+    fn round_trip<S: Statement>(
+        &self,
+        statement: &Arc<S>,
+        delay: Duration,
+        reply_delay: Duration,
+    ) -> oneshot::Receiver<S::Output> {
+        let (reply, receiver) = oneshot::channel();
+        let (latency, last_reply) = (self.server.latency(), self.last_reply.clone());
+        self.deliver(self.next_arrival(delay), statement, move |output| {
+            let mut last_reply = last_reply.lock();
+            *last_reply = (now() + latency + reply_delay).max(*last_reply);
+            at(*last_reply, move || drop(reply.send(output)));
+        });
+        receiver
+    }
+
+    fn next_arrival(&self, delay: Duration) -> Duration {
+        let mut last = self.last_arrival.lock();
+        *last = (now() + self.server.latency() + delay).max(*last);
+        *last
+    }
+
+    fn deliver<S: Statement>(
+        &self,
+        arrival: Duration,
+        statement: &Arc<S>,
+        reply: impl FnOnce(S::Output) + 'static,
+    ) {
+        let (server, process, statement) = (self.server.clone(), self.process, statement.clone());
+        self.server.receive(arrival, move || {
+            let output = statement.execute(&server.data());
+            statement.executed(&server, process, &output);
+            if is_traced() {
+                trace!("{server} <- {process}: {}", statement.describe(&output));
+            }
+            if !matches!(statement.operation(), Operation::Inspect | Operation::Load) {
+                server.log(Arc::new(move |data| drop(statement.execute(data))));
+            }
+            reply(output);
+        });
+    }
+
+    /// Passes on the server's notification of a waiter, unless that is lost or preceded by a spurious one.
+    pub(super) async fn notification(&self, notified: impl Future<Output = ()>) {
+        let (is_lost, is_spurious) = self.server.notification_faults();
+        if is_spurious {
+            let pause = random::up_to(Duration::from_millis(100));
+            if timeout(pause, notified).await.is_none() {
+                count("fault: spurious notification");
+            }
+            return;
+        }
+        tokio::select! {
+            biased;
+            () = self.server.failed_over() => {}
+            () = notified => {}
+        }
+        if is_lost {
+            count("fault: lost notification");
+            pending().await
+        }
+        sleep(self.server.latency()).await;
+    }
+}

@@ -1,0 +1,286 @@
+//! A store whose server is a `MemoryLock`, so that each operation is one atomic request.
+
+use std::{fmt::Debug, num::NonZeroU32, slice, sync::Arc};
+
+use async_trait::async_trait;
+use futures_util::FutureExt;
+use lock_core::{
+    backend::{CLAIM_WINDOW, outcome_unknown},
+    *,
+};
+
+use super::{
+    Operation, Server,
+    connection::{Connection, Statement},
+    server::{Data, immediately},
+};
+use crate::{Process, check, executor::at, now};
+
+#[derive(Debug)]
+pub(super) struct MemoryStore(pub(super) Connection);
+
+/// Names a lock request in the trace.
+pub(super) fn name(claim: &Claim) -> String {
+    let (label, hold) = (claim.asker.label().unwrap_or("-"), claim.hold.as_u128());
+    format!("{} {label}/{:04x}", claim.key, hold as u16)
+}
+
+struct Acquire(Claim, Mode, Option<FencingToken>);
+
+impl Statement for Acquire {
+    type Output = SharedAttempt;
+
+    fn operation(&self) -> Operation {
+        Operation::Acquire
+    }
+
+    fn execute(&self, Data { locks, .. }: &Data) -> SharedAttempt {
+        let Self(claim, mode, above) = self;
+        match above {
+            Some(token) => immediately(locks.try_acquire_above(claim, *mode, *token)),
+            None => immediately(locks.try_acquire_shared(claim, *mode)),
+        }
+    }
+
+    fn executed(&self, server: &Server, process: Process, attempt: &SharedAttempt) {
+        let is_busy = matches!(attempt, SharedAttempt::Busy(_));
+        if is_busy {
+            check::refused(&self.0);
+        }
+        if is_busy && self.0.queue && check::has_ended(&self.0) {
+            // A late request leaves a dead waiter. It expires by itself, as in the SQL stores.
+            let (server, claim) = (server.clone(), self.0.clone());
+            at(now() + CLAIM_WINDOW, move || server.drop_if_waiting(claim));
+        }
+        if self.0.queue || !is_busy {
+            server.set_waiting(process, &self.0, is_busy);
+        }
+    }
+
+    fn describe(&self, attempt: &SharedAttempt) -> String {
+        let verb = if self.1.is_exclusive() {
+            "lock"
+        } else {
+            "share"
+        };
+        let result = match attempt {
+            SharedAttempt::Admitted(it) => format!("token {}, {} holds", it.token, it.holds),
+            SharedAttempt::Busy(it) => format!("busy, position {:?} of {}", it.position, it.queued),
+            other => format!("{other:?}"),
+        };
+        format!("{verb} {} = {result}", name(&self.0))
+    }
+}
+
+struct Renew(Vec<(Claim, Mode)>);
+
+impl Statement for Renew {
+    type Output = Vec<Result<SharedRenewal, StoreError>>;
+
+    fn operation(&self) -> Operation {
+        Operation::Renew
+    }
+
+    fn execute(&self, data: &Data) -> Self::Output {
+        let renewals = data.locks.renew_shared(&self.0).now_or_never();
+        renewals.expect("the store never waits")
+    }
+
+    fn describe(&self, renewals: &Self::Output) -> String {
+        let one = |((claim, _), renewal): (&(Claim, Mode), &Result<_, _>)| match renewal {
+            Ok(SharedRenewal::Renewed(it)) => format!("{} = {}", name(claim), it.ttl),
+            other => format!("{} = {other:?}", name(claim)),
+        };
+        let all: Vec<_> = self.0.iter().zip(renewals).map(one).collect();
+        format!("renew {}", all.join("; "))
+    }
+}
+
+struct Leave(Claim);
+
+impl Statement for Leave {
+    type Output = Release;
+
+    fn operation(&self) -> Operation {
+        Operation::Release
+    }
+
+    fn execute(&self, data: &Data) -> Release {
+        immediately(data.locks.release(&self.0))
+    }
+
+    fn executed(&self, server: &Server, process: Process, _: &Release) {
+        server.set_waiting(process, &self.0, false);
+    }
+
+    fn describe(&self, release: &Release) -> String {
+        format!("release {} = {release:?}", name(&self.0))
+    }
+}
+
+/// An operator's request, or one that only reads.
+struct Other<F>(Operation, &'static str, LockKey, F);
+
+impl<T: Send + 'static, F> Statement for Other<F>
+where
+    F: Fn(&MemoryLock, &LockKey) -> T + Send + Sync + 'static,
+{
+    type Output = T;
+
+    fn operation(&self) -> Operation {
+        self.0
+    }
+
+    fn execute(&self, data: &Data) -> T {
+        self.3(&data.locks, &self.2)
+    }
+
+    fn describe(&self, _: &T) -> String {
+        format!("{} {}", self.1, self.2)
+    }
+}
+
+impl MemoryStore {
+    async fn other<T: Debug + Send + 'static>(
+        &self,
+        (operation, name): (Operation, &'static str),
+        key: &LockKey,
+        execute: impl Fn(&MemoryLock, &LockKey) -> T + Send + Sync + 'static,
+    ) -> Result<T, StoreError> {
+        let statement = Other(operation, name, key.clone(), execute);
+        Ok(self.0.send(statement).await?.value)
+    }
+}
+
+#[async_trait]
+impl DistributedLock for MemoryStore {
+    fn capabilities(&self) -> Capabilities {
+        let mut capabilities = self.0.server.data().locks.capabilities();
+        capabilities.in_order = true;
+        capabilities
+    }
+
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        let attempt = self.try_acquire_shared(claim, Mode::Exclusive).await?;
+        Ok(attempt.into())
+    }
+
+    async fn try_acquire_shared(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedAttempt, StoreError> {
+        Ok(self.0.send(Acquire(claim.clone(), mode, None)).await?.value)
+    }
+
+    async fn try_acquire_above(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        token: FencingToken,
+    ) -> Result<SharedAttempt, StoreError> {
+        let statement = Acquire(claim.clone(), mode, Some(token));
+        Ok(self.0.send(statement).await?.value)
+    }
+
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        self.renew_all(slice::from_ref(claim)).await.remove(0)
+    }
+
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        let claims = Vec::from_iter(claims.iter().map(|it| (it.clone(), Mode::Exclusive)));
+        let renewals = self.renew_shared(&claims).await.into_iter();
+        renewals.map(|renewal| Ok(renewal?.into())).collect()
+    }
+
+    async fn renew_shared(
+        &self,
+        claims: &[(Claim, Mode)],
+    ) -> Vec<Result<SharedRenewal, StoreError>> {
+        match self.0.send(Renew(claims.to_vec())).await {
+            Ok(reply) => reply.value,
+            Err(error) => vec![Err(error); claims.len()],
+        }
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        let reply = self.0.send(Leave(claim.clone())).await?;
+        match reply.value {
+            Release::NotHeld if reply.is_repeated => Err(outcome_unknown()),
+            release => Ok(release),
+        }
+    }
+
+    async fn wait(&self, claim: &Claim, busy: &Busy) {
+        let data = self.0.server.data();
+        self.0.notification(data.locks.wait(claim, busy)).await;
+    }
+
+    async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
+        let inspect = |locks: &MemoryLock, key: &_| immediately(locks.inspect(key));
+        self.other((Operation::Inspect, "inspect"), key, inspect)
+            .await
+    }
+
+    async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
+        let inspect = |locks: &MemoryLock, key: &_| immediately(locks.inspect_group(key));
+        self.other((Operation::Inspect, "inspect"), key, inspect)
+            .await
+    }
+
+    async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
+        let (prefix, all) = (prefix.to_owned(), LockKey::new("*").expect("a valid key"));
+        let list = move |locks: &MemoryLock, _: &_| immediately(locks.list(&prefix, page.clone()));
+        self.other((Operation::Inspect, "list"), &all, list).await
+    }
+
+    async fn force_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+    ) -> Result<bool, StoreError> {
+        let end = move |locks: &MemoryLock, key: &_| {
+            let was_held = immediately(locks.force_release(key, token));
+            // The operator names the grant. A seeded bug does not.
+            if was_held && token.is_some() {
+                check::force_released(key);
+            }
+            was_held
+        };
+        self.other((Operation::Override, "force-release"), key, end)
+            .await
+    }
+
+    async fn request_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+        reason: &str,
+    ) -> Result<bool, StoreError> {
+        let reason = reason.to_owned();
+        let request = move |locks: &MemoryLock, key: &_| {
+            immediately(locks.request_release(key, token, &reason))
+        };
+        self.other((Operation::Override, "request release"), key, request)
+            .await
+    }
+
+    async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
+        let set = move |locks: &MemoryLock, key: &_| immediately(locks.set_limit(key, limit));
+        self.other((Operation::Override, "set limit"), key, set)
+            .await
+    }
+
+    async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
+        Ok(self.0.server.connect())
+    }
+
+    async fn server_changed(&self) {
+        self.0.server.failed_over().await;
+    }
+
+    async fn close(&self) -> Result<(), StoreError> {
+        self.0.close();
+        Ok(())
+    }
+}

@@ -1,0 +1,10 @@
+//! Simulated servers, the network that leads to them, and stores that use both.
+
+mod connection;
+mod memory;
+mod rows;
+mod server;
+mod table;
+
+pub use connection::Fault;
+pub use server::{Engine, Operation, Request, Server};

@@ -1,0 +1,321 @@
+//! A server: its data, its clock, and the faults on the way to it.
+
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+
+use futures_util::{FutureExt, future::BoxFuture};
+use lock_core::{Claim, Clock, DistributedLock, GroupInfo, LockKey, MemoryLock, Moment};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::{
+    Fault,
+    connection::Connection,
+    memory::{MemoryStore, name},
+    rows::RowStore,
+    table::Table,
+};
+use crate::{Drift, Process, executor::at, now, random, record::trace};
+
+/// How a server decides who holds a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Engine {
+    /// Each operation is atomic in the server, as in Redis.
+    Memory,
+    /// Clients load a row, decide, and compare-and-swap, as in the SQL stores.
+    Rows,
+}
+
+/// The kind of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Operation {
+    Acquire,
+    Renew,
+    Release,
+    Inspect,
+    Override,
+    Load,
+    Swap,
+    Queue,
+}
+
+/// A request that is about to be sent.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs)]
+pub struct Request {
+    pub process: Process,
+    pub operation: Operation,
+}
+
+type Script = Box<dyn FnMut(Request) -> Option<Fault> + Send>;
+pub(super) type Change = Arc<dyn Fn(&Data) + Send + Sync>;
+
+/// A simulated server. Clones are handles to the same one.
+#[derive(Clone)]
+pub struct Server(Arc<Shared>);
+
+struct Shared {
+    name: &'static str,
+    engine: Engine,
+    clock: Arc<ServerClock>,
+    failed_over: Notify,
+    state: Mutex<State>,
+}
+
+struct State {
+    data: Arc<Data>,
+    /// Every change with its time, so that a failover can replay a prefix.
+    log: Vec<(Duration, Change)>,
+    latency: Duration,
+    cost: Duration,
+    busy_until: Duration,
+    /// Until then, the server applies no request.
+    down_until: Duration,
+    script: Option<Script>,
+    lost_notifications: f64,
+    spurious_notifications: f64,
+    requests: Vec<Operation>,
+    /// The queued requests of each process in the memory engine.
+    waiters: BTreeMap<(Process, u128), Claim>,
+    former_waiters: Vec<Claim>,
+}
+
+/// What a server stores. Each engine uses one of the two.
+pub(super) struct Data {
+    pub(super) locks: MemoryLock,
+    pub(super) table: Table,
+}
+
+impl Data {
+    fn new(clock: &Arc<ServerClock>) -> Arc<Self> {
+        Arc::new(Self {
+            locks: MemoryLock::with_clock(clock.clone()),
+            table: Table::new(clock.clone()),
+        })
+    }
+}
+
+/// Returns the result of an operation of `MemoryLock`, which never waits or fails here.
+pub(super) fn immediately<T, E: fmt::Debug>(operation: impl Future<Output = Result<T, E>>) -> T {
+    let result = operation.now_or_never().expect("the store never waits");
+    result.expect("the store never fails")
+}
+
+impl Server {
+    /// Starts a server with an exact clock, 1 ms away from every process.
+    pub fn new(name: &'static str, engine: Engine) -> Self {
+        Self::with_drift(name, engine, Drift::default())
+    }
+
+    /// Starts a server whose clock deviates.
+    pub fn with_drift(name: &'static str, engine: Engine, drift: Drift) -> Self {
+        let replayed = Mutex::new(None);
+        let clock = Arc::new(ServerClock { drift, replayed });
+        let state = State {
+            data: Data::new(&clock),
+            log: Vec::new(),
+            latency: Duration::from_millis(1),
+            cost: Duration::ZERO,
+            busy_until: Duration::ZERO,
+            down_until: Duration::ZERO,
+            script: None,
+            lost_notifications: 0.0,
+            spurious_notifications: 0.0,
+            requests: Vec::new(),
+            waiters: BTreeMap::new(),
+            former_waiters: Vec::new(),
+        };
+        Self(Arc::new(Shared {
+            name,
+            engine,
+            clock,
+            failed_over: Notify::new(),
+            state: Mutex::new(state),
+        }))
+    }
+
+    /// Opens a store for the current process.
+    pub fn connect(&self) -> Arc<dyn DistributedLock> {
+        let connection = Connection::new(self.clone());
+        match self.0.engine {
+            Engine::Memory => Arc::new(MemoryStore(connection)),
+            Engine::Rows => Arc::new(RowStore::new(connection)),
+        }
+    }
+
+    /// Sets how long a message takes in each direction.
+    pub fn set_latency(&self, latency: Duration) {
+        self.0.state.lock().latency = latency;
+    }
+
+    /// Sets how long the server works on each request. It serves one at a time.
+    pub fn set_cost(&self, cost: Duration) {
+        self.0.state.lock().cost = cost;
+    }
+
+    /// Lets `script` choose the fault of every later request.
+    pub fn set_faults(&self, script: impl FnMut(Request) -> Option<Fault> + Send + 'static) {
+        self.0.state.lock().script = Some(Box::new(script));
+    }
+
+    /// Sets the probabilities that a waiter misses its notification, and that it gets one without a reason.
+    pub fn set_notification_faults(&self, lost: f64, spurious: f64) {
+        let mut state = self.0.state.lock();
+        (state.lost_notifications, state.spurious_notifications) = (lost, spurious);
+    }
+
+    /// Returns how many requests of this kind clients have sent.
+    pub fn requests(&self, operation: Operation) -> usize {
+        let state = self.0.state.lock();
+        state.requests.iter().filter(|it| **it == operation).count()
+    }
+
+    /// Returns the holders and waiters of a lock, without a request.
+    pub fn view(&self, key: &LockKey) -> GroupInfo {
+        let data = self.data();
+        match self.0.engine {
+            Engine::Memory => immediately(data.locks.inspect_group(key)),
+            Engine::Rows => data.table.load(key).0.info(),
+        }
+    }
+
+    /// Replaces the server with a replica that lacks the changes of the last `lag`. Returns how many those are.
+    pub fn fail_over(&self, lag: Duration) -> usize {
+        let mut state = self.0.state.lock();
+        let kept = (state.log).partition_point(|(time, _)| time.saturating_add(lag) < now());
+        let lost = state.log.drain(kept..).count();
+        state.data = Data::new(&self.0.clock);
+        for (time, change) in &state.log {
+            *self.0.clock.replayed.lock() = Some(*time);
+            change(&state.data);
+        }
+        *self.0.clock.replayed.lock() = None;
+        let former = state.former_waiters.clone();
+        drop(state);
+        // Real stores recognize the former waiters that a failover restores.
+        former
+            .into_iter()
+            .for_each(|claim| self.drop_if_waiting(claim));
+        self.0.failed_over.notify_waiters();
+        lost
+    }
+
+    /// Restarts the server without its data. It applies no request for `downtime`.
+    pub fn wipe(&self, downtime: Duration) -> usize {
+        self.0.state.lock().down_until = now() + downtime;
+        self.fail_over(Duration::MAX)
+    }
+
+    /// Removes all waiters of a dead process at once, as real stores do when its connection or heartbeat ends.
+    pub fn drop_waiters_of(&self, process: Process) {
+        let range = (process, 0)..=(process, u128::MAX);
+        let mut state = self.0.state.lock();
+        let waiters = state.waiters.extract_if(range, |_, _| true);
+        let waiters: Vec<_> = waiters.map(|(_, claim)| claim).collect();
+        state.former_waiters.extend(waiters.clone());
+        drop(state);
+        waiters
+            .into_iter()
+            .for_each(|claim| self.drop_waiter(claim));
+    }
+
+    pub(super) fn drop_if_waiting(&self, claim: Claim) {
+        let lock = self.view(&claim.key);
+        let is_member = lock.members.iter().any(|it| it.owner == claim.owner);
+        if !is_member && lock.waiters.iter().any(|it| it.waiter.owner == claim.owner) {
+            self.drop_waiter(claim);
+        }
+    }
+
+    fn drop_waiter(&self, claim: Claim) {
+        trace!("{self} drops the waiter {}", name(&claim));
+        let release = move |data: &Data| _ = immediately(data.locks.release(&claim));
+        release(&self.data());
+        self.log(Arc::new(release));
+    }
+
+    pub(super) fn set_waiting(&self, process: Process, claim: &Claim, is_waiting: bool) {
+        let mut state = self.0.state.lock();
+        let id = (process, claim.hold.as_u128());
+        if is_waiting {
+            state.waiters.entry(id).or_insert_with(|| claim.clone());
+        } else if let Some(claim) = state.waiters.remove(&id) {
+            state.former_waiters.push(claim);
+        }
+    }
+
+    pub(super) fn data(&self) -> Arc<Data> {
+        self.0.state.lock().data.clone()
+    }
+
+    pub(super) fn log(&self, change: Change) {
+        self.0.state.lock().log.push((now(), change));
+    }
+
+    pub(super) fn latency(&self) -> Duration {
+        self.0.state.lock().latency
+    }
+
+    pub(super) async fn failed_over(&self) {
+        self.0.failed_over.notified().await;
+    }
+
+    /// Counts a request, and chooses its fault.
+    pub(super) fn fault_of(&self, request: Request) -> Option<Fault> {
+        let mut state = self.0.state.lock();
+        state.requests.push(request.operation);
+        if now() < state.down_until {
+            return Some(Fault::Refused);
+        }
+        state.script.as_mut()?(request)
+    }
+
+    /// Chooses whether a notification is lost, and whether one is spurious.
+    pub(super) fn notification_faults(&self) -> (bool, bool) {
+        let state = self.0.state.lock();
+        let [lost, spurious] = [state.lost_notifications, state.spurious_notifications];
+        (random::chance(lost), random::chance(spurious))
+    }
+
+    /// Calls `apply` when the server has worked on a request that arrives at `arrival`, unless it is down.
+    pub(super) fn receive(&self, arrival: Duration, apply: impl FnOnce() + 'static) {
+        let server = self.clone();
+        at(arrival, move || {
+            let mut state = server.0.state.lock();
+            if now() >= state.down_until {
+                state.busy_until = state.busy_until.max(now()) + state.cost;
+                at(state.busy_until, apply);
+            }
+        });
+    }
+}
+
+impl fmt::Display for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0.name)
+    }
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+#[derive(Debug)]
+struct ServerClock {
+    drift: Drift,
+    /// The time of the change that a failover is replaying.
+    replayed: Mutex<Option<Duration>>,
+}
+
+impl Clock for ServerClock {
+    fn now(&self) -> Moment {
+        let time = self.replayed.lock().unwrap_or_else(now);
+        Moment::from_nanos(self.drift.reading_at(time))
+    }
+
+    fn sleep_until(&self, _: Moment) -> BoxFuture<'_, ()> {
+        unreachable!("a server has no timers")
+    }
+}

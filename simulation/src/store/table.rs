@@ -1,0 +1,138 @@
+//! The server's side of a SQL store: rows with versions, and waiters that expire without heartbeats.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use lock_core::{
+    Claim, Clock, FencingToken, HoldId, LockKey, Mode,
+    backend::{CLAIM_WINDOW, Group, LockState, Queued, millis, moment, permits},
+};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+pub(super) struct Table {
+    clock: Arc<dyn Clock>,
+    rows: Mutex<BTreeMap<LockKey, Row>>,
+}
+
+#[derive(Default)]
+struct Row {
+    /// Chosen at random by each writer, so that a failover does not repeat it.
+    version: u128,
+    last_token: u64,
+    group: Option<Group>,
+    waiters: Vec<(Queued, Arc<Notify>)>,
+}
+
+impl Table {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+        let rows = Mutex::default();
+        Self { clock, rows }
+    }
+
+    /// Returns a lock and the version of its row.
+    pub(super) fn load(&self, key: &LockKey) -> (LockState, u128) {
+        self.with_row(key, |row| (self.state_of(row), row.version))
+    }
+
+    /// Replaces the holders if the row has the first version. Returns whether it has the second one afterward.
+    pub(super) fn swap(
+        &self,
+        key: &LockKey,
+        (old, new): (u128, u128),
+        group: &Option<Group>,
+        entered: &[HoldId],
+    ) -> bool {
+        self.with_row(key, |row| {
+            if row.version == old {
+                (row.version, row.group) = (new, group.clone());
+                let token = group.as_ref().map_or(0, |group| group.token.as_u64());
+                row.last_token = row.last_token.max(token);
+                row.waiters.retain(|(it, _)| !entered.contains(&it.hold));
+                self.notify_next(row);
+            }
+            row.version == new
+        })
+    }
+
+    /// Adds a waiter, or keeps it alive if it is there.
+    pub(super) fn enqueue(&self, claim: &Claim, mode: Mode) {
+        let now = self.clock.now();
+        self.with_row(&claim.key, |row| {
+            if row.waiters.iter().all(|(it, _)| it.hold != claim.hold) {
+                let waiter = Queued {
+                    seq: 0,
+                    owner: claim.owner,
+                    hold: claim.hold,
+                    permits: permits(mode),
+                    asker: claim.asker.clone(),
+                    since: millis(now),
+                    alive_until: millis(now + CLAIM_WINDOW),
+                    position: None,
+                };
+                row.waiters.push((waiter, Arc::default()));
+            }
+        });
+        self.keep_alive(claim);
+    }
+
+    /// Extends a waiter's life. Returns whether it is in the queue.
+    pub(super) fn keep_alive(&self, claim: &Claim) -> bool {
+        self.with_row(&claim.key, |row| {
+            let Some((waiter, _)) = row.waiters.iter_mut().find(|(it, _)| it.hold == claim.hold)
+            else {
+                return false;
+            };
+            waiter.alive_until = millis(self.clock.now() + CLAIM_WINDOW);
+            self.notify_next(row);
+            true
+        })
+    }
+
+    /// Removes a waiter. Returns whether it was in the queue.
+    pub(super) fn dequeue(&self, claim: &Claim) -> bool {
+        self.with_row(&claim.key, |row| {
+            let before = row.waiters.len();
+            row.waiters.retain(|(it, _)| it.hold != claim.hold);
+            self.notify_next(row);
+            row.waiters.len() < before
+        })
+    }
+
+    /// Returns what notifies a waiter of its turn.
+    pub(super) fn turn(&self, claim: &Claim) -> Option<Arc<Notify>> {
+        self.with_row(&claim.key, |row| {
+            let waiter = row.waiters.iter().find(|(it, _)| it.hold == claim.hold);
+            waiter.map(|(_, turn)| turn.clone())
+        })
+    }
+
+    fn with_row<T>(&self, key: &LockKey, job: impl FnOnce(&mut Row) -> T) -> T {
+        let mut rows = self.rows.lock();
+        let row = rows.entry(key.clone()).or_default();
+        let now = millis(self.clock.now());
+        row.waiters.retain(|(waiter, _)| waiter.alive_until > now);
+        job(row)
+    }
+
+    fn state_of(&self, row: &Row) -> LockState {
+        let now = self.clock.now();
+        let token = (row.last_token + 1).max(now.as_nanos() / 1000);
+        let token = FencingToken::new(token).expect("it is at least 1");
+        let waiters: Vec<_> = row.waiters.iter().map(|(it, _)| it.clone()).collect();
+        let (group, length) = (row.group.clone(), waiters.len() as u32);
+        LockState::new(moment(millis(now)), token, group, waiters, length, None)
+    }
+
+    fn notify_next(&self, row: &Row) {
+        if row.waiters.is_empty() {
+            return;
+        }
+        for next in self.state_of(row).next() {
+            let is_next = |(waiter, _): &&(Queued, _)| waiter.hold == next.hold;
+            row.waiters
+                .iter()
+                .find(is_next)
+                .inspect(|it| it.1.notify_one());
+        }
+    }
+}

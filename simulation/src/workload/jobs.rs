@@ -1,0 +1,394 @@
+//! The jobs, which together use every way to acquire, keep and give up a lock.
+
+use std::{num::NonZeroU32, sync::Arc, time::Duration};
+
+use futures_util::{
+    FutureExt,
+    future::{LocalBoxFuture, join_all},
+};
+use lock_core::{Acquire, Error, LockGuard, LockKey, LostReason, Mode, Outcome, OwnerId, Wait};
+
+use super::Worker;
+use crate::{
+    MS, SECOND, Topology,
+    check::{Call, Hold, Job, Order, Supervision},
+    now,
+    random::{below, between, chance, pick, up_to},
+    record::count,
+    sleep,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Guard,
+    With,
+    Spawned,
+    Scheduled,
+    /// Manual renewal, longer leases and `max_hold`.
+    Lease,
+    /// One owner acquires and gives up a lock several times in a row.
+    Rounds,
+    Reentrant,
+    Upgrade,
+    Set,
+    Handoff,
+    Burst,
+    Operator,
+}
+
+impl Kind {
+    pub(crate) const ALL: &[Self] = &[
+        Self::Guard,
+        Self::With,
+        Self::Spawned,
+        Self::Scheduled,
+        Self::Lease,
+        Self::Rounds,
+        Self::Reentrant,
+        Self::Upgrade,
+        Self::Set,
+        Self::Handoff,
+        Self::Burst,
+        Self::Operator,
+    ];
+}
+
+fn bounded_wait() -> Wait {
+    match below(6) {
+        0 => Wait::No,
+        1 => Wait::AtMost(between(MS, SECOND)),
+        2 | 3 => Wait::AtMost(between(SECOND, 5 * SECOND)),
+        _ => Wait::AtMost(35 * SECOND),
+    }
+}
+
+fn any_wait() -> Wait {
+    if chance(0.1) {
+        Wait::Forever
+    } else {
+        bounded_wait()
+    }
+}
+
+/// Releases a lock, or leaves that to the watchdog.
+async fn give_up(job: &Job, guard: LockGuard) {
+    if chance(0.6) {
+        job.check(guard.release().await);
+    }
+}
+
+/// Works under a guard, with a fenced write if the lock is exclusive.
+async fn work(hold: Hold, guard: &LockGuard, time: Duration, supervision: Supervision) {
+    if guard.mode().is_exclusive() {
+        hold.update(guard, time, supervision).await;
+    } else {
+        hold.work(guard, time, supervision).await;
+    }
+}
+
+impl Worker {
+    pub(super) fn job<'a>(&'a self, kind: Kind, job: &'a Job) -> LocalBoxFuture<'a, Option<()>> {
+        let key = pick(&self.fleet.plan.keys);
+        match kind {
+            Kind::Guard => self.guard(job, key).boxed_local(),
+            Kind::With => self
+                .with(job, key, any_wait(), self.hold_time())
+                .boxed_local(),
+            Kind::Spawned => self.spawned(job, key).boxed_local(),
+            Kind::Scheduled => self.scheduled(job, key).boxed_local(),
+            Kind::Lease => self.lease(job, key).boxed_local(),
+            Kind::Rounds => self.rounds(job, key).boxed_local(),
+            Kind::Reentrant => self.reentrant(job, key).boxed_local(),
+            Kind::Upgrade => self.upgrade(job, key).boxed_local(),
+            Kind::Set => self.set(job).boxed_local(),
+            Kind::Handoff => self.handoff(job, key).boxed_local(),
+            Kind::Burst => self.burst(job, key).boxed_local(),
+            Kind::Operator => self.operator(job, key).boxed_local(),
+        }
+    }
+
+    fn any_mode(&self) -> Mode {
+        if chance(self.fleet.plan.shared_share) {
+            self.shared_mode()
+        } else {
+            Mode::Exclusive
+        }
+    }
+
+    fn shared_mode(&self) -> Mode {
+        let plan = &self.fleet.plan;
+        if plan.topology == Topology::Majority || chance(0.5) {
+            return Mode::READ;
+        }
+        let number = |number| NonZeroU32::new(number).expect("it is positive");
+        Mode::shared(number(1 + below(2) as u32), number(plan.semaphore_limit))
+    }
+
+    fn request(
+        &self,
+        job: &Job,
+        lock: (&LockKey, Mode),
+        wait: Wait,
+        order: Order,
+    ) -> (Call, Acquire) {
+        let (key, mode) = lock;
+        let call = job.call(vec![(key.clone(), mode)], wait, order);
+        let acquire = self
+            .instance
+            .client
+            .lock(key)
+            .wait(wait)
+            .label(call.label());
+        match mode {
+            Mode::Shared { permits, limit, .. } => {
+                (call, acquire.limit(limit.get()).permits(permits.get()))
+            }
+            _ => (call, acquire),
+        }
+    }
+
+    /// Acquires a lock in a random mode.
+    async fn acquire(
+        &self,
+        job: &Job,
+        key: &LockKey,
+        configure: impl FnOnce(Acquire) -> Acquire,
+    ) -> Option<(LockGuard, Hold)> {
+        let (call, acquire) = self.request(job, (key, self.any_mode()), any_wait(), Order::Fifo);
+        let guard = call.check(configure(acquire).await)?;
+        let hold = call.granted(&guard);
+        Some((guard, hold))
+    }
+
+    async fn guard(&self, job: &Job, key: LockKey) -> Option<()> {
+        let (guard, hold) = self.acquire(job, &key, |it| it).await?;
+        work(hold, &guard, self.hold_time(), Supervision::None).await;
+        give_up(job, guard).await;
+        None
+    }
+
+    async fn with(&self, job: &Job, key: LockKey, wait: Wait, time: Duration) -> Option<()> {
+        let (call, acquire) = self.request(job, (&key, self.any_mode()), wait, Order::Fifo);
+        let done =
+            acquire.with(async |it| work(call.granted(it), it, time, Supervision::Run).await);
+        call.check(done.await)
+    }
+
+    async fn spawned(&self, job: &Job, key: LockKey) -> Option<()> {
+        let (call, acquire) =
+            self.request(job, (&key, self.any_mode()), any_wait(), Order::Yielding);
+        let (call, time, process) = (Arc::new(call), self.hold_time(), self.instance.process);
+        let in_task = call.clone();
+        let done = acquire.with_spawned(move |guard| async move {
+            let hold = in_task.granted(&guard);
+            if chance(0.5) {
+                return work(hold, &guard, time, Supervision::Run).await;
+            }
+            // Like `spawn_blocking`, this task continues when the work is canceled.
+            let blocking = async move { work(hold, &guard, time, Supervision::None).await };
+            process.spawn(blocking).await;
+        });
+        call.check(done.await)
+    }
+
+    async fn scheduled(&self, job: &Job, key: LockKey) -> Option<()> {
+        let plan = &self.fleet.plan;
+        let (call, acquire) = self.request(job, (&key, Mode::Exclusive), Wait::No, Order::Fifo);
+        // After an exit, the lock stays for its lease.
+        job.set_lingering(plan.max_ttl());
+        let (min_hold, time) = (between(10 * MS, plan.max_ttl()), self.hold_time());
+        let run = async |it: &LockGuard| work(call.granted(it), it, time, Supervision::Run).await;
+        call.check(match acquire.min_hold(min_hold).run_once(run).await {
+            Ok(Outcome::Done(())) => Ok(()),
+            Ok(Outcome::Skipped(busy)) => Err(Error::Busy { key, busy }),
+            Err(error) => Err(error.into()),
+        })
+    }
+
+    async fn lease(&self, job: &Job, key: LockKey) -> Option<()> {
+        let plan = &self.fleet.plan;
+        job.allow_expiry();
+        let configure = |acquire: Acquire| match below(3) {
+            0 => acquire.manual_renewal(),
+            1 => acquire.max_hold(between(100 * MS, plan.max_ttl())),
+            _ => acquire,
+        };
+        let (guard, hold) = self.acquire(job, &key, configure).await?;
+        for _ in 0..below(3) {
+            hold.work(&guard, self.hold_time(), Supervision::None).await;
+            job.check(guard.renew(between(plan.ttl, plan.max_ttl())).await);
+        }
+        work(hold, &guard, self.hold_time(), Supervision::None).await;
+        give_up(job, guard).await;
+        None
+    }
+
+    async fn rounds(&self, job: &Job, key: LockKey) -> Option<()> {
+        let owner = self.instance.client.owner();
+        for _ in 0..2 + below(3) {
+            let (guard, hold) = self.acquire(job, &key, |it| it.owner(&owner)).await?;
+            work(hold, &guard, self.hold_time(), Supervision::None).await;
+            give_up(job, guard).await;
+        }
+        None
+    }
+
+    /// Acquires a lock again through its owner, in this process or another.
+    async fn reentrant(&self, job: &Job, key: LockKey) -> Option<()> {
+        let owner = OwnerId::random();
+        let (outer, hold) = self.acquire(job, &key, |it| it.owner(owner)).await?;
+        let mode = if outer.mode().is_exclusive() {
+            self.any_mode()
+        } else {
+            outer.mode()
+        };
+        let peer = Worker {
+            fleet: self.fleet.clone(),
+            instance: self.fleet.peer_of(self.instance.slot)?,
+        };
+        let (inner_job, inner_key) = (job.clone(), key.clone());
+        let inner = peer.instance.process.spawn(async move {
+            let (job, lock) = (inner_job, (&inner_key, mode));
+            let (call, acquire) = peer.request(&job, lock, bounded_wait(), Order::Reentrant);
+            let guard = match acquire.owner(owner).await {
+                Ok(guard) => guard,
+                Err(error) => {
+                    let is_refused = matches!(error, Error::Busy { .. } | Error::Timeout { .. });
+                    call.check::<()>(Err(error));
+                    return Err(is_refused);
+                }
+            };
+            let (hold, token) = (call.granted(&guard), guard.token());
+            hold.work(&guard, peer.hold_time(), Supervision::None).await;
+            drop(hold);
+            give_up(&job, guard).await;
+            Ok(token)
+        });
+        let inner = tokio::select! {
+            biased;
+            inner = inner => inner?,
+            () = hold.work(&outer, Duration::MAX, Supervision::None) => return None,
+        };
+        if outer.is_held() && job.is_calm() {
+            let is_reentrant = inner == Ok(outer.token()) || inner == Err(false);
+            job.expect(
+                &key,
+                is_reentrant,
+                "clause 3",
+                "its owner was refused, or got another token",
+            );
+        }
+        work(hold, &outer, self.hold_time(), Supervision::None).await;
+        give_up(job, outer).await;
+        None
+    }
+
+    async fn upgrade(&self, job: &Job, key: LockKey) -> Option<()> {
+        let mode = self.shared_mode();
+        let (call, acquire) = self.request(job, (&key, mode), bounded_wait(), Order::Fifo);
+        let mut guard = call.check(acquire.await)?;
+        let mut hold = call.granted(&guard);
+        hold.work(&guard, self.hold_time(), Supervision::None).await;
+        // Its requests keep the label of the first call, and it also renews and releases the shared hold.
+        let call = job.call(vec![(key, Mode::Exclusive)], Wait::Forever, Order::Yielding);
+        let upgraded = guard.upgrade().await;
+        hold.verify(&guard, Supervision::Run);
+        if job.check(upgraded).is_some() {
+            count("upgrades");
+            hold = call.granted(&guard);
+            hold.update(&guard, self.hold_time(), Supervision::None)
+                .await;
+            hold.downgrade(mode);
+            job.check(guard.downgrade().await);
+        }
+        hold.work(&guard, self.hold_time(), Supervision::None).await;
+        drop(hold);
+        give_up(job, guard).await;
+        None
+    }
+
+    async fn set(&self, job: &Job) -> Option<()> {
+        let plan = &self.fleet.plan;
+        let mode = || {
+            if chance(plan.shared_share) {
+                Mode::READ
+            } else {
+                Mode::Exclusive
+            }
+        };
+        let keys = plan.keys.iter().filter(|_| chance(0.7));
+        let locks: Vec<_> = keys.map(|key| (key.clone(), mode())).collect();
+        let (writes, reads): (Vec<_>, Vec<_>) = locks.iter().partition(|it| it.1.is_exclusive());
+        let set = self.instance.client.lock_all(writes.iter().map(|it| &it.0));
+        let set = reads.iter().fold(set, |set, (key, _)| set.read(key));
+        let (wait, time) = (bounded_wait(), self.hold_time());
+        let call = job.call(locks.clone(), wait, Order::Yielding);
+        let done = set.wait(wait).label(call.label()).with(async |guards| {
+            join_all(
+                guards
+                    .iter()
+                    .map(|it| work(call.granted(it), it, time, Supervision::Run)),
+            )
+            .await;
+        });
+        call.check(done.await)
+    }
+
+    async fn handoff(&self, job: &Job, key: LockKey) -> Option<()> {
+        let (guard, hold) = self.acquire(job, &key, |it| it).await?;
+        work(hold, &guard, self.hold_time(), Supervision::None).await;
+        let peer = self.fleet.peer_of(self.instance.slot)?;
+        let (valid_until, mode) = (now() + guard.valid_for().mul_f64(0.99), guard.mode());
+        let handoff = job.check(guard.detach())?;
+        job.set_lingering(self.fleet.plan.ttl);
+        let (job, time, delay) = (
+            job.clone(),
+            self.hold_time(),
+            up_to(self.fleet.plan.ttl / 4),
+        );
+        peer.process.spawn(async move {
+            sleep(delay).await;
+            let call = job.call(vec![(key.clone(), mode)], Wait::Forever, Order::Reentrant);
+            let guard = match peer.client.attach(&handoff, None).await {
+                Err(Error::Lost { reason, .. }) if reason != LostReason::Closed => {
+                    let what = "a detached lock was gone before its deadline";
+                    return job.expect(&key, now() >= valid_until, "clause 7", what);
+                }
+                attached => call.check(attached),
+            };
+            if let Some(guard) = guard {
+                count("handoffs");
+                job.set_lingering(Duration::ZERO);
+                work(call.granted(&guard), &guard, time, Supervision::None).await;
+                give_up(&job, guard).await;
+            }
+        });
+        None
+    }
+
+    /// Starts many calls at once, as separate jobs.
+    async fn burst(&self, job: &Job, key: LockKey) -> Option<()> {
+        let size = if chance(self.fleet.plan.large_burst_share) {
+            20 + below(100)
+        } else {
+            2 + below(4)
+        };
+        let wait = bounded_wait();
+        let one = async |_| self.with(&job.start_part(), key.clone(), wait, MS).await;
+        join_all((0..size).map(one)).await.pop()?
+    }
+
+    async fn operator(&self, job: &Job, key: LockKey) -> Option<()> {
+        let (plan, client) = (&self.fleet.plan, &self.instance.client);
+        let holder = job.check(client.observe(&key).next().await)??;
+        // Beside a client of only one store, a forced release would end half of a grant.
+        let may_force = matches!(plan.topology, Topology::Single | Topology::Majority);
+        if may_force && chance(0.2) {
+            count("forced releases");
+            job.check(client.force_release(&key, Some(holder.token)).await);
+        } else {
+            job.check(client.request_release(&key, "maintenance").await);
+        }
+        None
+    }
+}

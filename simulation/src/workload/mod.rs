@@ -1,0 +1,112 @@
+//! The application: workers that run random jobs, and a candidate for leadership.
+
+mod jobs;
+
+use std::{pin::pin, rc::Rc, time::Duration};
+
+use lock_core::{LockKey, Mode, Wait};
+
+pub(crate) use jobs::Kind;
+
+use crate::{
+    MS, SECOND,
+    check::{Job, Order, Supervision},
+    fleet::{Fleet, Instance},
+    now,
+    random::{between, chance, pick, up_to},
+    record::count,
+    sleep, timeout,
+};
+
+/// A task of one instance.
+#[derive(Clone)]
+struct Worker {
+    fleet: Rc<Fleet>,
+    instance: Instance,
+}
+
+pub(crate) fn leader_key() -> LockKey {
+    LockKey::new("leader").expect("a valid key")
+}
+
+pub(crate) fn start(fleet: &Rc<Fleet>, instance: &Instance) {
+    let worker = Worker {
+        fleet: fleet.clone(),
+        instance: instance.clone(),
+    };
+    for _ in 0..fleet.plan.workers {
+        instance.process.spawn(worker.clone().run_jobs());
+    }
+    if fleet.plan.has_election {
+        instance.process.spawn(worker.campaign());
+    }
+}
+
+impl Worker {
+    /// Pauses between two jobs. Returns `false` when the workload is over.
+    async fn pause(&self) -> bool {
+        let plan = &self.fleet.plan;
+        let is_recovering = (plan.fault_period.end..plan.recovered_at).contains(&now());
+        let pause = between(MS, plan.max_pause) * if is_recovering { 4 } else { 1 };
+        sleep(pause).await;
+        now() < plan.end && !self.instance.client.is_draining()
+    }
+
+    async fn run_jobs(self) {
+        while self.pause().await {
+            self.run_job(pick(&self.fleet.plan.jobs)).await;
+        }
+    }
+
+    /// Runs a job to its end, drops it halfway, or stops polling it for a while.
+    async fn run_job(&self, kind: Kind) {
+        let (plan, job) = (&self.fleet.plan, Job::start());
+        let mut running = pin!(self.job(kind, &job));
+        let patience = between(MS / 10, 2 * SECOND);
+        let resumes_at = now() + patience + between(MS, plan.max_ttl());
+        let may_park =
+            plan.fault_period.contains(&now()) && plan.fault_period.contains(&resumes_at);
+        if chance(plan.dropped_share) {
+            if timeout(patience, running).await.is_none() {
+                count("dropped futures");
+            }
+            return;
+        } else if may_park && chance(0.05) {
+            if timeout(patience, &mut running).await.is_some() {
+                return;
+            }
+            count("fault: unpolled future");
+            job.park();
+            crate::sleep_until(resumes_at).await;
+        }
+        running.await;
+    }
+
+    async fn campaign(self) {
+        while self.pause().await {
+            let job = Job::start();
+            let locks = vec![(leader_key(), Mode::Exclusive)];
+            let call = job.call(locks, Wait::Forever, Order::Yielding);
+            let candidate = self.instance.client.lock(leader_key()).label(call.label());
+            let led = candidate.lead(async |term| {
+                count("terms");
+                let hold = call.granted(term);
+                tokio::select! {
+                    biased;
+                    () = term.draining() => {}
+                    () = hold.update(term, up_to(3 * self.fleet.plan.ttl), Supervision::Run) => {}
+                }
+            });
+            call.check(led.await);
+        }
+    }
+
+    fn hold_time(&self) -> Duration {
+        let plan = &self.fleet.plan;
+        if chance(plan.long_share) {
+            up_to(plan.ttl * 5 / 2)
+        } else {
+            between(MS / 10, plan.max_hold)
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! No late or repeated request undoes a later one, and no voter keeps a former waiter.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use lock_core::{Both, LockClient, LockKey, Majority, Wait};
+use simulation::{Engine, Fault, MS, Operation, Process, SECOND, Server, now, run, sleep};
+
+fn key() -> LockKey {
+    LockKey::new("k").unwrap()
+}
+
+fn voters() -> [Server; 3] {
+    ["s0", "s1", "s2"].map(|name| Server::new(name, Engine::Memory))
+}
+
+fn majority(servers: &[Server]) -> LockClient {
+    LockClient::new(Arc::new(
+        Majority::new(servers.iter().map(Server::connect)).unwrap(),
+    ))
+}
+
+/// The first copy of every release arrives five seconds after its resent copy.
+fn late_copy(operation: Operation) -> Option<Fault> {
+    (operation == Operation::Release).then_some(Fault::LateCopy(5 * SECOND))
+}
+
+#[test]
+fn a_vote_after_a_failed_attempt_survives_late_releases() {
+    run(async || {
+        let servers = voters();
+        servers[1].set_faults(|_| (now() < SECOND).then_some(Fault::Refused));
+        let mut is_first = true;
+        servers[2].set_faults(move |request| {
+            let fails = request.operation == Operation::Acquire && std::mem::take(&mut is_first);
+            late_copy(request.operation).or(fails.then_some(Fault::Refused))
+        });
+        let guard = majority(&servers).acquire("k").await.unwrap();
+        assert!(
+            majority(&servers)
+                .lock("k")
+                .wait(20 * SECOND)
+                .await
+                .is_err()
+        );
+        assert!(guard.is_held());
+    });
+}
+
+#[test]
+fn a_waiter_that_has_returned_its_votes_survives_late_releases() {
+    run(async || {
+        let servers = voters();
+        // The holder has no vote of the first server, so the waiter gets that one and must return it.
+        servers[0].set_faults(|_| Some(Fault::Refused));
+        let holder = majority(&servers).acquire("k").await.unwrap();
+        for server in &servers {
+            server.set_faults(|request| late_copy(request.operation));
+        }
+        let waiter = Process::current().spawn(majority(&servers).lock("k").acquire());
+        sleep(2 * SECOND).await;
+        holder.release().await.ok();
+        let guard = waiter.await.unwrap().unwrap();
+        assert!(
+            majority(&servers)
+                .lock("k")
+                .wait(20 * SECOND)
+                .await
+                .is_err()
+        );
+        assert!(guard.is_held());
+    });
+}
+
+#[test]
+fn a_request_that_has_undone_half_a_grant_survives_late_releases() {
+    run(async || {
+        let [new, old] = ["new", "old"].map(|name| Server::new(name, Engine::Memory));
+        let both = Both::open(new.connect(), old.connect()).await.unwrap();
+        let outdated = LockClient::new(old.connect()).acquire("k").await.unwrap();
+        let waiter = LockClient::new(Arc::new(both))
+            .lock("k")
+            .wait(Wait::Forever);
+        let waiter = Process::current().spawn(waiter.acquire());
+        sleep(100 * MS).await;
+        // The waiter loses its half in the new store to another owner.
+        let updated = LockClient::new(new.connect());
+        assert!(updated.force_release("k", None).await.unwrap());
+        let other = updated.acquire("k").await.unwrap();
+        old.set_faults(|request| late_copy(request.operation));
+        outdated.release().await.unwrap();
+        sleep(100 * MS).await;
+        other.release().await.unwrap();
+        let guard = waiter.await.unwrap().unwrap();
+        let outdated = LockClient::new(old.connect());
+        assert!(outdated.lock("k").wait(20 * SECOND).await.is_err());
+        assert!(guard.is_held());
+    });
+}
+
+#[test]
+fn waiters_leave_a_voter_after_a_partition_that_outlasts_their_ttl() {
+    run(async || {
+        let servers = voters();
+        let _holder = majority(&servers)
+            .lock("k")
+            .ttl(600 * SECOND)
+            .await
+            .unwrap();
+        let client = majority(&servers);
+        let waiters = (0..20).map(|_| client.lock("k").ttl(SECOND).wait(2 * SECOND).acquire());
+        servers[0].set_faults(|_| {
+            (SECOND..60 * SECOND)
+                .contains(&now())
+                .then_some(Fault::Refused)
+        });
+        assert!(join_all(waiters).await.iter().all(Result::is_err));
+        assert_eq!(servers[0].view(&key()).waiters.len(), 20);
+        sleep(61 * SECOND).await;
+        assert_eq!(servers[0].view(&key()).waiters, []);
+    });
+}

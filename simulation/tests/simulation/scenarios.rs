@@ -1,0 +1,43 @@
+//! Fixed seeds, so that a failure can always be replayed. `make simulate` tries others.
+
+use std::process::Command;
+
+use simulation::{Batch, Topology};
+
+fn assert_passes(topology: Topology) {
+    let batch = Batch::run(topology, 0..40);
+    assert!(batch.failures.is_empty(), "{batch}");
+}
+
+#[test]
+fn one_store_keeps_the_guarantees() {
+    assert_passes(Topology::Single);
+}
+
+#[test]
+fn the_row_engine_keeps_the_guarantees() {
+    assert_passes(Topology::Rows);
+}
+
+#[test]
+fn a_majority_keeps_the_guarantees() {
+    assert_passes(Topology::Majority);
+}
+
+#[test]
+fn two_stores_keep_the_guarantees() {
+    assert_passes(Topology::Both);
+}
+
+#[test]
+fn a_seed_gives_the_same_trace_in_two_processes() {
+    let [first, second] = [(); 2].map(|()| {
+        let mut simulate = Command::new(env!("CARGO_BIN_EXE_simulate"));
+        let output = simulate.args(["--trace", "--seeds", "3"]).output().unwrap();
+        assert!(output.status.success());
+        String::from_utf8(output.stdout).unwrap()
+    });
+    assert!(first.lines().count() > 10_000);
+    let difference = first.lines().zip(second.lines()).find(|(a, b)| a != b);
+    assert_eq!((difference, first.len()), (None, second.len()));
+}
