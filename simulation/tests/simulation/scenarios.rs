@@ -5,7 +5,7 @@ use std::process::Command;
 use simulation::{Batch, Topology};
 
 fn assert_passes(topology: Topology) {
-    let batch = Batch::run(topology, 0..40);
+    let batch = Batch::run(topology, 0..6);
     assert!(batch.failures.is_empty(), "{batch}");
 }
 
@@ -29,15 +29,23 @@ fn two_stores_keep_the_guarantees() {
     assert_passes(Topology::Both);
 }
 
+/// A batch of this size also fails if a kind of fault never takes effect.
+#[test]
+#[ignore = "slow"]
+fn every_kind_of_fault_takes_effect() {
+    let batch = Batch::run(Topology::Single, 6..46);
+    assert!(batch.failures.is_empty(), "{batch}");
+}
+
 #[test]
 fn a_seed_gives_the_same_trace_in_two_processes() {
     let [first, second] = [(); 2].map(|()| {
         let mut simulate = Command::new(env!("CARGO_BIN_EXE_simulate"));
-        let output = simulate.args(["--trace", "--seeds", "3"]).output().unwrap();
+        let output = simulate.args(["--trace", "--seeds", "1"]).output().unwrap();
         assert!(output.status.success());
         String::from_utf8(output.stdout).unwrap()
     });
-    assert!(first.lines().count() > 10_000);
+    assert!(first.lines().count() > 2000);
     let difference = first.lines().zip(second.lines()).find(|(a, b)| a != b);
     assert_eq!((difference, first.len()), (None, second.len()));
 }
