@@ -177,8 +177,11 @@ impl Held {
         Ok(match answer? {
             SharedRenewal::Renewed(membership) => {
                 let mut grant_info = self.grant_info.lock();
-                grant_info.token = membership.token;
-                grant_info.founder = membership.founder;
+                // The reply to an earlier renewal can arrive after that to a later one.
+                if membership.token >= grant_info.token {
+                    grant_info.token = membership.token;
+                    grant_info.founder = membership.founder;
+                }
                 Renewal::Renewed {
                     ttl: membership.ttl,
                     revocation: membership.revocation,
