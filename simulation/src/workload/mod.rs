@@ -91,6 +91,17 @@ impl Worker {
             let led = candidate.lead(async |term| {
                 count("terms");
                 let hold = call.granted(term);
+                if chance(0.5) {
+                    // Nothing joins or cancels this task, so only its guard delays the release.
+                    let (term, time) = (term.owned(), up_to(self.fleet.plan.ttl));
+                    let task = async move {
+                        hold.update(&term, time, Supervision::None).await;
+                        drop(hold);
+                    };
+                    let task = self.instance.process.spawn(task);
+                    timeout(up_to(2 * time), task).await;
+                    return;
+                }
                 tokio::select! {
                     biased;
                     () = term.draining() => {}

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod edges;
 mod late_requests;
 mod scenarios;
 mod seeded_bugs;

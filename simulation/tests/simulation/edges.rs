@@ -1,0 +1,189 @@
+//! No second holder where work leaves its frame: handoffs, drains, spawned work and leaders.
+
+use std::{cell::RefCell, future::pending, rc::Rc, time::Duration};
+
+use lock_core::{Error, LockClient, LockGuard, LockKey};
+use simulation::{Engine, Fault, MS, Operation, Process, SECOND, Server, now, run, sleep, timeout};
+
+fn key() -> LockKey {
+    LockKey::new("k").unwrap()
+}
+
+fn server() -> Server {
+    Server::new("s", Engine::Memory)
+}
+
+fn client(server: &Server) -> LockClient {
+    LockClient::new(server.connect())
+}
+
+/// Applies `fault` to the next request of a kind.
+fn fail_once(server: &Server, operation: Operation, fault: Fault) {
+    let mut fault = Some(fault);
+    server.set_faults(move |request| fault.take_if(|_| request.operation == operation));
+}
+
+#[test]
+fn the_receiver_of_a_handoff_undoes_a_late_attempt_and_the_sender_releases_nothing() {
+    run(async || {
+        let server = server();
+        fail_once(&server, Operation::Acquire, Fault::Late(5 * SECOND));
+        let (sender, receiver) = (client(&server), client(&server));
+        let handoff = sender.acquire("k").await.unwrap().detach().unwrap();
+        sleep(SECOND).await;
+        let guard = receiver.attach(&handoff, None).await.unwrap();
+        sleep(SECOND).await;
+        assert_eq!(server.requests(Operation::Release), 0);
+        guard.release().await.unwrap();
+        // The late attempt acquires the lock for 30 s.
+        sleep(8 * SECOND).await;
+        assert_eq!(server.view(&key()).members, []);
+    });
+}
+
+#[test]
+fn an_owner_does_not_overtake_its_own_release() {
+    for fault in [Fault::Delayed(SECOND), Fault::Refused, Fault::Reset] {
+        run(|| async move {
+            let server = server();
+            let owner = client(&server).owner();
+            let guard = owner.lock("k").await.unwrap();
+            let turn = client(&server).lock("k").with(async |guard| guard.token());
+            let waiter = Process::current().spawn(turn);
+            sleep(100 * MS).await;
+            fail_once(&server, Operation::Release, fault);
+            drop(guard);
+            let again = owner.lock("k").await.unwrap();
+            assert!(again.token() > waiter.await.unwrap().unwrap());
+        });
+    }
+}
+
+#[test]
+fn a_drain_leaves_the_release_to_work_that_it_cannot_stop() {
+    run(async || {
+        let (server, here) = (server(), Process::current());
+        let locks = client(&server);
+        here.spawn(locks.lock("k").with_spawned(move |guard| async move {
+            here.spawn(async move {
+                sleep(5 * SECOND).await;
+                drop(guard);
+            });
+            pending::<()>().await;
+        }));
+        sleep(100 * MS).await;
+        let report = locks.drain(SECOND).await;
+        assert_eq!((report.canceled, report.in_use), (vec![key()], vec![key()]));
+        let _next = client(&server).acquire("k").await.unwrap();
+        assert!((5 * SECOND..5 * SECOND + 20 * MS).contains(&now()));
+        assert_eq!(server.requests(Operation::Release), 1);
+    });
+}
+
+#[test]
+fn after_a_clean_drain_the_store_has_nothing_of_a_leader_or_a_standby() {
+    let faults = [Fault::Delayed(SECOND), Fault::Refused, Fault::Reset];
+    for (fault, leads) in faults.into_iter().flat_map(|it| [(it, true), (it, false)]) {
+        run(|| async move {
+            let server = server();
+            let (locks, other) = (client(&server), client(&server));
+            let _leader = if leads {
+                None
+            } else {
+                Some(other.acquire("k").await.unwrap())
+            };
+            let candidate = locks.lock("k").lead(async |term| term.draining().await);
+            Process::current().spawn(candidate);
+            sleep(100 * MS).await;
+            fail_once(&server, Operation::Release, fault);
+            assert!(locks.drain(20 * SECOND).await.is_clean());
+            let left = server.view(&key());
+            assert_eq!(
+                (left.members.len(), left.waiters.len()),
+                (usize::from(!leads), 0)
+            );
+        });
+    }
+}
+
+#[test]
+fn a_drain_during_an_outage_is_not_clean() {
+    run(async || {
+        let server = server();
+        let locks = client(&server);
+        let candidate = locks.lock("k").lead(async |term| term.draining().await);
+        Process::current().spawn(candidate);
+        sleep(100 * MS).await;
+        server.set_faults(|_| Some(Fault::Refused));
+        let report = locks.drain(20 * SECOND).await;
+        assert!(!report.withdrawn && now() < 6 * SECOND, "{report:?}");
+    });
+}
+
+/// When each job began and ended, and in which term.
+type Jobs = Rc<RefCell<Vec<(u64, Duration, Duration)>>>;
+
+/// Leads with a task that nothing joins or cancels, and steps down after every second.
+async fn campaign(locks: LockClient, jobs: Jobs) {
+    let serve = async |term: &LockGuard| {
+        let (owned, jobs, end) = (term.owned(), jobs.clone(), now() + SECOND);
+        Process::current().spawn(async move {
+            while now() < end && owned.is_held() && !owned.is_draining() {
+                let begin = now();
+                sleep(300 * MS).await;
+                jobs.borrow_mut()
+                    .push((owned.token().as_u64(), begin, now()));
+            }
+        });
+        timeout(SECOND, term.draining()).await;
+    };
+    while !matches!(locks.lock("k").lead(serve).await, Err(Error::Closed)) {
+        sleep(100 * MS).await;
+    }
+}
+
+#[test]
+fn tasks_of_two_terms_never_overlap_and_restarts_leave_no_gap() {
+    run(async || {
+        let (server, jobs) = (server(), Jobs::default());
+        let start = async || {
+            let (process, server, jobs) = (Process::start(), server.clone(), jobs.clone());
+            let locks = process.spawn(async move { client(&server) });
+            let locks = locks.await.unwrap();
+            process.spawn(campaign(locks.clone(), jobs));
+            (process, locks)
+        };
+        let mut instances = vec![start().await, start().await, start().await];
+        for _ in 0..30 {
+            sleep(730 * MS).await;
+            let (process, locks) = instances.remove(0);
+            let report = process.spawn(locks.drain(20 * SECOND)).await.unwrap();
+            assert!(report.is_clean(), "{report:?}");
+            process.crash();
+            instances.push(start().await);
+        }
+        let jobs = jobs.borrow();
+        assert!(jobs.len() > 60);
+        for ((term, _, end), (next_term, begin, _)) in jobs.iter().zip(&jobs[1..]) {
+            assert!(term <= next_term && (*end..*end + 20 * MS).contains(begin));
+        }
+    });
+}
+
+#[test]
+fn an_observer_that_is_interrupted_all_the_time_needs_one_round_trip() {
+    run(async || {
+        let server = server();
+        server.set_latency(10 * MS);
+        let term = client(&server).acquire("k").await.unwrap();
+        let (mut observer, begin) = (client(&server).observe("k"), now());
+        let leader = loop {
+            if let Some(leader) = timeout(2 * MS, observer.next()).await {
+                break leader.unwrap().unwrap();
+            }
+            assert!(now() < begin + 25 * MS);
+        };
+        assert_eq!(leader.token, term.token());
+        assert_eq!(server.requests(Operation::Inspect), 1);
+    });
+}
