@@ -144,8 +144,7 @@ pub(crate) fn refused(claim: &Claim) {
 
 /// Returns whether the job that has sent a request has ended.
 pub(crate) fn has_ended(claim: &Claim) -> bool {
-    let is_over =
-        |call: usize| with(|history| Some(history.jobs[history.calls.get(call)?.job].ended?));
+    let is_over = |call: usize| with(|history| history.jobs[history.calls.get(call)?.job].ended);
     calls::id_of(&claim.asker).and_then(is_over).is_some()
 }
 
