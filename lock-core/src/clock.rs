@@ -1,10 +1,16 @@
 //! The clock that local deadlines are measured with.
 
-use std::{fmt, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fmt, mem,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 
 use crate::host;
 
@@ -85,19 +91,23 @@ impl Clock for SystemClock {
 ///
 /// See [`LockClientBuilder::clock`](crate::LockClientBuilder::clock) for an example.
 #[derive(Clone, Debug, Default)]
-pub struct ManualClock(Arc<Manual>);
+pub struct ManualClock(Arc<Mutex<Manual>>);
 
 #[derive(Debug)]
 struct Manual {
-    now: Mutex<Moment>,
-    moved: Notify,
+    now: Moment,
+    /// The pending sleeps, by their end and a unique number.
+    sleepers: BTreeMap<(Moment, u64), Waker>,
+    /// How often the clock has been read or asked for a sleep.
+    uses: u64,
 }
 
 impl Default for Manual {
     fn default() -> Self {
         Self {
-            now: Mutex::new(Moment::from_nanos(1_000_000_000)),
-            moved: Notify::new(),
+            now: Moment::from_nanos(1_000_000_000),
+            sleepers: BTreeMap::new(),
+            uses: 0,
         }
     }
 }
@@ -110,28 +120,74 @@ impl ManualClock {
 
     /// Advances the clock, and wakes the tasks whose sleep has elapsed.
     pub fn advance(&self, by: Duration) {
-        let mut now = self.0.now.lock();
-        *now = *now + by;
-        drop(now);
-        self.0.moved.notify_waiters();
+        self.move_to(|clock| clock.now + by);
+    }
+
+    /// Advances the clock to the end of the next sleep, but not beyond `limit`.
+    pub(crate) fn step_toward(&self, limit: Moment) {
+        self.move_to(|clock| {
+            let next = clock.sleepers.keys().next();
+            next.map_or(limit, |(end, _)| limit.min(*end))
+        });
+    }
+
+    /// Returns a number that changes whenever the clock is used.
+    pub(crate) fn uses(&self) -> u64 {
+        self.0.lock().uses
+    }
+
+    fn move_to(&self, target: impl FnOnce(&Manual) -> Moment) {
+        let mut clock = self.0.lock();
+        let now = target(&clock).max(clock.now);
+        clock.now = now;
+        let later = clock.sleepers.split_off(&(now, u64::MAX));
+        let elapsed = mem::replace(&mut clock.sleepers, later);
+        drop(clock);
+        elapsed.into_values().for_each(Waker::wake);
     }
 }
 
 impl Clock for ManualClock {
     fn now(&self) -> Moment {
-        *self.0.now.lock()
+        let mut clock = self.0.lock();
+        clock.uses += 1;
+        clock.now
     }
 
     fn sleep_until(&self, at: Moment) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            loop {
-                let moved = self.0.moved.notified();
-                if self.now() >= at {
-                    return;
-                }
-                moved.await;
-            }
+        let mut clock = self.0.lock();
+        clock.uses += 1;
+        Box::pin(ManualSleep {
+            clock: &self.0,
+            key: (at, clock.uses),
         })
+    }
+}
+
+struct ManualSleep<'a> {
+    clock: &'a Mutex<Manual>,
+    key: (Moment, u64),
+}
+
+impl Future for ManualSleep<'_> {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let mut clock = self.clock.lock();
+        if clock.now >= self.key.0 {
+            return Poll::Ready(());
+        }
+        let replaced = clock.sleepers.insert(self.key, context.waker().clone());
+        // Dropping a waker may drop a task, and with it another sleep.
+        drop(clock);
+        drop(replaced);
+        Poll::Pending
+    }
+}
+
+impl Drop for ManualSleep<'_> {
+    fn drop(&mut self) {
+        let _dropped_after_unlocking = self.clock.lock().sleepers.remove(&self.key);
     }
 }
 

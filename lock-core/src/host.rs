@@ -6,7 +6,7 @@
 
 #![allow(clippy::disallowed_methods)]
 
-use std::{io, pin::pin, sync::mpsc, thread, time::Duration};
+use std::{io, pin::pin, sync::mpsc, task::Poll, thread, time::Duration};
 
 use tokio::runtime;
 
@@ -103,6 +103,10 @@ pub async fn timeout<F: Future>(limit: Duration, work: F) -> Result<F::Output, E
             output = work => Ok(output),
             () = elapsed => Err(Elapsed(())),
         };
+    }
+    // Work that is ready needs no timer, and therefore no runtime.
+    if let Poll::Ready(output) = futures_util::poll!(&mut work) {
+        return Ok(output);
     }
     loop {
         let left = limit.saturating_sub(start.elapsed());

@@ -83,14 +83,6 @@ impl MemoryLock {
         }
     }
 
-    /// Another handle that is reachable whenever this one is.
-    pub(crate) fn linked_handle(&self) -> Self {
-        Self {
-            unreachable: self.unreachable.clone(),
-            ..self.handle()
-        }
-    }
-
     /// Simulates a network outage: while `reachable` is false, requests fail with a transient error.
     ///
     /// This affects clients that use this handle, including their renewals, but not other
@@ -332,7 +324,10 @@ impl DistributedLock for MemoryLock {
     }
 
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
-        Ok(Arc::new(self.linked_handle()))
+        Ok(Arc::new(Self {
+            unreachable: self.unreachable.clone(),
+            ..self.handle()
+        }))
     }
 
     async fn close(&self) -> Result<(), StoreError> {

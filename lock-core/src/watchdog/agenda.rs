@@ -366,11 +366,6 @@ impl Agenda {
                 .all(|w| w.confirmed || w.delayed && w.tries == 0)
     }
 
-    /// Whether a withdrawal is in flight or due.
-    pub(crate) fn is_withdrawing(&self, now: Moment) -> bool {
-        self.withdrawing > 0 || self.withdrawals.values().any(|w| w.at <= now)
-    }
-
     /// What there is to do at `now`.
     pub(crate) fn round(&mut self, now: Moment) -> Round {
         self.plan_new();

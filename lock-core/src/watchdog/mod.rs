@@ -7,6 +7,7 @@
 mod agenda;
 pub(crate) mod driver;
 pub(crate) mod held;
+pub(crate) mod inline;
 #[cfg(test)]
 mod interleavings;
 pub(crate) mod lease;
@@ -14,7 +15,7 @@ pub(crate) mod renewals;
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -25,6 +26,7 @@ use tokio::sync::Notify;
 
 use agenda::Agenda;
 pub(crate) use agenda::Withdrawal;
+use inline::{Inline, InlineWatchdogs};
 
 use crate::{
     Clock, DistributedLock, LockKey, Moment, OwnerId, StoreError,
@@ -41,6 +43,8 @@ pub(crate) struct Watchdog {
     started: AtomicBool,
     /// Held while the thread is being started.
     starting: Mutex<()>,
+    /// Set if the watchdog has no thread.
+    inline: OnceLock<Inline>,
     next_id: AtomicU64,
     fork: forkguard::Guard,
 }
@@ -83,15 +87,26 @@ impl Watchdog {
             }),
             started: AtomicBool::new(false),
             starting: Mutex::new(()),
+            inline: OnceLock::new(),
             next_id: AtomicU64::new(0),
             fork: forkguard::new(),
         }
+    }
+
+    /// Makes this watchdog one of `watchdogs`, instead of giving it a thread. Must precede `start`.
+    pub(crate) fn run_inline(&self, watchdogs: &Arc<InlineWatchdogs>) {
+        self.inline
+            .get_or_init(|| watchdogs.add(self.shared.clone()));
     }
 
     /// Starts the thread if it does not run: called before the first request, so that every grant is
     /// renewed.
     pub(crate) fn start(&self) -> Result<(), StoreError> {
         if self.started.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        if let Some(inline) = self.inline.get() {
+            inline.start();
             return Ok(());
         }
         let _starting = self.starting.lock();
@@ -154,22 +169,6 @@ impl Watchdog {
         self.shared.agenda.lock().locks().cloned().collect()
     }
 
-    /// Returns when no withdrawal is in flight or due.
-    pub(crate) async fn caught_up(&self) {
-        loop {
-            let answered = self.shared.answered.notified();
-            if !self
-                .shared
-                .agenda
-                .lock()
-                .is_withdrawing(self.shared.clock.now())
-            {
-                return;
-            }
-            answered.await;
-        }
-    }
-
     /// Waits until every withdrawal is confirmed by the store or given up. Returns whether the store has nothing left
     /// of them.
     pub(crate) async fn withdrawn(&self) -> bool {
@@ -209,7 +208,14 @@ impl Watchdog {
     /// The client is gone: blocks until the store has confirmed every withdrawal that is due, for at
     /// most `limit`.
     pub(crate) fn finish(&self, limit: Duration) {
-        if self.is_forked() || !host::may_block() || !self.started.load(Ordering::Acquire) {
+        if self.is_forked() {
+            return;
+        }
+        if let Some(inline) = self.inline.get() {
+            self.close();
+            return inline.watchdogs.run_until_idle();
+        }
+        if !host::may_block() || !self.started.load(Ordering::Acquire) {
             return;
         }
         self.close();

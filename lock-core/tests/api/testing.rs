@@ -1,9 +1,10 @@
 //! The support for applications' tests.
 
-use std::time::Duration;
+use std::{future::pending, time::Duration};
 
 use futures_util::FutureExt;
-use lock_core::{Error, LostReason, Outcome, testing::TestStore};
+use lock_core::{Error, LockClient, LostReason, Outcome, testing::TestStore};
+use tokio::{runtime, sync::mpsc, task::JoinHandle, time::timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -69,4 +70,196 @@ async fn waits_and_holds_end_when_their_time_has_passed() {
     assert!(matches!(waited, Err(Error::Timeout { .. })), "{waited:?}");
     store.advance(65 * SECOND).await;
     assert_eq!(guard.lost().now_or_never(), Some(LostReason::MaxHold));
+}
+
+/// Campaigns for `k` in a task, and sends `name` at the start of each term.
+fn campaign(
+    locks: &LockClient,
+    name: &'static str,
+    terms: &mpsc::UnboundedSender<&'static str>,
+) -> JoinHandle<Result<(), Error>> {
+    let terms = terms.clone();
+    tokio::spawn(locks.lock("k").lead(async move |term| {
+        terms.send(name).unwrap();
+        term.draining().await;
+    }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_hands_leadership_over_while_time_stands_still() {
+    let (store, (terms, mut elected)) = (TestStore::new(), mpsc::unbounded_channel());
+    let first = store.client();
+    let leader = campaign(&first, "first", &terms);
+    assert_eq!(elected.recv().await, Some("first"));
+    campaign(&store.client(), "second", &terms);
+    store.advance(SECOND).await;
+    let report = timeout(SECOND, first.drain(20 * SECOND)).await.unwrap();
+    assert!(report.is_clean(), "{report:?}");
+    leader.await.unwrap().unwrap();
+    assert_eq!(elected.recv().await, Some("second"));
+}
+
+#[tokio::test]
+async fn a_drain_cancels_work_exactly_at_its_limit() {
+    let store = TestStore::new();
+    let locks = store.client();
+    let work = tokio::spawn(locks.lock("k").run(async |_| pending::<()>().await));
+    store.advance(SECOND).await;
+    let drain = tokio::spawn(locks.drain(60 * SECOND));
+    store.advance(60 * SECOND - Duration::from_nanos(1)).await;
+    assert!(!work.is_finished());
+    store.advance(Duration::from_nanos(1)).await;
+    assert!(work.is_finished() && drain.is_finished());
+    assert_eq!(drain.await.unwrap().canceled.len(), 1);
+}
+
+#[tokio::test]
+async fn consecutive_waits_end_within_one_advance() {
+    let store = TestStore::new();
+    let locks = store.client();
+    store.set_reachable(false);
+    let waits = tokio::spawn(async move {
+        for _ in 0..5 {
+            locks.lock("k").wait(4 * SECOND).await.unwrap_err();
+        }
+    });
+    store.advance(19 * SECOND).await;
+    assert!(!waits.is_finished());
+    store.advance(SECOND).await;
+    assert!(waits.is_finished());
+}
+
+#[tokio::test]
+async fn every_term_of_an_hour_takes_place() {
+    let (store, (terms, elected)) = (TestStore::new(), mpsc::unbounded_channel());
+    let locks = store.client_with(|builder| builder.max_hold(60 * SECOND));
+    campaign(&locks, "only", &terms);
+    store.advance(3599 * SECOND).await;
+    // A backoff of at most 5 s follows each term.
+    assert!((56..=60).contains(&elected.len()), "{}", elected.len());
+}
+
+#[tokio::test]
+async fn work_is_warned_before_every_loss_in_an_outage() {
+    for _ in 0..100 {
+        let store = TestStore::new();
+        let guard = store.client().acquire("k").await.unwrap();
+        store.set_reachable(false);
+        let work = tokio::spawn(async move { guard.run(guard.expiring()).await });
+        store.advance(40 * SECOND).await;
+        work.await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_guard_is_released_in_paused_time() {
+    for _ in 0..100 {
+        let store = TestStore::new();
+        let (first, second) = (store.client(), store.client());
+        drop(first.acquire("k").await.unwrap());
+        let guard = timeout(SECOND, second.acquire("k")).await.unwrap();
+        let waiting = timeout(SECOND, first.acquire("k"));
+        let (acquired, ()) = tokio::join!(biased; waiting, async { drop(guard) });
+        assert!(acquired.unwrap().unwrap().is_held());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_follow_the_clock_on_a_multi_threaded_runtime() {
+    let store = TestStore::new();
+    let guard = store.client().acquire("k").await.unwrap();
+    store.advance(600 * SECOND).await;
+    assert!(guard.is_held());
+    store.set_reachable(false);
+    store.advance(30 * SECOND).await;
+    assert_eq!(guard.lost().now_or_never(), Some(LostReason::Unreachable));
+}
+
+#[test]
+fn a_client_outlives_its_first_runtime() {
+    let runtime = || runtime::Builder::new_current_thread().enable_all().build();
+    let store = TestStore::new();
+    let locks = store.client();
+    let guard = runtime().unwrap().block_on(locks.acquire("k")).unwrap();
+    runtime().unwrap().block_on(store.advance(600 * SECOND));
+    assert!(guard.is_held());
+    let waiting = async { tokio::join!(biased; locks.acquire("k"), async { drop(guard) }).0 };
+    let guard = runtime().unwrap().block_on(waiting).unwrap();
+    // The last drop of a client sends its releases, even outside a runtime.
+    drop((guard, locks));
+    let info = runtime().unwrap().block_on(store.client().inspect("k"));
+    assert_eq!(info.unwrap(), None);
+}
+
+#[tokio::test]
+async fn a_partitioned_leader_is_replaced_and_rejoins() {
+    let (store, (terms, mut elected)) = (TestStore::new(), mpsc::unbounded_channel());
+    let (first, second) = (store.client(), store.client());
+    campaign(&first, "first", &terms);
+    assert_eq!(elected.recv().await, Some("first"));
+    campaign(&second, "second", &terms);
+    store.set_client_reachable(&first, false);
+    store.advance(29 * SECOND).await;
+    assert!(elected.is_empty());
+    store.advance(2 * SECOND).await;
+    assert_eq!((elected.try_recv(), first.held_count()), (Ok("second"), 0));
+
+    store.set_client_reachable(&first, true);
+    store.advance(60 * SECOND).await;
+    assert!(elected.is_empty());
+    assert!(second.drain(SECOND).await.is_clean());
+    assert_eq!(elected.recv().await, Some("first"));
+}
+
+#[tokio::test]
+async fn a_crashed_client_keeps_its_lock_for_exactly_the_ttl() {
+    let store = TestStore::new();
+    let (crashing, survivor) = (store.client(), store.client());
+    let guard = crashing.acquire("k").await.unwrap();
+    store.set_client_reachable(&crashing, false);
+    drop((guard, crashing));
+    store.advance(30 * SECOND - Duration::from_nanos(1)).await;
+    assert!(survivor.try_acquire("k").await.is_err());
+    store.advance(Duration::from_nanos(1)).await;
+    survivor
+        .try_acquire("k")
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+    store.advance(Duration::MAX).await;
+}
+
+#[tokio::test]
+async fn an_outage_and_a_partition_end_independently() {
+    let store = TestStore::new();
+    let locks = store.client();
+    store.set_client_reachable(&locks.clone(), false);
+    store.set_reachable(true);
+    assert!(locks.inspect("k").await.is_err());
+    store.set_reachable(false);
+    store.set_client_reachable(&locks, true);
+    assert!(locks.inspect("k").await.is_err());
+    store.set_reachable(true);
+    assert!(locks.inspect("k").await.is_ok());
+}
+
+#[test]
+#[should_panic = "the client belongs to this store"]
+fn a_client_of_another_store_cannot_be_partitioned() {
+    TestStore::new().set_client_reachable(&TestStore::new().client(), false);
+}
+
+#[tokio::test]
+async fn a_task_that_never_waits_does_not_stop_time() {
+    let store = TestStore::new();
+    let guard = store.client().lock("k").manual_renewal().await.unwrap();
+    let work = tokio::spawn(async move {
+        while guard.is_held() {
+            tokio::task::yield_now().await;
+        }
+    });
+    store.advance(30 * SECOND).await;
+    assert!(work.is_finished());
 }
