@@ -2,7 +2,14 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod acquire;
+mod deadline;
 mod edges;
 mod late_requests;
+mod release;
+mod renew;
 mod scenarios;
 mod seeded_bugs;
+mod support;
+mod usage;
+mod watchdog;

@@ -1,0 +1,73 @@
+//! The memory store behind lock-core's faulty wrapper, and assertions in virtual time.
+
+#[allow(dead_code, unreachable_pub)]
+#[path = "../../../lock-core/tests/common/faulty.rs"]
+mod faulty;
+
+use std::{sync::Arc, time::Duration};
+
+use lock_core::{DistributedLock, Error, LockClient, MemoryLock, StoreError};
+use simulation::{Join, MS, Process, now, sleep, sleep_until};
+
+pub(crate) use faulty::{Fault, Faulty, is_free};
+
+pub(crate) fn setup() -> (MemoryLock, Faulty, LockClient) {
+    let store = MemoryLock::new();
+    let faulty = Faulty::new(&store);
+    let client = LockClient::builder(faulty.store())
+        .operation_timeout(300 * MS)
+        .build()
+        .unwrap();
+    (store, faulty, client)
+}
+
+pub(crate) fn rival(store: &MemoryLock) -> LockClient {
+    LockClient::new(Arc::new(store.handle()))
+}
+
+pub(crate) fn store_error(error: &Error) -> &StoreError {
+    error
+        .store_error()
+        .unwrap_or_else(|| panic!("not a store error: {error}"))
+}
+
+pub(crate) async fn store_holder(store: &MemoryLock) -> Option<lock_core::Holder> {
+    let key = "k".parse().unwrap();
+    store
+        .inspect(&key)
+        .await
+        .unwrap()
+        .and_then(|info| info.holder)
+}
+
+/// Returns how long a client trusts a lease of `ttl`.
+pub(crate) fn validity(ttl: Duration) -> Duration {
+    ttl - ttl / 100 - 2 * MS
+}
+
+pub(crate) fn spawn<F: Future + 'static>(task: F) -> Join<F::Output> {
+    Process::current().spawn(task)
+}
+
+/// Lets all other tasks do the work that is due now. This takes a nanosecond.
+pub(crate) async fn settle() {
+    sleep(Duration::from_nanos(1)).await;
+}
+
+/// Asserts that `condition` holds once the work that is due now is done.
+pub(crate) async fn at_once(what: &str, condition: impl AsyncFn() -> bool) {
+    within(Duration::ZERO, what, condition).await;
+}
+
+/// Waits until `condition` holds, and asserts that this takes at most `limit`.
+pub(crate) async fn within(limit: Duration, what: &str, condition: impl AsyncFn() -> bool) {
+    let end = now() + limit;
+    loop {
+        settle().await;
+        if condition().await {
+            return;
+        }
+        assert!(now() <= end, "not true within {limit:?}: {what}");
+        sleep_until(end.min(now() + MS)).await;
+    }
+}
