@@ -17,9 +17,9 @@ test: ## install what the tests need and run the fast tier; STORE=redis runs bot
 SEEDS ?= 1000
 FIRST ?= 0
 
-simulate: ## the client in virtual time: SEEDS=1000 from FIRST=0; TOPOLOGY=majority selects, TRACE=1 prints each event
+simulate: ## the client in virtual time: SEEDS=1000 from FIRST=0; TOPOLOGY=majority selects, TRACE=1 prints each event, ADMISSION=1 compares with strict FIFO
 	@$(CARGO) run --quiet --profile simulate -p simulation -- --seeds $(SEEDS) --first $(FIRST) \
-		$(if $(TOPOLOGY),--topology $(TOPOLOGY)) $(if $(TRACE),--trace)
+		$(if $(TOPOLOGY),--topology $(TOPOLOGY)) $(if $(TRACE),--trace) $(if $(ADMISSION),--admission)
 
 versions: ## the stores' tests on other servers: REDIS_SERVER=, VALKEY_SERVER=, POSTGRES_BIN=, MYSQL8_SERVER=, MYSQL9_SERVER=, MARIADB_SERVER=, ETCD_SERVER=, ZOOKEEPER_JARS=
 	.ci/packages

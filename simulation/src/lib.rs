@@ -10,6 +10,7 @@ mod executor;
 mod faults;
 mod fleet;
 mod known;
+pub mod load;
 mod plan;
 mod process;
 pub mod random;

@@ -1,9 +1,12 @@
 //! Runs seeded scenarios; `make simulate` calls this.
 
-use std::process::ExitCode;
+use std::{collections::BTreeMap, ops::Range, process::ExitCode};
 
 use clap::{Parser, ValueEnum};
-use simulation::{Batch, Scenario, Topology};
+use simulation::{
+    Batch, Scenario, Topology,
+    load::{HarmKind, Load},
+};
 
 #[derive(Parser)]
 struct Arguments {
@@ -19,11 +22,17 @@ struct Arguments {
     /// Print every event.
     #[arg(long)]
     trace: bool,
+    /// Compare admission control with strict FIFO instead, on one generated workload for each seed.
+    #[arg(long)]
+    admission: bool,
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let seeds = arguments.first..arguments.first.saturating_add(arguments.seeds);
+    if arguments.admission {
+        return compare_admission(seeds);
+    }
     let mut has_failed = false;
     for &topology in Topology::value_variants() {
         if arguments.topology.is_some_and(|only| only != topology) {
@@ -44,4 +53,25 @@ fn main() -> ExitCode {
         }
     }
     ExitCode::from(u8::from(has_failed))
+}
+
+/// Prints the workloads that the default serves worse than strict FIFO. Fails if it causes timeouts.
+fn compare_admission(seeds: Range<u64>) -> ExitCode {
+    let mut counts = BTreeMap::<_, u32>::new();
+    for seed in seeds.clone() {
+        let load = Load::generate(seed);
+        if let Some(harm) = load.compare(seed) {
+            let (kind, default, strict) = (harm.kind, &harm.default, &harm.strict);
+            println!("seed {seed}: {kind:?}: default {default}; strict {strict}\n  {load:?}");
+            if kind >= HarmKind::Share {
+                println!("  default {:?}; strict {:?}", default.grants, strict.grants);
+            }
+            *counts.entry(kind).or_default() += 1;
+        }
+    }
+    println!(
+        "{} workloads, worse than strict FIFO: {counts:?}",
+        seeds.count()
+    );
+    ExitCode::from(u8::from(counts.contains_key(&HarmKind::Timeouts)))
 }

@@ -240,8 +240,8 @@ impl AtRest {
             tokio::time::sleep(pause).await;
         }
         if size.waiters > size.locks {
-            // distlock paces a burst beyond 64 waiters: its queue grows by a factor of e each second.
-            let pacing = (size.waiters as f64 / 64.0).ln().max(0.0);
+            // distlock paces a burst beyond 64 waiters: its queue doubles each second.
+            let pacing = (size.waiters as f64 / 64.0).log2().max(0.0);
             tokio::time::sleep(Duration::from_secs_f64(pacing)).await;
         }
         if size.locks > 1 {

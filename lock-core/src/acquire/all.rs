@@ -19,7 +19,7 @@ use crate::{
 /// prevents deadlocks between clients. Code that acquires some of the same locks individually must
 /// use that order too.
 ///
-/// Once it has the first lock, a call that may wait tries the others concurrently, so free locks
+/// After each lock that it has waited for, a call tries the remaining ones concurrently, so free locks
 /// take few round trips. If one is busy, it releases the later ones before it waits.
 #[derive(Debug)]
 #[must_use = "nothing is acquired before `.await`, `acquire`, `try_acquire` or `run`"]
@@ -138,7 +138,7 @@ impl AcquireAll {
     pub async fn acquire(self) -> Result<GuardSet> {
         let inner = &self.client.inner;
         let start = |(key, mode)| self.options.start(inner, key, mode);
-        let all: Vec<_> = self.keys?.into_iter().map(start).collect::<Result<_>>()?;
+        let all = self.keys?.into_iter().map(start).collect::<Result<_>>()?;
         Ok(GuardSet(acquire_in_order(all).await?))
     }
 

@@ -1,6 +1,8 @@
 //! The options of an acquisition.
 
+pub(crate) mod acquisition;
 pub(crate) mod all;
+mod compete;
 pub(crate) mod fallible;
 pub(crate) mod once;
 pub(crate) mod options;

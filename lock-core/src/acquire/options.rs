@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     Asker, Error, LockKey, Mode, Moment, OwnerId, Result, Ttl, Wait,
-    acquire::retry::Acquisition,
+    acquire::{acquisition::Acquisition, retry::Deadlines},
     client::{Inner, shutdown::Phase},
     types::ttl,
 };
@@ -64,9 +64,13 @@ impl AcquireOptions {
             ttl,
             first_ttl,
             asker,
-            wait: match self.wait {
-                Wait::AtMost(limit) => limit.into(), // `Wait::No` if it is zero
-                wait => wait,
+            deadlines: Deadlines {
+                started: inner.clock.now(),
+                wait: match self.wait {
+                    Wait::AtMost(limit) => limit.into(), // `Wait::No` if it is zero
+                    wait => wait,
+                },
+                operation_timeout: inner.options.operation_timeout,
             },
             max_hold: self.max_hold,
             min_hold: self.min_hold.unwrap_or_default(),
@@ -74,7 +78,7 @@ impl AcquireOptions {
             owner: self.owner,
             not_after: self.upgrade_until.unwrap_or(Moment::NEVER),
             is_holder,
-            started: inner.clock.now(),
+            holds_others: false,
         })
     }
 

@@ -23,8 +23,6 @@ pub(crate) struct Pending<'a> {
     attempts: u32,
     /// Whether an attempt that was given up may still be applied.
     attempt_in_flight: bool,
-    /// How long the last attempt was allowed to take.
-    last_limit: Duration,
     /// `None` for a claim that does not wait.
     pass: Option<Pass<'a>>,
     /// Ends after `drop` has passed the request to the watchdog.
@@ -56,7 +54,6 @@ impl<'a> Pending<'a> {
             state: State::Over,
             attempts: 0,
             attempt_in_flight: false,
-            last_limit: Duration::ZERO,
             pass,
             _activity: inner.lifecycle.begin(),
         }
@@ -70,8 +67,12 @@ impl<'a> Pending<'a> {
         self.pass.as_ref()
     }
 
-    pub(crate) fn last_limit(&self) -> Duration {
-        self.last_limit
+    pub(crate) fn pass_mut(&mut self) -> Option<&mut Pass<'a>> {
+        self.pass.as_mut()
+    }
+
+    pub(crate) fn take_pass(&mut self) -> Option<Pass<'a>> {
+        self.pass.take()
     }
 
     pub(crate) fn attempts(&self) -> u32 {
@@ -83,10 +84,16 @@ impl<'a> Pending<'a> {
         self.attempt_in_flight
     }
 
-    pub(crate) async fn attempt(&mut self, limit: Duration) -> Result<SharedAttempt, StoreError> {
+    pub(crate) async fn attempt(
+        &mut self,
+        now: Moment,
+        limit: Duration,
+    ) -> Result<SharedAttempt, StoreError> {
         let before = self.state;
         self.attempts += 1;
-        self.last_limit = limit;
+        if let Some(pass) = &mut self.pass {
+            pass.sending(now);
+        }
         // After the activity has begun: a shutdown either waits for this request, or prevents it.
         if self.inner.lifecycle.has_reached(Phase::Closed) {
             return Err(StoreError::transient("the client is shut down"));
@@ -98,9 +105,6 @@ impl<'a> Pending<'a> {
         self.state = State::Unknown;
         let request = dispatch::acquire(&*self.inner.store, &self.claim, self.mode);
         let answer = self.inner.send_within(limit, request, || ()).await;
-        if let (Ok(SharedAttempt::Busy(busy)), Some(pass)) = (&answer, &mut self.pass) {
-            pass.refused(busy);
-        }
         match &answer {
             Ok(SharedAttempt::Admitted(_)) => self.state = State::Known,
             Ok(SharedAttempt::Busy(_)) if self.claim.queue => self.state = State::Known,
@@ -133,7 +137,6 @@ impl<'a> Pending<'a> {
     /// Withdraws the claim now if one release within `limit` is enough. Otherwise the watchdog does it, on
     /// drop.
     pub(crate) async fn give_up(&mut self, limit: Duration) {
-        self.pass = None;
         if self.state == State::Known && !self.attempt_in_flight && !limit.is_zero() {
             let release = dispatch::release(&*self.inner.store, &self.claim, self.mode);
             if self.inner.send_within(limit, release, || ()).await.is_ok() {

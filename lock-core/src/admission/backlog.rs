@@ -16,15 +16,35 @@ pub(crate) struct Call {
     pub(crate) owner: Option<OwnerId>,
     /// Whether it holds the lock in this process, as in an upgrade.
     pub(crate) is_holder: bool,
+    /// Whether it is part of a set that holds other locks, which would be idle while it is held back.
+    pub(crate) holds_others: bool,
 }
 
-/// Calls by their ids, which grow with each arrival. Every operation takes logarithmic time.
+/// Identifies a call, and sorts older calls first.
+pub(super) type CallId = (Moment, u64);
+
+/// Why a local waiter leaves the backlog.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// It may send its first request at this time.
+    Admitted(Moment),
+    /// Its wait is over, and the store has refused another call.
+    Refused,
+    /// The client has `max_waiters` other waiters.
+    TooMany,
+}
+
+/// Every operation takes amortized logarithmic time.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    calls: BTreeMap<u64, (Call, oneshot::Sender<()>)>,
-    by_deadline: BTreeSet<(Moment, u64)>,
-    by_owner: BTreeSet<(OwnerId, u64)>,
+    calls: BTreeMap<CallId, (Call, oneshot::Sender<Verdict>)>,
+    /// The calls that have not been passed over for their deadline.
+    viable: BTreeSet<CallId>,
+    by_deadline: BTreeSet<(Moment, CallId)>,
+    by_owner: BTreeSet<(OwnerId, CallId)>,
 }
+
+const FIRST: CallId = (Moment::from_nanos(0), 0);
 
 impl Backlog {
     pub(super) fn len(&self) -> usize {
@@ -35,36 +55,62 @@ impl Backlog {
         self.calls.is_empty()
     }
 
-    /// Adds a call. The receiver completes when the call is removed.
-    pub(super) fn insert(&mut self, id: u64, call: Call) -> oneshot::Receiver<()> {
+    pub(super) fn get(&self, id: CallId) -> Option<Call> {
+        self.calls.get(&id).map(|(call, _)| *call)
+    }
+
+    pub(super) fn insert(&mut self, id: CallId, call: Call) -> oneshot::Receiver<Verdict> {
         let (sender, receiver) = oneshot::channel();
         self.calls.insert(id, (call, sender));
+        self.viable.insert(id);
         self.by_deadline.insert((call.deadline, id));
         self.by_owner.extend(call.owner.map(|owner| (owner, id)));
         receiver
     }
 
-    pub(super) fn remove(&mut self, id: u64) -> Option<Call> {
-        let (call, _wakes_on_drop) = self.calls.remove(&id)?;
+    pub(super) fn remove(&mut self, id: CallId) -> Option<oneshot::Sender<Verdict>> {
+        let (call, sender) = self.calls.remove(&id)?;
+        self.viable.remove(&id);
         self.by_deadline.remove(&(call.deadline, id));
         if let Some(owner) = call.owner {
             self.by_owner.remove(&(owner, id));
         }
-        Some(call)
+        Some(sender)
     }
 
-    pub(super) fn oldest(&self) -> Option<(u64, Call)> {
-        let (id, (call, _)) = self.calls.first_key_value()?;
-        Some((*id, *call))
+    /// Removes a call, and tells it why.
+    pub(super) fn decide(&mut self, id: CallId, verdict: Verdict) {
+        if let Some(sender) = self.remove(id) {
+            sender.send(verdict).ok();
+        }
+    }
+
+    pub(super) fn oldest(&self) -> Option<CallId> {
+        self.calls.keys().next().copied()
+    }
+
+    pub(super) fn newest(&self) -> Option<CallId> {
+        self.calls.keys().next_back().copied()
+    }
+
+    /// The oldest call that has started at or after `since`, and whose deadline is at or after `until`.
+    pub(super) fn oldest_viable(&mut self, since: Moment, until: Moment) -> Option<CallId> {
+        loop {
+            let id = *self.viable.range((since, 0)..).next()?;
+            if self.get(id)?.deadline >= until {
+                return Some(id);
+            }
+            self.viable.remove(&id);
+        }
     }
 
     /// The call with the latest deadline; the newest one if several have it.
-    pub(super) fn latest_deadline(&self) -> Option<u64> {
+    pub(super) fn latest_deadline(&self) -> Option<CallId> {
         self.by_deadline.last().map(|(_, id)| *id)
     }
 
-    pub(super) fn of_owner(&self, owner: OwnerId) -> Option<u64> {
-        let mut calls = self.by_owner.range((owner, 0)..=(owner, u64::MAX));
-        calls.next().map(|(_, id)| *id)
+    pub(super) fn of_owner(&self, owner: OwnerId) -> Option<CallId> {
+        let (other, id) = self.by_owner.range((owner, FIRST)..).next()?;
+        (*other == owner).then_some(*id)
     }
 }

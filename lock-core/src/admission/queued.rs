@@ -36,6 +36,10 @@ impl Queued {
         self.waiters.len()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiters.is_empty()
+    }
+
     /// Records the position that the store has reported, from 1. `old` is the waiter's previous rank.
     pub(super) fn insert(
         &mut self,

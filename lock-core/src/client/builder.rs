@@ -111,8 +111,8 @@ impl LockClientBuilder {
     /// Turns admission control off, so that every waiter joins the store's queue immediately. The
     /// default is `false`.
     ///
-    /// Normally a client paces large bursts of waiters for one lock. In overload, when waiters keep
-    /// timing out, it admits only a few to the store and prefers those with the most time left.
+    /// Normally a client limits how many of its calls for one lock are in the store. While waiters
+    /// keep timing out, it admits fewer and skips those that cannot be served in time.
     /// Strict FIFO preserves arrival order even then, but an overloaded lock may stop making
     /// progress, so set [`max_waiters`](Self::max_waiters) as well.
     pub fn strict_fifo(mut self, on: bool) -> Self {
@@ -123,9 +123,9 @@ impl LockClientBuilder {
     /// Limits how many of this client's calls can wait for one lock. By default there is no limit,
     /// and the minimum is 1.
     ///
-    /// Further calls fail immediately with [`Error::Busy`] and send nothing. The limit does not
-    /// apply to calls that do not wait, or to reentrant acquisitions and upgrades by a known
-    /// holder.
+    /// Further calls fail immediately with [`Error::Busy`] and send nothing. A shared call counts only
+    /// once the store has refused it or another call. The limit does not apply to calls that do not
+    /// wait, or to reentrant acquisitions and upgrades by a known holder.
     ///
     /// # Examples
     ///

@@ -3,9 +3,10 @@
 use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
 
 use futures_util::poll;
+use parking_lot::Mutex;
 
 use crate::{
-    Asker, Claim, Clock, DistributedLock, Error, LockKey, Mode, Release, Renewal, Result,
+    Asker, Claim, Clock, DistributedLock, Error, LockKey, Mode, Moment, Release, Renewal, Result,
     StoreError, Ttl,
     admission::Admission,
     backend::timeout,
@@ -45,6 +46,8 @@ pub(crate) struct Inner {
     pub(crate) max_ttl: Ttl,
     pub(super) max_ttl_setting: Option<&'static str>,
     pub(crate) lifecycle: Lifecycle,
+    /// The lock whose release last tested its connection, and when.
+    pub(super) last_test: Mutex<Option<(LockKey, Moment)>>,
 }
 
 impl Inner {
@@ -187,12 +190,25 @@ impl Inner {
     /// cannot tell a loss from its own first copy. So after a long hold, a read tests the connection first.
     pub(crate) async fn release_and_verify(&self, held: &Held) -> Result<Release, StoreError> {
         let (begin, mut limit) = (self.clock.now(), self.options.operation_timeout);
-        if begin.since(held.acquired) >= MAY_BE_IDLE {
+        if begin.since(held.acquired) >= MAY_BE_IDLE && self.begin_test(&held.claim.key, begin) {
             let read = Box::pin(self.send(self.store.inspect(&held.claim.key)));
             read.await.ok();
             limit = limit.saturating_sub(self.clock.now().since(begin));
         }
         self.release(held, limit).await
+    }
+
+    /// Whether the connection for `key` has not just been tested. Each read of a large group returns all members, so
+    /// they must not all send one.
+    fn begin_test(&self, key: &LockKey, now: Moment) -> bool {
+        let mut tested = self.last_test.lock();
+        let is_fresh = tested
+            .as_ref()
+            .is_some_and(|(it, at)| it == key && now.since(*at) < MAY_BE_IDLE);
+        if !is_fresh {
+            *tested = Some((key.clone(), now));
+        }
+        !is_fresh
     }
 
     /// Sends the release of a lock, and waits for `limit` at most.

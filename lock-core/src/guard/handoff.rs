@@ -148,9 +148,15 @@ impl Handoff {
             Renewal::Gone { taken_over } => return Ok(SharedRenewal::Gone { taken_over }),
         };
         let info = inner.send(store.inspect(&claim.key)).await?;
-        // A majority can confirm the renewal, and the next majority that answers see no holder.
-        let unconfirmed = || StoreError::transient("the lock was renewed, but has no holder");
-        let holder = info.and_then(|info| info.holder).ok_or_else(unconfirmed)?;
+        let Some(holder) = info.and_then(|info| info.holder) else {
+            // The lock has just been force-released, or another majority has answered than for the renewal.
+            return match inner.send(store.renew(claim)).await? {
+                Renewal::Gone { taken_over } => Ok(SharedRenewal::Gone { taken_over }),
+                Renewal::Renewed { .. } => Err(StoreError::transient(
+                    "the lock was renewed, but shows no holder",
+                )),
+            };
+        };
         let holds = match Some(holder).filter(|holder| holder.token == self.token) {
             Some(holder) if holder.owner == claim.owner => Some(holder.holds),
             // An owner that also has a shared hold may be stored as a group.

@@ -131,21 +131,21 @@ async fn a_scripted_scenario_is_counted_exactly() {
 #[tokio::test]
 async fn local_waiters_and_shed_calls_are_counted() {
     let store = Arc::new(MemoryLock::new());
-    // A clock that stands still admits no paced waiter.
+    // A clock that stands still frees no slot.
     let (client, snapshotter) = client(store, |options| {
-        options.clock(Arc::new(ManualClock::new())).max_waiters(70)
+        options.clock(Arc::new(ManualClock::new())).max_waiters(73)
     });
     let _held = client.acquire("a").await.unwrap();
     let mut waiters = Vec::new();
-    for _ in 0..73 {
+    for _ in 0..76 {
         let mut waiter = client.lock("a").into_future();
         if futures_util::poll!(&mut waiter).is_pending() {
             waiters.push(waiter);
         }
     }
-    waiters.truncate(68);
+    waiters.truncate(71);
     let counts = seen(&snapshotter);
-    assert_eq!(counts["distlock_attempts_total{}"], 1.0 + 64.0);
+    assert_eq!(counts["distlock_attempts_total{}"], 1.0 + 67.0);
     assert_eq!(counts["distlock_local_waiters{}"], 4.0);
     assert_eq!(counts["distlock_shed_total{reason=overload}"], 2.0);
     assert_eq!(counts["distlock_shed_total{reason=max_waiters}"], 3.0);

@@ -46,7 +46,8 @@ impl CallState {
 
     /// The longest time that clause 13 allows.
     fn limit(&self) -> Duration {
-        let full_attempts = OPERATION_TIMEOUT * self.locks.len() as u32;
+        // A set that fails also releases its earlier locks.
+        let full_attempts = OPERATION_TIMEOUT * (2 * self.locks.len() as u32).saturating_sub(1);
         match self.wait {
             Wait::No => full_attempts,
             Wait::AtMost(wait) if wait < SHORT_WAIT => wait + full_attempts,
@@ -164,8 +165,7 @@ impl History {
     }
 
     fn was_delayed(&self, call: &CallState) -> bool {
-        crate::known::DEADLINES_ARE_OVERRUN
-            || call.process.was_paused_since(call.started)
+        call.process.was_paused_since(call.started)
             || self.jobs[self.jobs[call.job].root].was_parked
     }
 
@@ -214,9 +214,7 @@ impl History {
         let key = match error {
             Error::Timeout { key, waited, .. } => {
                 let took = call.process.elapsed_since(call.started);
-                if !crate::known::DEADLINES_ARE_OVERRUN
-                    && (call.has_time_left() || waited.abs_diff(took) > ROUNDING)
-                {
+                if call.has_time_left() || waited.abs_diff(took) > ROUNDING {
                     violated(
                         "clause 13",
                         format_args!("c{id} reports a wait of {waited:?} after {took:?}"),

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod acquire;
+mod admission;
 mod deadline;
 mod edges;
 mod late_requests;

@@ -110,8 +110,8 @@ pub async fn sets_that_give_up_cost_few_requests(subject: &dyn Subject) {
     client.shutdown().await;
 }
 
-/// Clause 8: a large burst of patient waiters reaches the store's queue, and is served in order from the
-/// first paced waiter on. A grant takes a few requests, however long the queue is.
+/// Clause 8: a large burst of patient waiters reaches the store's queue, and is served in order except
+/// for calls that were on their way at the same time. A grant takes a few requests, however long the queue is.
 pub async fn a_paced_burst_keeps_its_order(subject: &dyn Subject) {
     const WAITERS: usize = 100;
     let (holder, key) = (client(subject).await, key("paced"));
@@ -131,8 +131,12 @@ pub async fn a_paced_burst_keeps_its_order(subject: &dyn Subject) {
     let tokens: Vec<_> = done
         .map(|it| it.expect("no panic").expect("a turn"))
         .collect();
-    let (burst, paced) = tokens.split_at(64);
-    assert!(burst.iter().max() < paced.first() && paced.is_sorted());
+    // Eight calls await their first reply at once, and eight more after each second without one.
+    let concurrent = 8 * (1 + spy.seen.slowest().as_secs() as usize);
+    for (index, token) in tokens.iter().enumerate() {
+        let overtaken = tokens[..index].iter().filter(|it| *it > token).count();
+        assert!(overtaken < concurrent, "call {index} overtook {overtaken}");
+    }
     let requests = spy.seen.requests() - before;
     assert!(requests < WAITERS * 8, "{requests} requests");
 }

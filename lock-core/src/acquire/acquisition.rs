@@ -1,0 +1,284 @@
+//! The acquisition of one lock: reentrancy, the guard, and the errors.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use tracing::Instrument;
+
+use crate::{
+    Asker, Busy, Claim, Error, HoldId, LockGuard, LockKey, Membership, Mode, Moment, OwnerId,
+    Result, StoreError, Ttl, Wait,
+    acquire::{
+        pending::Pending,
+        retry::{Deadlines, Refusal},
+    },
+    admission::Pass,
+    backend::timeout,
+    client::{Inner, reentry::Entry, shutdown::Phase},
+    metrics::{Acquiring, Metrics},
+    watchdog::held::{GrantInfo, LeaseStart, Terms},
+};
+
+/// An acquisition that has begun, with its options.
+#[derive(Clone, Debug)]
+pub(crate) struct Acquisition<'a> {
+    pub(crate) inner: &'a Arc<Inner>,
+    pub(crate) key: LockKey,
+    pub(crate) mode: Mode,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) ttl: Ttl,
+    /// The length of the first lease, which also covers `min_hold`.
+    pub(crate) first_ttl: Ttl,
+    pub(crate) asker: Arc<Asker>,
+    pub(crate) deadlines: Deadlines,
+    pub(crate) max_hold: Option<Duration>,
+    pub(crate) min_hold: Duration,
+    pub(crate) manual: bool,
+    /// An owner that may hold the lock already; `None` for a new one.
+    pub(crate) owner: Option<OwnerId>,
+    /// An end of the hold that applies besides `max_hold`.
+    pub(crate) not_after: Moment,
+    /// Whether the owner is known to hold the lock in this client. Such a call goes on during a drain.
+    pub(crate) is_holder: bool,
+    /// Whether the call holds earlier locks of a set.
+    pub(crate) holds_others: bool,
+}
+
+impl<'a> Acquisition<'a> {
+    /// Acquires the lock. `pass` is the call's admission, if it has waited for that already.
+    pub(crate) async fn acquire(&self, pass: Option<Pass<'a>>) -> Result<LockGuard> {
+        self.acquire_from(self.deadlines.started, pass).await
+    }
+
+    /// The same for a call that turns to this lock at `now`, after others.
+    pub(super) async fn acquire_from(
+        &self,
+        now: Moment,
+        pass: Option<Pass<'a>>,
+    ) -> Result<LockGuard> {
+        let acquiring = self.metrics.acquiring(&self.key);
+        let acquired = pin!(self.acquire_unrecorded(now, pass));
+        let acquired = acquired.instrument(acquiring.span()).await;
+        match &acquired {
+            Ok(guard) => record_grant(acquiring, guard),
+            Err(error) => acquiring.failed(error),
+        }
+        acquired
+    }
+
+    async fn acquire_unrecorded(&self, now: Moment, pass: Option<Pass<'a>>) -> Result<LockGuard> {
+        match self.owner {
+            None => {
+                let owner = OwnerId::from_u128(self.inner.random_ids.next());
+                self.compete(owner, now, pass, false).await
+            }
+            // Boxed, like everything that a free lock does not need: this future is moved several
+            // times, and should stay small.
+            Some(owner) => Box::pin(self.enter(owner, now, pass)).await,
+        }
+    }
+
+    /// Acquires the lock if it is free, without joining the queue. A failure is not recorded in the metrics, since
+    /// [`acquire`](Self::acquire) or [`fail_if_over`](Self::fail_if_over) follows.
+    pub(super) async fn acquire_if_free(&self) -> Result<LockGuard> {
+        let (now, mut once) = (self.inner.clock.now(), self.clone());
+        once.deadlines.wait = Wait::No;
+        let limit = self.deadlines.first_limit(now);
+        let acquired = timeout(limit, once.acquire_unrecorded(now, None)).await;
+        let cut_off = |_| Err(self.refused(self.deadlines.presumed_refusal(now)));
+        let mut guard = acquired.unwrap_or_else(cut_off)?;
+        guard.wait = self.deadlines.wait;
+        record_grant(self.metrics.acquiring(&self.key), &guard);
+        Ok(guard)
+    }
+
+    /// Ends the call with an error from [`acquire_if_free`](Self::acquire_if_free), if no time is left to retry.
+    pub(super) fn fail_if_over(&self, error: Error) -> Result<()> {
+        if self.inner.clock.now() < self.deadlines.wait_end() {
+            return Ok(());
+        }
+        let error = match error {
+            Error::Busy { busy, .. } => self.refused(Some(Ok(*busy))),
+            Error::Timeout { busy, .. } => self.refused(Some(Ok(*busy.unwrap_or_default()))),
+            error => error,
+        };
+        self.metrics.acquiring(&self.key).failed(&error);
+        Err(error)
+    }
+
+    /// Reacquires a lock that the owner holds in this process, or competes for it.
+    async fn enter(
+        &self,
+        owner: OwnerId,
+        mut now: Moment,
+        mut pass: Option<Pass<'a>>,
+    ) -> Result<LockGuard> {
+        let (inner, Deadlines { started, wait, .. }) = (self.inner, self.deadlines);
+        loop {
+            let entry = inner
+                .reentry
+                .enter(owner, &self.key, self.mode, inner, now)?;
+            if !matches!(entry, Entry::First(_)) {
+                pass.take().into_iter().for_each(Pass::give_back);
+            }
+            match entry {
+                Entry::Reentered(held) => {
+                    return Ok(LockGuard::new(
+                        inner.clone(),
+                        held,
+                        wait,
+                        now.since(started),
+                        0,
+                    ));
+                }
+                Entry::First(permit) => {
+                    let guard = self.compete(owner, now, pass, permit.is_holder).await?;
+                    permit.complete(guard.held());
+                    self.refresh_tickets(&guard).await;
+                    return Ok(guard);
+                }
+                // Another task of the same owner is acquiring the lock; then this one can reacquire it.
+                Entry::Wait(decided) => {
+                    let end = self.deadlines.wait_end();
+                    if wait == Wait::No || self.until(end, decided).await.is_err() {
+                        return Err(self.refused(Some(Ok(Busy::default()))));
+                    }
+                    now = inner.clock.now();
+                }
+            }
+        }
+    }
+
+    /// An exclusive grant to a member gives the group a new ticket. The owner's shared holds in this client get
+    /// it by a renewal, which also proves that they still exist; otherwise a fence would refuse them from now on.
+    async fn refresh_tickets(&self, guard: &LockGuard) {
+        if !self.mode.is_exclusive() || guard.held().others == 0 {
+            return;
+        }
+        for held in self.inner.watchdog.holds_of(guard.owner(), &self.key) {
+            if !held.mode().is_exclusive() && held.token() != guard.token() {
+                // After a failure, the next renewal brings the ticket.
+                let renewal = self.inner.renew(&held, held.claim().ttl);
+                timeout(self.deadlines.limit(self.inner.clock.now()), renewal)
+                    .await
+                    .ok();
+            }
+        }
+    }
+
+    /// From this phase of the client on, the call fails.
+    pub(super) fn open_until(&self) -> Phase {
+        if self.is_holder {
+            Phase::Closed
+        } else {
+            Phase::Draining
+        }
+    }
+
+    pub(super) fn claim(&self, owner: OwnerId) -> Claim {
+        Claim {
+            key: self.key.clone(),
+            owner,
+            hold: match self.owner {
+                // See `Claim::is_only_hold`.
+                None => HoldId::from_u128(owner.as_u128()),
+                Some(_) => HoldId::from_u128(self.inner.random_ids.next()),
+            },
+            ttl: self.first_ttl,
+            queue: self.deadlines.wait != Wait::No,
+            asker: self.asker.clone(),
+        }
+    }
+
+    /// Makes a guard from a grant; `None` if its local deadline has passed already.
+    pub(super) fn granted(
+        &self,
+        pending: &mut Pending<'_>,
+        sent: Moment,
+        grant: Membership,
+    ) -> Result<Option<LockGuard>> {
+        let inner = self.inner;
+        let granted = LeaseStart {
+            sent,
+            ttl: grant.ttl,
+        };
+        let now = inner.clock.now();
+        if granted.deadline() <= now {
+            pending.start_over();
+            return Ok(None);
+        }
+        if grant.holds > inner.options.max_holds {
+            let limit = inner.options.max_holds;
+            let key = self.key.clone();
+            return Err(Error::TooManyHolds { key, limit });
+        }
+        let terms = Terms {
+            grant_info: GrantInfo {
+                mode: self.mode,
+                token: grant.token,
+                founder: grant.founder,
+            },
+            others: grant.holds.saturating_sub(1),
+            ttl: self.ttl,
+            max_hold: self.max_hold,
+            not_after: self.not_after,
+            min_hold_end: now + self.min_hold,
+            manual: self.manual,
+            renew_every: inner.options.renew_every,
+            reentrant: self.owner.is_some(),
+            attempt_in_flight: pending.has_attempt_in_flight(),
+            holding: self.metrics.holding(sent),
+        };
+        let held = inner.register(pending.claim().clone(), granted, terms, self.open_until())?;
+        pending.granted(now);
+        let waited = now.since(self.deadlines.started);
+        tracing::debug!(key = %self.key, token = %grant.token, owner = %held.claim.owner, ?waited, "lock acquired");
+        Ok(Some(LockGuard::new(
+            inner.clone(),
+            held,
+            self.deadlines.wait,
+            waited,
+            pending.attempts(),
+        )))
+    }
+
+    /// The error of a call whose wait is over, from the last refusal that is known.
+    pub(super) fn refused(&self, last: Option<Refusal>) -> Error {
+        if let Err(closed) = self.inner.check_open(self.open_until()) {
+            return closed;
+        }
+        let key = self.key.clone();
+        let no_reply = || StoreError::transient("no reply before the wait ended");
+        match last.unwrap_or_else(|| Err(no_reply())) {
+            Ok(busy) if self.deadlines.wait == Wait::No => Error::Busy {
+                key,
+                busy: Box::new(busy),
+            },
+            Ok(busy) => {
+                let waited = self.inner.clock.now().since(self.deadlines.started);
+                Error::Timeout {
+                    key,
+                    // While tokio's time is paused, the wait ends earlier than by this clock.
+                    waited: match self.deadlines.wait {
+                        Wait::AtMost(limit) => waited.max(limit),
+                        _ => waited,
+                    },
+                    busy: Some(Box::new(busy)),
+                }
+            }
+            Err(error) => self.failed(error),
+        }
+    }
+
+    pub(super) fn failed(&self, error: StoreError) -> Error {
+        Error::store("acquire", &self.key, error)
+    }
+}
+
+fn record_grant(acquiring: Acquiring, guard: &LockGuard) {
+    acquiring.granted(
+        guard.owner(),
+        guard.token(),
+        guard.attempts(),
+        guard.waited(),
+    );
+}

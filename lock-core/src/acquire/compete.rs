@@ -1,0 +1,253 @@
+//! Competing for a lock: performs the actions that [`Retry`] decides on, and reports what happens.
+
+use std::time::Duration;
+
+use crate::{
+    Busy, Error, LockGuard, Moment, OwnerId, Result, SharedAttempt, StoreError, Wait,
+    acquire::{
+        acquisition::Acquisition,
+        pending::Pending,
+        retry::{Action, Event, Retry, Until, extra_delay, safety_retry},
+    },
+    admission::{Call, Pass, Turn},
+};
+
+/// The result of an attempt.
+enum Reply {
+    Granted(LockGuard),
+    Other(Event),
+}
+
+impl<'a> Acquisition<'a> {
+    /// Waits for admission, then tries and waits for its turn until the lock is granted or the wait is over.
+    pub(super) async fn compete(
+        &self,
+        owner: OwnerId,
+        begin: Moment,
+        mut pass: Option<Pass<'a>>,
+        is_holder: bool,
+    ) -> Result<LockGuard> {
+        // Before the first request, so that every grant is renewed.
+        let started = self.inner.watchdog.start();
+        started.map_err(|error| self.failed(error))?;
+        if pass.is_none() && self.deadlines.wait != Wait::No {
+            pass = Some(self.arrive(is_holder, begin)?);
+        }
+        let is_held_back = pass.as_ref().is_some_and(|pass| pass.is_held_back(begin));
+        let mut event = if is_held_back {
+            Event::HeldBack
+        } else {
+            Event::Started
+        };
+        let mut pending = Pending::new(self.inner, self.claim(owner), self.mode, pass);
+        let (mut retry, mut now) = (Retry::new(self.deadlines, begin), begin);
+        loop {
+            let is_repeat = matches!(event, Event::ShortLease);
+            event = match retry.step(event, now) {
+                Action::Attempt(limit) => match self
+                    .attempt(&mut pending, &retry, (now, limit), is_repeat)
+                    .await?
+                {
+                    Reply::Granted(guard) => return Ok(guard),
+                    Reply::Other(event) => event,
+                },
+                Action::Wait(until) => {
+                    Box::pin(self.wait(&mut pending, until, retry.wait_end())).await
+                }
+                Action::GiveUp(limit) => {
+                    let last = retry
+                        .last_refusal
+                        .or_else(|| pending.pass()?.last_refusal());
+                    pending.take_pass().into_iter().for_each(Pass::timed_out);
+                    Box::pin(pending.give_up(limit)).await;
+                    return Err(
+                        self.refused(last.or_else(|| self.deadlines.presumed_refusal(begin)))
+                    );
+                }
+                Action::TurnAway(limit) => {
+                    let error = self.turned_away(pending.take_pass());
+                    Box::pin(pending.give_up(limit)).await;
+                    return Err(error);
+                }
+            };
+            now = self.inner.clock.now();
+        }
+    }
+
+    /// Whether the call would be a local waiter. An owner that holds the lock here never is.
+    pub(super) fn is_congested(&self) -> bool {
+        let holds = |owner| !self.inner.watchdog.holds_of(owner, &self.key).is_empty();
+        self.deadlines.wait != Wait::No
+            && self.inner.admission.is_congested(&self.key)
+            && !self.owner.is_some_and(holds)
+    }
+
+    /// Waits for admission ahead of the acquisition. Returns no pass if the wait is short and over.
+    pub(super) async fn wait_for_admission(&self) -> Result<Option<Pass<'a>>> {
+        let mut pass = self.arrive(false, self.inner.clock.now())?;
+        match self.until(self.deadlines.wait_end(), pass.turn()).await {
+            Ok(Turn::Admitted { .. }) => Ok(Some(pass)),
+            Ok(Turn::TooMany) => Err(self.turned_away(Some(pass))),
+            // The acquisition then decides whether the call is still owed an attempt.
+            Ok(Turn::Refused) | Err(_) if !pass.is_refused() => {
+                pass.give_back();
+                Ok(None)
+            }
+            Ok(Turn::Refused) | Err(_) => {
+                let error = self.refused(pass.last_refusal());
+                pass.timed_out();
+                self.metrics.acquiring(&self.key).failed(&error);
+                Err(error)
+            }
+        }
+    }
+
+    fn arrive(&self, is_holder: bool, now: Moment) -> Result<Pass<'a>> {
+        let call = Call {
+            started: self.deadlines.started,
+            deadline: self.deadlines.wait_end(),
+            mode: self.mode,
+            owner: self.owner,
+            is_holder: is_holder || self.is_holder,
+            holds_others: self.holds_others,
+        };
+        let pass = self.inner.admission.arrive(&self.key, call, now);
+        pass.map_err(|busy| {
+            let key = self.key.clone();
+            Error::Busy { key, busy }
+        })
+    }
+
+    /// The error of a call that exceeds `max_waiters`.
+    fn turned_away(&self, pass: Option<Pass<'_>>) -> Error {
+        let last = pass.as_ref().and_then(Pass::last_refusal);
+        pass.into_iter().for_each(Pass::turned_away);
+        Error::Busy {
+            key: self.key.clone(),
+            busy: Box::new(last.and_then(Result::ok).unwrap_or_default()),
+        }
+    }
+
+    async fn attempt(
+        &self,
+        pending: &mut Pending<'_>,
+        retry: &Retry,
+        (sent, limit): (Moment, Duration),
+        is_repeat: bool,
+    ) -> Result<Reply> {
+        self.metrics.attempt();
+        let error = match pending.attempt(sent, limit).await {
+            // The same request again gets the full lease, before there is a guard.
+            Ok(SharedAttempt::Admitted(grant)) if grant.ttl < self.first_ttl && !is_repeat => {
+                return Ok(Reply::Other(Event::ShortLease));
+            }
+            Ok(SharedAttempt::Admitted(grant)) => match self.granted(pending, sent, grant)? {
+                Some(guard) => return Ok(Reply::Granted(guard)),
+                None => StoreError::transient("the reply came after the lease had ended"),
+            },
+            Ok(SharedAttempt::Busy(busy)) => {
+                return Ok(Reply::Other(Box::pin(self.busy(pending, busy)).await?));
+            }
+            Err(error) if error.is_transient() => error,
+            Err(error) => return Err(self.failed(error)),
+        };
+        tracing::debug!(key = %self.key, %error, attempts = pending.attempts(), "attempt failed");
+        if error.requires_new_hold() {
+            pending.start_over();
+        } else if let Some(pass) = pending
+            .pass()
+            .filter(|_| !retry.was_cut_off(self.inner.clock.now()))
+        {
+            pass.failed(&error);
+        }
+        Ok(Reply::Other(Event::Refused(Err(error))))
+    }
+
+    async fn busy(&self, pending: &mut Pending<'_>, busy: Busy) -> Result<Event> {
+        if pending.attempts() == 1 {
+            self.metrics.busy(&busy);
+        }
+        if pending.pass_mut().is_some_and(|pass| !pass.refused(&busy)) {
+            return Ok(Event::Decided(Turn::TooMany));
+        }
+        if self.is_deadlocked(pending.claim().owner, &busy).await {
+            pending.take_pass().into_iter().for_each(Pass::give_back);
+            pending
+                .give_up(self.deadlines.limit(self.inner.clock.now()))
+                .await;
+            let key = self.key.clone();
+            return Err(Error::Deadlock { key });
+        }
+        Ok(Event::Refused(Ok(busy)))
+    }
+
+    /// Whether the owner already shares the lock and asks for more of it, while a waiter ahead waits
+    /// for this owner to leave.
+    async fn is_deadlocked(&self, owner: OwnerId, busy: &Busy) -> bool {
+        let holder = busy.holder.as_ref();
+        let is_shared = holder.is_some_and(|holder| holder.owner == OwnerId::GROUP);
+        let ahead = busy.position.map_or(busy.queued, |position| position - 1);
+        if self.owner.is_none() || !is_shared || ahead == 0 {
+            return false;
+        }
+        let group = self.inner.store.inspect_group(&self.key);
+        let limit = self.deadlines.limit(self.inner.clock.now());
+        let Ok(group) = self.inner.send_within(limit, group, || ()).await else {
+            return false;
+        };
+        let mut ahead = group.waiters.iter().take(ahead as usize);
+        group.members.iter().any(|member| member.owner == owner)
+            && ahead.any(|other| other.waiter.owner != owner)
+    }
+
+    async fn wait(&self, pending: &mut Pending<'_>, until: Until, mut end: Moment) -> Event {
+        if let (Until::Overdue(limit), Some(pass)) = (&until, pending.pass()) {
+            end = self.inner.clock.now() + *limit;
+            pass.set_overdue();
+        }
+        let event = async {
+            match (&until, pending.pass_mut()) {
+                (Until::Elapsed(pause), _) => self.inner.sleep(*pause).await,
+                (Until::Turn(busy), _) => return self.turn(pending, busy).await,
+                (_, Some(pass)) => return Event::Decided(pass.turn().await),
+                (_, None) => {}
+            }
+            Event::Due
+        };
+        self.until(end, event).await.unwrap_or_else(|end| end)
+    }
+
+    /// Returns when another attempt is worthwhile: on a notification, or when the lock may have
+    /// become free without one.
+    async fn turn(&self, pending: &Pending<'_>, busy: &Busy) -> Event {
+        let Some(pass) = pending.pass() else {
+            return Event::Due;
+        };
+        let timer = async {
+            if let Some(delay) = extra_delay(busy) {
+                pass.is_first_within(delay).await;
+            }
+            self.inner.sleep(safety_retry(busy)).await;
+        };
+        tokio::select! {
+            biased;
+            () = pass.is_next() => Event::Due,
+            () = self.inner.store.wait(pending.claim(), busy) => Event::Notified,
+            () = timer => Event::Unnotified,
+        }
+    }
+
+    /// Awaits `future` until `end`, and while the client is open.
+    pub(super) async fn until<F: Future>(
+        &self,
+        end: Moment,
+        future: F,
+    ) -> Result<F::Output, Event> {
+        tokio::select! {
+            biased;
+            () = self.inner.lifecycle.reached(self.open_until()) => Err(Event::Closed),
+            output = future => Ok(output),
+            () = self.inner.clock.sleep_until(end) => Err(Event::WaitElapsed),
+        }
+    }
+}

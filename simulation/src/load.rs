@@ -1,0 +1,294 @@
+//! Compares admission control with strict FIFO, on a store whose requests cost time.
+
+use std::{cell::RefCell, fmt, ops::Range, rc::Rc, time::Duration};
+
+use fastrand::Rng;
+use lock_core::{Error, LockClient};
+
+use crate::{
+    Engine, MS, Process, SECOND, Server, now,
+    random::{self, below, between, chance, pick},
+    simulate, sleep, sleep_until, timeout,
+};
+
+/// The grants and timeouts before it are not counted: they belong to the start or to a passing disturbance.
+const MEASURED: Range<Duration> = Duration::from_secs(5)..Duration::from_secs(10);
+
+/// Below this number of grants, a tenth is within the scatter.
+const ENOUGH_GRANTS: u32 = 100;
+
+/// Clients that compete for a few locks.
+#[derive(Clone, Debug)]
+#[allow(missing_docs)]
+pub struct Load {
+    pub clients: usize,
+    pub keys: usize,
+    pub latency: Duration,
+    /// How long the server works on one request.
+    pub cost: Duration,
+    pub hold: Duration,
+    /// For how long one holder keeps the first lock, early on.
+    pub slow_holder: Option<Duration>,
+    pub callers: Vec<Callers>,
+}
+
+/// Callers that behave alike, spread evenly over some clients.
+#[derive(Clone, Debug)]
+#[allow(missing_docs)]
+pub struct Callers {
+    pub clients: Range<usize>,
+    pub arrivals: Arrivals,
+    pub lock: Lock,
+    pub wait: Duration,
+    /// Whether a timeout around the future ends the wait, so that the client does not know the deadline.
+    pub is_dropped: bool,
+}
+
+/// When calls begin.
+#[derive(Clone, Copy, Debug)]
+pub enum Arrivals {
+    /// So many workers each call again as soon as they are done.
+    Workers(usize),
+    /// So many calls arrive in a second, at random times.
+    PerSecond(u32),
+}
+
+/// What a call acquires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Lock {
+    Exclusive,
+    Read,
+    /// One of four permits.
+    Permit,
+    /// An exclusive lock, with a new explicit owner.
+    Owned,
+    /// Two exclusive locks.
+    Pair,
+}
+
+/// What the calls of each client have got.
+#[derive(Clone, Debug, Default)]
+#[allow(missing_docs)]
+pub struct Tally {
+    pub grants: Vec<u32>,
+    /// The calls that timed out or were dropped.
+    pub timeouts: u32,
+    /// The calls that failed in another way.
+    pub errors: u32,
+}
+
+impl Tally {
+    /// Returns the grants of all clients.
+    pub fn total(&self) -> u32 {
+        self.grants.iter().sum()
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} grants, {} timeouts, {} errors",
+            self.total(),
+            self.timeouts,
+            self.errors
+        )
+    }
+}
+
+impl Load {
+    /// Generates a workload, from a light one to twenty times what the locks can serve.
+    pub fn generate(seed: u64) -> Self {
+        random::seed(seed);
+        let some = |max: u32| between(MS, MS * (max + 1)).as_millis() as usize;
+        let (clients, hold) = (pick(&[some(4), some(100)]), between(MS, 40 * MS));
+        let callers = |index: usize| Callers {
+            clients: 0..if index == 0 || chance(0.5) {
+                clients
+            } else {
+                1 + below(clients)
+            },
+            arrivals: if chance(0.5) {
+                Arrivals::Workers(some(400))
+            } else {
+                let capacity = SECOND.div_duration_f64(hold);
+                Arrivals::PerSecond((capacity * some(200) as f64 / 10.0).min(1500.0) as u32)
+            },
+            lock: pick(&[
+                Lock::Exclusive,
+                Lock::Exclusive,
+                Lock::Read,
+                Lock::Permit,
+                Lock::Owned,
+                Lock::Pair,
+            ]),
+            wait: pick(&[between(20 * MS, 3 * SECOND), SECOND, 35 * SECOND]),
+            is_dropped: chance(0.3),
+        };
+        Self {
+            callers: (0..1 + below(3)).map(callers).collect(),
+            clients,
+            keys: pick(&[1, 1, 2, 5]),
+            latency: between(MS / 20, 5 * MS),
+            cost: between(MS / 50, MS),
+            hold,
+            slow_holder: chance(0.3).then(|| between(100 * MS, 1500 * MS)),
+        }
+    }
+
+    /// Runs the workload. The same seed gives the same arrivals with both settings.
+    pub fn run(&self, seed: u64, strict_fifo: bool) -> Tally {
+        let main = Rc::new(self.clone()).main(Rng::with_seed(seed), strict_fifo);
+        simulate(seed, false, main).0.expect("the workload ends")
+    }
+
+    /// Returns how the default does worse than strict FIFO, if it does.
+    pub fn compare(&self, seed: u64) -> Option<Harm> {
+        let (default, strict) = (self.run(seed, false), self.run(seed, true));
+        let is_less =
+            |default: u32, strict: u32| strict >= ENOUGH_GRANTS && default * 10 < strict * 9;
+        let mut clients = default.grants.iter().zip(&strict.grants);
+        let kind = if strict.timeouts + strict.errors == 0 && default.timeouts + default.errors > 0
+        {
+            HarmKind::Timeouts
+        } else if is_less(default.total(), strict.total()) {
+            HarmKind::Throughput
+        } else if clients.any(|(default, strict)| is_less(*default, *strict)) {
+            if strict.timeouts * 10 < strict.total() {
+                HarmKind::Share
+            } else {
+                HarmKind::ShareInOverload
+            }
+        } else {
+            return None;
+        };
+        Some(Harm {
+            kind,
+            default,
+            strict,
+        })
+    }
+
+    async fn main(self: Rc<Self>, mut rng: Rng, strict_fifo: bool) -> Tally {
+        let server = Server::new("store", Engine::Memory);
+        server.set_latency(self.latency);
+        server.set_cost(self.cost);
+        let client = |_| {
+            LockClient::builder(server.connect())
+                .strict_fifo(strict_fifo)
+                .build()
+        };
+        let tally = Tally {
+            grants: vec![0; self.clients],
+            ..Tally::default()
+        };
+        let run = Rc::new(Run {
+            clients: (0..self.clients).flat_map(client).collect(),
+            tally: RefCell::new(tally),
+            load: self.clone(),
+        });
+        for callers in &self.callers {
+            Process::current().spawn(run.clone().start(callers.clone(), rng.fork()));
+        }
+        if let Some(time) = self.slow_holder {
+            let slow = LockClient::new(server.connect()).lock("0");
+            sleep(SECOND).await;
+            Process::current().spawn(slow.with(async move |_| sleep(time).await));
+        }
+        sleep_until(MEASURED.end).await;
+        run.tally.take()
+    }
+}
+
+/// A workload that the default serves worse than strict FIFO.
+#[derive(Debug)]
+#[allow(missing_docs)]
+pub struct Harm {
+    pub kind: HarmKind,
+    pub default: Tally,
+    pub strict: Tally,
+}
+
+/// In what the default is worse.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HarmKind {
+    /// Calls time out, although none does with strict FIFO.
+    Timeouts,
+    /// All clients together have less than 0.9 of the grants.
+    Throughput,
+    /// One client has.
+    Share,
+    /// One client has, while even strict FIFO has a timeout for every ten grants.
+    ShareInOverload,
+}
+
+struct Run {
+    load: Rc<Load>,
+    clients: Vec<LockClient>,
+    tally: RefCell<Tally>,
+}
+
+impl Run {
+    async fn start(self: Rc<Self>, callers: Callers, mut rng: Rng) {
+        let callers = Rc::new(callers);
+        for (count, client) in callers.clients.clone().cycle().enumerate() {
+            let (run, shared, mut own_rng) = (self.clone(), callers.clone(), rng.fork());
+            match callers.arrivals {
+                Arrivals::Workers(workers) if count == workers => return,
+                Arrivals::Workers(_) => drop(Process::current().spawn(async move {
+                    sleep(SECOND.mul_f64(own_rng.f64() / 2.0)).await;
+                    loop {
+                        run.call(client, &shared, &mut own_rng).await;
+                    }
+                })),
+                Arrivals::PerSecond(rate) => {
+                    sleep((SECOND / rate.max(1)).mul_f64(-(1.0 - rng.f64()).ln())).await;
+                    Process::current()
+                        .spawn(async move { run.call(client, &shared, &mut own_rng).await });
+                }
+            }
+        }
+    }
+
+    async fn call(&self, index: usize, callers: &Callers, rng: &mut Rng) {
+        let (client, hold) = (&self.clients[index], self.load.hold);
+        let [key, other] = [(); 2].map(|()| rng.u64(..self.load.keys as u64).to_string());
+        let long = 3600 * SECOND;
+        let (wait, patience) = if callers.is_dropped {
+            (long, callers.wait)
+        } else {
+            (callers.wait, long)
+        };
+        let lock = match callers.lock {
+            Lock::Exclusive | Lock::Pair => client.lock(&key),
+            Lock::Read => client.read(&key),
+            Lock::Permit => client.semaphore(&key, 4),
+            Lock::Owned => client.owner().lock(&key),
+        };
+        if callers.lock == Lock::Pair {
+            let acquired =
+                timeout(patience, client.lock_all([key, other]).wait(wait).acquire()).await;
+            if let Some(guards) = self.count(index, acquired) {
+                sleep(hold).await;
+                guards.release().await.ok();
+            }
+        } else if let Some(guard) =
+            self.count(index, timeout(patience, lock.wait(wait).acquire()).await)
+        {
+            sleep(hold).await;
+            guard.release().await.ok();
+        }
+    }
+
+    fn count<G>(&self, client: usize, acquired: Option<Result<G, Error>>) -> Option<G> {
+        let mut tally = self.tally.borrow_mut();
+        let counter = match &acquired {
+            Some(Ok(_)) => &mut tally.grants[client],
+            None | Some(Err(Error::Timeout { .. })) => &mut tally.timeouts,
+            Some(Err(_)) => &mut tally.errors,
+        };
+        *counter += u32::from(MEASURED.contains(&now()));
+        acquired?.ok()
+    }
+}

@@ -1,0 +1,371 @@
+//! Admission control does no harm, and keeps a hot lock's throughput.
+
+use std::time::Duration;
+
+use futures_util::{future::join_all, poll};
+use lock_core::{Error, LockClient, LockClientBuilder, LockKey};
+use simulation::{
+    Engine, Fault, MS, Operation, Process, SECOND, Server,
+    load::{Arrivals, Callers, Load, Lock},
+    now, run, sleep,
+};
+
+fn callers(clients: usize, arrivals: Arrivals, lock: Lock) -> Callers {
+    Callers {
+        clients: 0..clients,
+        arrivals,
+        lock,
+        wait: SECOND,
+        is_dropped: false,
+    }
+}
+
+fn load(clients: usize, callers: impl Into<Vec<Callers>>) -> Load {
+    Load {
+        clients,
+        keys: 1,
+        latency: MS / 10,
+        cost: MS / 2,
+        hold: 5 * MS,
+        slow_holder: None,
+        callers: callers.into(),
+    }
+}
+
+#[track_caller]
+fn assert_harmless(load: &Load) {
+    let harm = load.compare(0);
+    assert!(harm.is_none(), "{harm:?}");
+}
+
+fn assert_sale_keeps_its_throughput(clients: usize, lock: Lock, is_dropped: bool) {
+    // The permits of a semaphore would saturate the store even without a rush.
+    let hold = 5 * MS * if lock == Lock::Permit { 4 } else { 1 };
+    let load = |clients, callers: [Callers; 1]| Load {
+        hold,
+        ..load(clients, callers)
+    };
+    let calm = load(4, [callers(4, Arrivals::Workers(8), lock)]).run(0, false);
+    let buyers = Callers {
+        is_dropped,
+        ..callers(clients, Arrivals::PerSecond(3000), lock)
+    };
+    let sale = load(clients, [buyers]).run(0, false);
+    println!("{clients} clients, {lock:?}, dropped {is_dropped}: {sale}; calm: {calm}");
+    assert!(
+        sale.total() * 10 >= calm.total() * 8 && sale.errors == 0,
+        "{sale}; calm: {calm}"
+    );
+}
+
+#[test]
+fn a_sale_keeps_its_throughput() {
+    assert_sale_keeps_its_throughput(4, Lock::Exclusive, false);
+    assert_sale_keeps_its_throughput(4, Lock::Exclusive, true);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_sale_keeps_its_throughput_with_many_clients_and_in_every_mode() {
+    for lock in [Lock::Exclusive, Lock::Permit, Lock::Owned] {
+        for (clients, is_dropped) in [(1, false), (4, true), (100, false), (100, true)] {
+            assert_sale_keeps_its_throughput(clients, lock, is_dropped);
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_sale_keeps_half_its_throughput_however_long_the_buyers_stay() {
+    let calm = load(4, [callers(4, Arrivals::Workers(8), Lock::Exclusive)]).run(0, false);
+    for wait in [MS / 10, 3 * SECOND, 35 * SECOND] {
+        let buyers = Callers {
+            wait,
+            is_dropped: true,
+            ..callers(4, Arrivals::PerSecond(3000), Lock::Exclusive)
+        };
+        let sale = load(
+            4,
+            [buyers, callers(4, Arrivals::Workers(8), Lock::Exclusive)],
+        )
+        .run(0, false);
+        println!("4 clients, {wait:?}: {sale}; calm: {calm}");
+        assert!(sale.total() * 2 >= calm.total(), "{sale}; calm: {calm}");
+    }
+}
+
+#[test]
+fn a_select_loop_does_not_cost_its_client_its_share() {
+    let select_loop = Callers {
+        wait: 100 * MS,
+        is_dropped: true,
+        ..callers(1, Arrivals::Workers(1), Lock::Exclusive)
+    };
+    let workers = callers(2, Arrivals::Workers(40), Lock::Exclusive);
+    assert_harmless(&load(2, [workers, select_loop]));
+}
+
+#[test]
+fn a_select_loop_costs_no_share_of_a_slow_lock_either() {
+    let select_loop = Callers {
+        wait: 100 * MS,
+        is_dropped: true,
+        ..callers(1, Arrivals::Workers(1), Lock::Exclusive)
+    };
+    let pool = |clients, workers| Callers {
+        clients,
+        wait: 35 * SECOND,
+        ..callers(0, Arrivals::Workers(workers), Lock::Exclusive)
+    };
+    let load = Load {
+        hold: 30 * MS,
+        ..load(2, [pool(0..1, 5), pool(1..2, 20), select_loop])
+    };
+    let [default, strict] = [false, true].map(|strict_fifo| load.run(0, strict_fifo).grants[0]);
+    assert!(
+        default * 10 >= strict * 9,
+        "{default} grants instead of {strict}"
+    );
+}
+
+#[test]
+fn timeouts_end_with_the_slow_holder_that_has_caused_them() {
+    for workers in [15, 30, 120] {
+        assert_harmless(&Load {
+            slow_holder: Some(1200 * MS),
+            ..load(1, [callers(1, Arrivals::Workers(workers), Lock::Exclusive)])
+        });
+    }
+}
+
+#[test]
+fn a_large_pool_keeps_its_share_beside_a_small_one() {
+    let pool = |clients, workers| Callers {
+        wait: 35 * SECOND,
+        ..callers(clients, Arrivals::Workers(workers), Lock::Exclusive)
+    };
+    assert_harmless(&load(2, [pool(1, 300), pool(2, 20)]));
+}
+
+#[test]
+fn overlapping_sets_are_served_as_with_strict_fifo() {
+    let transfers = Callers {
+        wait: 35 * SECOND,
+        ..callers(1, Arrivals::Workers(300), Lock::Pair)
+    };
+    assert_harmless(&Load {
+        keys: 10,
+        ..load(1, [transfers])
+    });
+}
+
+fn setup(configure: fn(LockClientBuilder) -> LockClientBuilder) -> (Server, LockClient) {
+    let server = Server::new("store", Engine::Memory);
+    let client = configure(LockClient::builder(server.connect()));
+    (server, client.build().unwrap())
+}
+
+fn spawn_waiters(client: &LockClient, key: &str, count: usize) {
+    for _ in 0..count {
+        Process::current().spawn(client.lock(key).with(async |_| ()));
+    }
+}
+
+#[test]
+fn sets_that_wait_for_one_lock_do_not_keep_calls_from_another() {
+    run(async || {
+        let (_, client) = setup(|it| it);
+        let (_a, b) = (
+            client.acquire("a").await.unwrap(),
+            client.acquire("b").await.unwrap(),
+        );
+        spawn_waiters(&client, "b", 200);
+        sleep(50 * MS).await;
+        for _ in 0..30 {
+            Process::current().spawn(client.lock_all(["a", "b"]).acquire());
+        }
+        b.release().await.unwrap();
+        sleep(SECOND).await;
+        assert_eq!(client.acquire("b").await.unwrap().waited(), 2 * MS);
+    });
+}
+
+#[test]
+fn a_set_has_one_deadline_and_reports_its_whole_wait() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        server.set_latency(5 * MS);
+        let (other, keys) = (LockClient::new(server.connect()), 100..300);
+        let (early, _last) = (
+            other.acquire("101").await.unwrap(),
+            other.acquire("299").await.unwrap(),
+        );
+        Process::current().spawn(async {
+            sleep(1800 * MS).await;
+            early.release().await
+        });
+        let start = now();
+        let set = client
+            .lock_all(keys.map(|key| key.to_string()))
+            .wait(2 * SECOND);
+        let Err(Error::Timeout { key, waited, .. }) = set.await else {
+            panic!("the last lock is held");
+        };
+        assert_eq!((key.as_str(), waited), ("299", now() - start));
+        assert!((2 * SECOND..=2100 * MS).contains(&waited), "{waited:?}");
+    });
+}
+
+#[test]
+fn readers_with_a_short_wait_get_a_lock_that_has_no_writer() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        server.set_latency(30 * MS);
+        let readers = (0..2000).map(|_| client.read("k").wait(100 * MS).acquire());
+        assert!(join_all(readers).await.iter().all(Result::is_ok));
+    });
+}
+
+#[test]
+fn a_short_wait_that_is_held_back_takes_one_operation_timeout_longer_at_most() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        server.set_faults(|_| Some(Fault::RequestLost));
+        let calls = (0..100).map(|_| client.lock("k").wait(200 * MS).acquire());
+        assert!(join_all(calls).await.iter().all(Result::is_err));
+        assert_eq!(now(), 5200 * MS);
+    });
+}
+
+#[test]
+fn futures_that_are_not_polled_delay_a_call_by_one_second() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        server.set_faults(|_| (now() == Duration::ZERO).then_some(Fault::RequestLost));
+        let mut parked = Vec::from_iter((0..8).map(|_| client.lock("k").into_future()));
+        for future in &mut parked {
+            assert!(poll!(future).is_pending());
+        }
+        let guard = client.lock("k").wait(100 * MS).await.unwrap();
+        assert_eq!(guard.waited(), SECOND + 2 * MS);
+    });
+}
+
+#[test]
+fn patient_waiters_reach_the_store_in_order_while_the_lock_is_held() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let held = client.acquire("k").await.unwrap();
+        let turn = |_| client.lock("k").with(async |guard| guard.token());
+        let tokens = Process::current().spawn(join_all((0..1000).map(turn)));
+        sleep(5 * SECOND).await;
+        assert_eq!(server.view(&LockKey::new("k").unwrap()).waiters.len(), 1000);
+        held.release().await.unwrap();
+        let tokens = tokens.await.unwrap().into_iter().map(Result::unwrap);
+        assert!(tokens.is_sorted());
+    });
+}
+
+#[test]
+fn a_calm_time_saves_up_no_room_for_a_rush() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let work = async |client: LockClient| {
+            while now() < 2 * SECOND {
+                client.with_lock("k", async |_| ()).await.unwrap();
+            }
+            std::mem::forget(client.acquire("k").await);
+        };
+        for _ in 0..3 {
+            Process::current().spawn(work(client.clone()));
+        }
+        sleep(2100 * MS).await;
+        let before = server.requests(Operation::Acquire);
+        spawn_waiters(&client, "k", 1000);
+        sleep(SECOND / 2).await;
+        assert!(server.requests(Operation::Acquire) - before < 100);
+    });
+}
+
+#[test]
+fn sets_with_a_free_first_lock_are_shed_before_they_take_it() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let _stock = client.acquire("stock").await.unwrap();
+        for buyer in 0..3000 {
+            let set = client.lock_all([format!("buyer/{buyer}"), "stock".into()]);
+            Process::current().spawn(set.wait(SECOND).acquire());
+            sleep(MS).await;
+        }
+        assert!(server.requests(Operation::Acquire) < 300);
+    });
+}
+
+#[test]
+fn a_patient_waiter_and_a_holder_elsewhere_get_through_a_rush() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let owner = LockClient::new(server.connect()).owner();
+        let read = owner.lock("k").shared().await.unwrap();
+        let buyers = client.clone();
+        Process::current().spawn(async move {
+            loop {
+                let buy = buyers
+                    .lock("k")
+                    .wait(200 * MS)
+                    .with(async |_| sleep(20 * MS).await);
+                Process::current().spawn(buy);
+                sleep(MS).await;
+            }
+        });
+        sleep(2 * SECOND).await;
+        let again = client.read("k").owner(&owner).wait(MS).await.unwrap();
+        assert_eq!(again.token(), read.token());
+        drop((again, read));
+        sleep(SECOND).await;
+        assert!(client.acquire("k").await.unwrap().waited() < SECOND / 2);
+    });
+}
+
+#[test]
+fn the_members_of_a_group_test_their_connection_once_before_they_release() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let readers = join_all((0..200).map(|_| client.read("k").acquire())).await;
+        sleep(2 * SECOND).await;
+        join_all(readers.into_iter().map(|it| it.unwrap().release())).await;
+        assert_eq!(server.requests(Operation::Inspect), 1);
+    });
+}
+
+#[test]
+fn max_waiters_counts_only_calls_that_have_to_wait() {
+    run(async || {
+        let (server, client) = setup(|it| it.max_waiters(10));
+        let readers = join_all((0..50).map(|_| client.read("k").acquire())).await;
+        assert!(readers.iter().all(Result::is_ok));
+
+        let permit = |_| client.semaphore("permits", 30).wait(SECOND).acquire();
+        let results = join_all((0..50).map(permit)).await;
+        let count = |is_kind: fn(&Error) -> bool| {
+            results
+                .iter()
+                .filter(|it| it.as_ref().is_err_and(is_kind))
+                .count()
+        };
+        assert_eq!(count(|it| matches!(it, Error::Timeout { .. })), 10);
+        assert_eq!(count(|it| matches!(it, Error::Busy { .. })), 10);
+
+        let owner = client.owner();
+        let _read = owner.lock("rates").shared().await.unwrap();
+        spawn_waiters(&client, "rates", 10);
+        sleep(SECOND).await;
+        let before = server.requests(Operation::Acquire);
+        assert!(matches!(
+            client.acquire("rates").await,
+            Err(Error::Busy { .. })
+        ));
+        assert_eq!(server.requests(Operation::Acquire), before);
+        let _set = owner.lock_all(["account"]).read("rates").await.unwrap();
+    });
+}
