@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lock_core::{Both, LockClient, LockKey, Majority, Wait};
+use lock_core::{Both, LockClient, LockKey, Majority, MemoryLock, Wait};
 use simulation::{Engine, Fault, MS, Operation, Process, SECOND, Server, now, run, sleep};
 
 fn key() -> LockKey {
@@ -118,5 +118,65 @@ fn waiters_leave_a_voter_after_a_partition_that_outlasts_their_ttl() {
         assert_eq!(servers[0].view(&key()).waiters.len(), 20);
         sleep(61 * SECOND).await;
         assert_eq!(servers[0].view(&key()).waiters, []);
+    });
+}
+
+#[test]
+fn a_late_reply_does_not_give_a_reader_its_old_ticket_again() {
+    run(async || {
+        let server = Server::new("store", Engine::Memory);
+        let owner = LockClient::new(server.connect()).owner();
+        let read = owner.lock("k").shared().await.unwrap();
+        let mut is_first = true;
+        server.set_faults(move |request| {
+            let is_late = request.operation == Operation::Renew && std::mem::take(&mut is_first);
+            is_late.then_some(Fault::ReplyDelayed(SECOND))
+        });
+        while server.requests(Operation::Renew) == 0 {
+            sleep(100 * MS).await;
+        }
+        let write = owner.lock("k").await.unwrap();
+        sleep(2 * SECOND).await;
+        assert_eq!(read.ticket(), write.ticket());
+    });
+}
+
+#[test]
+fn attach_reports_no_loss_if_another_majority_answers_its_second_request() {
+    run(async || {
+        let servers = voters();
+        servers[0].set_faults(|_| (now() < SECOND).then_some(Fault::Refused));
+        let handoff = majority(&servers)
+            .acquire("k")
+            .await
+            .unwrap()
+            .detach()
+            .unwrap();
+        servers[0].set_faults(|it| (it.operation == Operation::Acquire).then_some(Fault::Refused));
+        servers[2].set_faults(|it| (it.operation == Operation::Inspect).then_some(Fault::Refused));
+        let client = majority(&servers);
+        assert!(
+            client
+                .attach(&handoff, None)
+                .await
+                .unwrap_err()
+                .is_retryable()
+        );
+        servers[2].set_faults(|_| None);
+        assert_eq!(
+            client.attach(&handoff, None).await.unwrap().token(),
+            handoff.token()
+        );
+    });
+}
+
+#[test]
+fn renewals_that_fail_at_once_do_not_keep_the_deadline_from_arriving() {
+    run(async || {
+        let store = Arc::new(MemoryLock::new());
+        let guard = LockClient::new(store.clone()).acquire("k").await.unwrap();
+        store.set_reachable(false);
+        sleep(30 * SECOND).await;
+        assert!(!guard.is_held());
     });
 }
