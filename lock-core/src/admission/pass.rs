@@ -33,6 +33,8 @@ pub(crate) struct Pass<'a> {
     /// When it may send its first request, or how it learns that.
     admitted: Result<Moment, oneshot::Receiver<Verdict>>,
     sent_at: Option<Moment>,
+    /// The position at which it joined the store's queue, or 0.
+    first_position: u32,
     queued: Option<(Rank, Arc<Signals>)>,
     end: End,
 }
@@ -61,6 +63,7 @@ impl<'a> Pass<'a> {
             call,
             admitted,
             sent_at: None,
+            first_position: 0,
             queued: None,
             end: End::Dropped,
         }
@@ -124,9 +127,12 @@ impl<'a> Pass<'a> {
             signals.unwrap_or_default(),
             self.admission.limits.max_waiters,
         );
+        // A store without a FIFO queue reports no position.
+        let position = busy.position.unwrap_or(busy.queued.saturating_add(1));
+        if old.is_none() {
+            self.first_position = position;
+        }
         let queued = self.with_gate(|gate, now| {
-            // A store without a FIFO queue reports no position.
-            let position = busy.position.unwrap_or(busy.queued.saturating_add(1));
             let rank = gate.queued.insert(self.id.1, old, position, &signals);
             gate.refused(Ok(busy.clone()), now);
             if old.is_some() {
@@ -201,7 +207,9 @@ impl<'a> Pass<'a> {
         );
         if let End::Granted(_) = self.end {
             rank.inspect(|rank| gate.queued.granted(*rank));
-            gate.window.granted(stay.unwrap_or_default());
+            let stay = (stay.unwrap_or_default(), self.first_position);
+            gate.window
+                .granted(&self.call, stay, gate.backlog.len(), now);
             return gate.granted();
         }
         rank.inspect(|rank| gate.queued.gave_up(*rank));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use super::backlog::{Backlog, CallId};
+use super::backlog::{Backlog, Call, CallId};
 use crate::{Mode, Moment};
 
 /// The first size of a window, and how many exclusive calls may await their first reply. Many clients that each sent
@@ -105,16 +105,45 @@ impl Window {
         }
     }
 
-    /// A call got the lock after `stay` in the store.
-    pub(super) fn granted(&mut self, stay: Duration) {
-        self.size += 1;
+    /// A call got the lock after `stay` in the store, where it had joined the queue at `position`.
+    pub(super) fn granted(
+        &mut self,
+        call: &Call,
+        (stay, position): (Duration, u32),
+        backlog: usize,
+        now: Moment,
+    ) {
         self.needed = follow(self.needed, stay);
+        // A longer queue would serve no more calls, and costs some stores time on every request. Readers gain from it.
+        let is_longer_than_needed = position as usize > INITIAL_SIZE && call.mode != Mode::READ;
+        // The queue's pace does not depend on this client's share, so a small window cannot make this true.
+        let fifo_wait = || stay.mul_f64(1.0 + backlog as f64 / f64::from(position));
+        if is_longer_than_needed
+            && now < self.troubled_until
+            && fifo_wait() / 2 > self.wait_of(call, now)
+        {
+            self.shrink();
+        } else {
+            self.size += 1;
+        }
+    }
+
+    /// How long a call would have waited in all, as far as can be seen.
+    fn wait_of(&self, call: &Call, now: Moment) -> Duration {
+        let patience = self.patience.filter(|it| now.since(call.started) <= *it);
+        patience
+            .unwrap_or(Duration::MAX)
+            .min(call.deadline.since(call.started))
     }
 
     /// A call gave up after `stay` in the store.
     pub(super) fn withdrawn(&mut self, stay: Duration) {
-        self.size = (self.size - self.size.div_ceil(8)).max(1);
+        self.shrink();
         self.needed = self.needed.max(stay);
+    }
+
+    fn shrink(&mut self) {
+        self.size = (self.size - self.size.div_ceil(8)).max(1);
     }
 
     /// A call of this age gave up, in the store or in the client.

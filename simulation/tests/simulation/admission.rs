@@ -302,6 +302,19 @@ fn sets_with_a_free_first_lock_are_shed_before_they_take_it() {
 }
 
 #[test]
+fn a_rush_keeps_the_queue_short() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        for _ in 0..3000 {
+            let buyer = client.semaphore("k", 2).wait(SECOND);
+            Process::current().spawn(buyer.with(async |_| sleep(10 * MS).await));
+            sleep(MS).await;
+        }
+        assert!(server.view(&LockKey::new("k").unwrap()).waiters.len() <= 16);
+    });
+}
+
+#[test]
 fn a_patient_waiter_and_a_holder_elsewhere_get_through_a_rush() {
     run(async || {
         let (server, client) = setup(|it| it);
