@@ -109,7 +109,8 @@ impl LockClient {
         let terms = Terms {
             grant_info: GrantInfo {
                 mode: handoff.mode,
-                token: membership.token,
+                // A voter of a majority may still have an earlier group.
+                token: membership.token.max(handoff.token),
                 founder: membership.founder,
             },
             others: membership.holds.saturating_sub(1),

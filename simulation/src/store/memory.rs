@@ -206,7 +206,7 @@ impl DistributedLock for MemoryStore {
     async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         let reply = self.0.send(Leave(claim.clone())).await?;
         match reply.value {
-            Release::NotHeld if reply.is_repeated => Err(outcome_unknown()),
+            Release::NotHeld | Release::Withdrawn if reply.is_repeated => Err(outcome_unknown()),
             release => Ok(release),
         }
     }

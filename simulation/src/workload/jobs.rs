@@ -208,6 +208,8 @@ impl Worker {
     async fn lease(&self, job: &Job, key: LockKey) -> Option<()> {
         let plan = &self.fleet.plan;
         job.allow_expiry();
+        // A drain does not wait long for a guard whose lock is lost, and the process then exits.
+        job.set_lingering(plan.max_ttl());
         let configure = |acquire: Acquire| match below(3) {
             0 => acquire.manual_renewal(),
             1 => acquire.max_hold(between(100 * MS, plan.max_ttl())),

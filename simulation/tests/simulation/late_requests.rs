@@ -180,3 +180,30 @@ fn renewals_that_fail_at_once_do_not_keep_the_deadline_from_arriving() {
         assert!(!guard.is_held());
     });
 }
+
+#[test]
+fn an_attached_reader_does_not_get_the_token_of_a_voters_earlier_group() {
+    run(async || {
+        let servers = voters();
+        let _earlier = LockClient::new(servers[0].connect())
+            .read("k")
+            .await
+            .unwrap();
+        servers[0].set_faults(|_| Some(Fault::Refused));
+        majority(&servers)
+            .with_lock("k", async |_| ())
+            .await
+            .unwrap();
+        let _later = majority(&servers).read("k").await.unwrap();
+        servers[0].set_faults(|_| None);
+        let handoff = majority(&servers)
+            .read("k")
+            .await
+            .unwrap()
+            .detach()
+            .unwrap();
+        servers[2].set_faults(|_| Some(Fault::Refused));
+        let guard = majority(&servers).attach(&handoff, None).await.unwrap();
+        assert_eq!(guard.token(), handoff.token());
+    });
+}
