@@ -41,11 +41,12 @@ impl Pair {
 
     /// Waits until the standby has all that the primary has committed.
     async fn caught_up(&self) {
-        let now: String = self
-            .primary
-            .server
-            .value("SELECT pg_current_wal_lsn()::text")
-            .await;
+        let primary = &self.primary.server;
+        // Changes of the queue commit asynchronously, and `pg_current_wal_lsn` covers only what was written. A
+        // synchronous commit writes them. https://www.postgresql.org/docs/current/wal-async-commit.html
+        let flush = "SELECT pg_logical_emit_message(true, '', '')";
+        primary.sql(flush).await;
+        let now: String = primary.value("SELECT pg_current_wal_lsn()::text").await;
         let sql = format!("SELECT coalesce(pg_last_wal_replay_lsn() >= '{now}'::pg_lsn, false)");
         until(secs(20), async || {
             self.standby.server.value::<bool>(&sql).await
@@ -140,6 +141,8 @@ async fn waiters_keep_their_places_when_a_standby_takes_over() {
         .await;
     }
     pair.caught_up().await;
+    let count = format!("SELECT count(*) FROM {}", pair.standby.table("queue"));
+    assert_eq!(pair.standby.server.value::<i64>(&count).await, 6);
     pair.primary.server.pause();
     pair.proxy.reset_all();
     tokio::time::sleep(secs(3)).await; // silent for longer than the living are
