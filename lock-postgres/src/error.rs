@@ -51,13 +51,12 @@ pub(crate) fn store_error(error: sqlx::Error) -> StoreError {
 fn classify_fatal(code: &str, message: &str) -> (StoreErrorKind, &'static str) {
     // PgBouncer uses one code for all its own errors (`disconnect_client` in its source). These texts are
     // the permanent ones.
-    const REFUSALS: [&str; 7] = [
+    const REFUSALS: [&str; 6] = [
         "no such",
         "authentication failed",
         "auth failed",
         "required",
         "name mismatch",
-        "is disabled",
         "not allowed",
     ];
     match code {
@@ -76,6 +75,8 @@ fn classify_fatal(code: &str, message: &str) -> (StoreErrorKind, &'static str) {
                 "the pooler refuses the connection: ",
             )
         }
+        // `ALLOW_CONNECTIONS false` (`CheckMyDatabase` in `postinit.c`), which operators set during maintenance.
+        "55000" => (StoreErrorKind::Transient, ""),
         // Supavisor uses this code when it has no free connection.
         "XX000" => (StoreErrorKind::Transient, "the connection was ended: "),
         _ => meaning(code),
@@ -238,6 +239,7 @@ mod tests {
         }
         for (code, passing) in [
             ("08P01", "query_wait_timeout"),
+            ("08P01", "database \"shop\" is disabled"),
             ("08P01", "no more connections allowed (max_client_conn)"),
             ("08P01", "client_login_timeout (server down)"),
             ("XX000", "no connection to check out"),

@@ -1,9 +1,18 @@
 //! Which commits wait for the disk.
 
-use lock_core::{DistributedLock, Release};
+use std::sync::Arc;
+
+use integration_tests::{claims::with_ttl, servers::postgres::PostgresServer};
+use lock_core::{Claim, DistributedLock, Mode, OwnerId, Release};
 use lock_postgres::{Pooler, SynchronousCommit};
 
-use crate::support::{Place, busy, claim, granted, key, queued};
+use crate::support::{Place, busy, claim, granted, key, queued, secs};
+
+/// Gives a request the owner that a client creates for a single acquisition.
+fn single(claim: Claim) -> Claim {
+    let owner = OwnerId::from_u128(claim.hold.as_u128());
+    Claim { owner, ..claim }
+}
 
 /// Records `synchronous_commit` at each commit that changes a lock.
 struct Commits<'a>(&'a Place);
@@ -38,16 +47,13 @@ async fn only_commits_that_grant_nothing_are_deferred() {
         let place = Place::shared();
         let store = place.builder().pooler(pooler).connect().await.unwrap();
         let commits = Commits::watch(&place).await;
-        // Enough for the connection to switch to its statements for single requests.
-        for _ in 0..20 {
-            let holder = claim("k", 60_000);
-            granted(store.try_acquire(&holder).await.unwrap());
-            assert_eq!(commits.take().await, "on", "a grant");
-            store.release(&holder).await.unwrap();
-            assert_eq!(commits.take().await, "off", "a release");
-        }
+        let holder = single(claim("k", 60_000));
+        granted(store.try_acquire(&holder).await.unwrap());
+        assert_eq!(commits.take().await, "on", "a grant");
+        store.release(&holder).await.unwrap();
+        assert_eq!(commits.take().await, "off", "a release");
 
-        let (holder, waiter) = (claim("k", 60_000), queued("k", 600_000));
+        let (holder, waiter) = (single(claim("k", 60_000)), single(queued("k", 600_000)));
         granted(store.try_acquire(&holder).await.unwrap());
         store.renew(&holder).await.unwrap();
         assert_eq!(commits.take().await, "on", "a renewal");
@@ -68,13 +74,61 @@ async fn only_commits_that_grant_nothing_are_deferred() {
     }
 }
 
+/// After a crash, the extended lease would block the lock for an hour, and the owner would keep its old hold alive.
+#[tokio::test]
+async fn a_release_is_durable_if_its_lease_would_not_end_soon() {
+    let place = Place::shared();
+    let store = place.store().await;
+    let commits = Commits::watch(&place).await;
+
+    let holder = single(claim("k", 30_000));
+    granted(store.try_acquire(&holder).await.unwrap());
+    let extended = with_ttl(holder.clone(), 3_600_000);
+    store.renew(&extended).await.unwrap();
+    store.release(&holder).await.unwrap();
+    assert_eq!(commits.take().await, "on", "an extended lease");
+
+    let owned = claim("k", 30_000);
+    granted(store.try_acquire(&owned).await.unwrap());
+    store.release(&owned).await.unwrap();
+    assert_eq!(commits.take().await, "on", "an explicit owner");
+}
+
+/// The session is older than the setting, and the standby is missing.
+#[tokio::test]
+async fn neither_a_release_nor_a_repeated_grant_bypasses_a_synchronous_standby() {
+    let place = Place::on(Arc::new(PostgresServer::start()));
+    let builder = place.builder().operation_timeout(secs(1));
+    let store = builder.connect().await.unwrap();
+    let holder = single(claim("released", 30_000));
+    granted(store.try_acquire(&holder).await.unwrap());
+    let reader = claim("upgraded", 600_000);
+    let shared = store.try_acquire_shared(&reader, Mode::READ).await;
+    shared.unwrap();
+    place.server.configure("synchronous_standby_names", "*");
+    // The checkpointer enables the wait when it has read the setting (`SyncRepUpdateSyncStandbysDefined`).
+    place.server.psql("CHECKPOINT");
+
+    let error = store.release(&holder).await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
+
+    // The second request terminates the first one's session, which makes its commit visible.
+    let exclusive = claim("k", 30_000);
+    // An upgrade within a longer lease changes nothing when it is repeated.
+    let upgrade = with_ttl(integration_tests::claims::again(&reader), 30_000);
+    for request in [&exclusive, &exclusive, &upgrade, &upgrade] {
+        let error = store.try_acquire(request).await.unwrap_err();
+        assert!(error.is_transient(), "{error}");
+    }
+}
+
 #[tokio::test]
 async fn an_explicit_level_applies_to_every_commit() {
     let place = Place::shared();
     let builder = place.builder().synchronous_commit(SynchronousCommit::On);
     let store = builder.connect().await.unwrap();
     let commits = Commits::watch(&place).await;
-    let holder = claim("k", 60_000);
+    let holder = single(claim("k", 60_000));
     granted(store.try_acquire(&holder).await.unwrap());
     store.release(&holder).await.unwrap();
     assert_eq!(commits.take().await, "on");

@@ -14,7 +14,6 @@ mod faults;
 mod metrics;
 mod model;
 mod schema;
-mod single;
 mod support;
 mod sweeping;
 mod transactions;

@@ -20,11 +20,6 @@ pub(super) fn after_all(keys: &str, then: &str) -> String {
     after(&all, then)
 }
 
-/// A condition that takes the latch of `key` if no other statement has it or waits for it.
-pub(super) fn if_free(key: &str) -> String {
-    format!("(SELECT pg_try_advisory_xact_lock({}))", id(key))
-}
-
 /// Only `statement_timeout` limits the wait, since `lock_timeout` would turn a long queue into errors. `CASE`
 /// fixes the order of evaluation. <https://www.postgresql.org/docs/current/sql-expressions.html#SYNTAX-EXPRESS-EVAL>
 fn after(wait: &str, then: &str) -> String {

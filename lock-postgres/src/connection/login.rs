@@ -2,7 +2,7 @@
 
 use super::{Connector, DIRECT, POOLED, ServerFacts, Session, facts::Probe};
 use crate::{
-    connection::{commit, fast_path::FastPath},
+    connection::commit,
     error::{sqlstate, store_error},
     schema::{self},
 };
@@ -140,7 +140,6 @@ impl Connector {
         Ok(Session {
             connection,
             pooled,
-            fast_path: (!pooled).then(|| FastPath::new(&self.names, &run)),
             run: self.names.sql(&run),
             begin: if pooled {
                 self.begin(&facts, probe.server_version)

@@ -2,7 +2,6 @@
 
 pub(crate) mod commit;
 pub(crate) mod facts;
-pub(crate) mod fast_path;
 pub(crate) mod latch;
 pub(crate) mod login;
 pub(crate) mod metrics;

@@ -21,7 +21,7 @@ const TRIES: u32 = 4;
 /// minutes, some after seconds.
 const QUIET: Duration = Duration::from_secs(5);
 
-/// How long such a connection may take to answer before it is replaced.
+/// How long such a connection may take to answer a ping before it is replaced.
 const QUIET_LIMIT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Reconnecting {
@@ -40,8 +40,6 @@ pub(crate) struct Tries {
     closed: u32,
     /// Whether an earlier attempt may have been applied.
     pub(crate) may_be_applied: bool,
-    /// Whether the current connection was idle for long before.
-    may_be_dead: bool,
 }
 
 pub(crate) enum Failure {
@@ -71,29 +69,27 @@ impl Reconnecting {
     }
 
     /// Returns a connection for the next attempt, and the time limit for its reply.
-    pub(crate) async fn session(
-        &mut self,
-        tries: &mut Tries,
-    ) -> Result<(&mut Session, Duration), Failure> {
-        let limit = self.connector.request_timeout;
+    pub(crate) async fn session(&mut self) -> Result<(&mut Session, Duration), Failure> {
+        let session = match self.take_usable().await {
+            Some(session) => session,
+            None => self.connect().await.map_err(Failure::Connection)?,
+        };
+        Ok((self.session.insert(session), self.connector.request_timeout))
+    }
+
+    /// An idle connection is tested with a ping, because the reply to a write may be slow on a healthy one.
+    async fn take_usable(&mut self) -> Option<Session> {
         let session = self.session.take();
-        let session = match session.filter(|session| self.connector.is_current(session)) {
-            Some(session) => {
-                // A firewall may have dropped an idle connection silently.
-                tries.may_be_dead = self.answered.elapsed() > QUIET;
-                session
-            }
-            None => {
-                tries.may_be_dead = false;
-                self.connect().await.map_err(Failure::Connection)?
-            }
-        };
-        let limit = if tries.may_be_dead {
-            limit.min(QUIET_LIMIT)
-        } else {
-            limit
-        };
-        Ok((self.session.insert(session), limit))
+        let mut session = session.filter(|session| self.connector.is_current(session))?;
+        if self.answered.elapsed() > QUIET {
+            let limit = self.connector.request_timeout.min(QUIET_LIMIT);
+            let Ok(answer) = timeout(limit, session.connection.ping()).await else {
+                self.connector.primary.try_others_first(session.changes);
+                return None;
+            };
+            answer.ok()?;
+        }
+        Some(session)
     }
 
     /// Evaluates the reply to an attempt. `None` means: try again, the connection was replaced.
@@ -107,10 +103,6 @@ impl Reconnecting {
                 self.connector.primary.try_others_first(session.changes);
             }
             self.abandon();
-            if tries.may_be_dead {
-                tries.may_be_applied = true;
-                return Ok(None);
-            }
             let error = no_answer(self.connector.request_timeout);
             return Err(Failure::Connection(error));
         };

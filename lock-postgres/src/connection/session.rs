@@ -10,7 +10,6 @@ use super::{Connector, Query, ServerFacts};
 use crate::{
     connection::{
         commit,
-        fast_path::FastPath,
         request::{Columns, Reply, Request},
     },
     error::{breaks_connection, store_error},
@@ -22,8 +21,6 @@ pub(crate) struct Session {
     pub(crate) connection: PgConnection,
     pub(super) pooled: bool,
     pub(super) run: Arc<str>,
-    /// `None` behind a pooler, where planning its longer statements would take more time than they save.
-    pub(super) fast_path: Option<FastPath>,
     pub(crate) begin: Arc<str>,
     pub(crate) backend: Backend,
     pub(crate) facts: ServerFacts,
@@ -45,28 +42,20 @@ pub(crate) trait Statement: Send + Sync {
 }
 
 impl Session {
-    /// Sends a batch, and returns the replies in the order of the requests. With `simple`, a single request may
-    /// take the fast path.
+    /// Sends a batch, and returns the replies in the order of the requests.
     pub(crate) async fn send(
         &mut self,
         connector: &Connector,
         requests: &[&Request],
         may_notify: bool,
-        simple: bool,
     ) -> Result<Vec<Reply>, sqlx::Error> {
         let mut columns = Columns::default();
         for request in requests {
             columns.push(request, connector.min_ttl);
         }
-        let fast_path = match (requests, &mut self.fast_path) {
-            ([request], Some(fast_path)) if simple => fast_path.statement(request),
-            _ => None,
-        };
-        let may_defer = connector.may_defer_commits
-            && !self.facts.synchronous_standbys
-            && requests.iter().all(|it| commit::may_defer(it));
-        let statement = fast_path.unwrap_or_else(|| self.run.clone());
-        let query = Query::new(statement)
+        let may_defer =
+            connector.may_defer_commits && requests.iter().all(|it| commit::may_defer(it));
+        let query = Query::new(self.run.clone())
             .bind(connector.process)
             .bind(may_notify)
             .bind(columns.operations)

@@ -5,7 +5,7 @@ pub(crate) mod topology;
 use std::time::{Duration, SystemTime};
 
 use lock_core::{Capabilities, Durability, Finding, Sharing, StoreError};
-use sqlx::Row;
+use sqlx::{Row, postgres::PgSslMode};
 
 use crate::{
     connection::{Connector, ServerFacts, Session, one},
@@ -59,6 +59,7 @@ pub(crate) async fn findings(
             "no lock is granted or renewed here until an operator turns it off",
         ));
     }
+    findings.extend(tls(connector));
     findings.extend(topology::hosts(connector).await);
     findings.extend(topology::standbys(connector, &mut session).await?);
     findings.push(clock(&mut session).await?);
@@ -129,6 +130,18 @@ fn durability(facts: &ServerFacts) -> Vec<Finding> {
         );
     }
     findings
+}
+
+/// sqlx adds a given CA to the system roots (`net/tls/tls_rustls.rs` of sqlx-core 0.9).
+fn tls(connector: &Connector) -> Option<Finding> {
+    let mode = connector.primary.host().get_ssl_mode();
+    matches!(mode, PgSslMode::VerifyCa).then(|| {
+        Finding::warning(
+            "tls",
+            "the server's name is not verified, and the system roots are trusted besides your CA",
+            "a publicly signed certificate for any host is accepted; set sslmode=verify-full",
+        )
+    })
 }
 
 fn waiters(polls: bool) -> Finding {

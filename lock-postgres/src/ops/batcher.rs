@@ -35,19 +35,9 @@ use crate::{
 /// other's latches, so the cause is another program's transaction.
 const LOCKED_LIMIT: Duration = Duration::from_secs(1);
 
-/// How long a release waits for the attempt of the next waiter, if that may be one of this process: the client
-/// has sent it at the same time. Both in one statement take one commit, which lasts much longer.
-const NEXT_ATTEMPT: Duration = Duration::from_micros(50);
-
 pub(crate) enum Job {
     Request(Queued),
     Statement(Box<dyn Statement>, ReplyTo<Rows>),
-}
-
-impl Job {
-    fn is_release(&self) -> bool {
-        matches!(self, Self::Request(queued) if queued.request.is_release())
-    }
 }
 
 /// The reply to a [`Statement`].
@@ -156,15 +146,6 @@ impl Batcher {
             () = self.waiters.changed(), if self.heartbeat.is_some() => {}
             () = alarm => {}
         }
-        if self.waiters.waiting() > 0 && jobs.iter().any(Job::is_release) {
-            let since = std::time::Instant::now();
-            while self.jobs.is_empty() && since.elapsed() < NEXT_ATTEMPT {
-                yield_now().await;
-            }
-            while let Ok(job) = self.jobs.try_recv() {
-                jobs.push(job);
-            }
-        }
 
         let now = Instant::now();
         let mut requests = Vec::new();
@@ -262,11 +243,9 @@ impl Batcher {
         *self.last_sent.lock() = Some(Instant::now());
         let mut tries = Tries::default();
         let (mut may_notify, mut conflicts) = (true, 0);
-        // Where there are waiters, the function is needed most of the time.
-        let simple = self.waiters.waiting() == 0;
         loop {
-            let (session, limit) = self.connection.session(&mut tries).await?;
-            let answer = session.send(&self.connector, requests, may_notify, simple);
+            let (session, limit) = self.connection.session().await?;
+            let answer = session.send(&self.connector, requests, may_notify);
             let answer = timeout(limit, answer).await;
             let error = match self.connection.finish(&mut tries, answer).await {
                 Ok(None) => continue,
@@ -343,7 +322,7 @@ impl Batcher {
     async fn send_alone(&mut self, statement: &dyn Statement) -> Result<Rows, StoreError> {
         let mut tries = Tries::default();
         loop {
-            let (session, limit) = self.connection.session(&mut tries).await?;
+            let (session, limit) = self.connection.session().await?;
             let rows = timeout(limit, statement.send(session, &self.connector.names)).await;
             if let Some(rows) = self.connection.finish(&mut tries, rows).await? {
                 let repeated = tries.may_be_applied;
@@ -391,7 +370,7 @@ impl Batcher {
             return;
         }
         let mut tries = Tries::default();
-        let swept = match self.connection.session(&mut tries).await {
+        let swept = match self.connection.session().await {
             Ok((session, limit)) => {
                 let swept = timeout(limit, sweeper.step(session, &self.connector.names)).await;
                 self.connection.finish(&mut tries, swept).await

@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::future::try_join_all;
 use integration_tests::{proxy::Proxy, servers::postgres::PostgresServer};
-use lock_core::{DistributedLock, LockClient, Wait};
+use lock_core::{DistributedLock, LockClient, Release, Wait};
 use lock_postgres::PostgresLock;
 use sqlx::{
     Executor,
@@ -516,6 +516,40 @@ async fn a_connection_that_was_forgotten_while_quiet_is_replaced() {
     proxy.faults().swallow_next_reply();
     drop(client.try_acquire("l").await.unwrap());
     assert_eq!(proxy.faults().swallowed(), 1);
+}
+
+/// A slow commit on a connection that was idle does not mean that the connection is dead.
+#[tokio::test]
+async fn a_slow_release_on_an_idle_connection_succeeds() {
+    let place = Place::shared();
+    let store = place.store().await;
+    let holder = claim("k", 60_000);
+    granted(store.try_acquire(&holder).await.unwrap());
+    let (slow, locks) = (place.table("slow"), place.table("lock"));
+    let sql = format!(
+        "CREATE TABLE {slow} (calls integer GENERATED ALWAYS AS IDENTITY);
+         CREATE FUNCTION {slow}() RETURNS trigger LANGUAGE plpgsql AS $$
+            BEGIN INSERT INTO {slow} DEFAULT VALUES; PERFORM pg_sleep(1.2); RETURN NULL; END $$;
+         CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON {locks} INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION {slow}()"
+    );
+    place.server.sql(&sql).await;
+    tokio::time::sleep(millis(5_100)).await;
+    let released = store.release(&holder).await.unwrap();
+    assert_eq!(released, Release::Released { holds: 0 });
+    // A sequence also counts transactions that were rolled back.
+    let calls = format!("SELECT max(calls) FROM {slow}");
+    assert_eq!(place.server.value::<i32>(&calls).await, 1);
+}
+
+#[tokio::test]
+async fn a_database_that_is_closed_for_maintenance_is_a_transient_error() {
+    let server = PostgresServer::shared();
+    let create = "CREATE DATABASE closed ALLOW_CONNECTIONS false";
+    server.sql(create).await;
+    let url = server.url_of("postgres", "closed");
+    let error = PostgresLock::connect(&url).await.unwrap_err();
+    assert!(error.is_retryable(), "{error}");
 }
 
 /// Each `inspect` takes a round trip on the connection of the heartbeat. Together they take longer than the 2 s

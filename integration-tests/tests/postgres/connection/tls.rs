@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use integration_tests::servers::{authority::Authority, postgres::PostgresServer};
-use lock_core::{DistributedLock, Error, StoreErrorKind};
+use lock_core::{DistributedLock, Error, Severity, StoreErrorKind};
 use lock_postgres::PostgresLock;
 
 use crate::support::{busy, claim, granted, queued, secs, until};
@@ -18,9 +18,12 @@ async fn encrypted(server: &PostgresServer) -> (i64, i64) {
     (at(0), at(1))
 }
 
-/// A server with a certificate of one's own authority: it is reached, also to listen, by who knows
-/// the authority; who knows another, or another name of the server, does not trust it, and says so
-/// for good. Who does not want TLS is refused by the server.
+async fn warns_of_tls(store: &PostgresLock) -> bool {
+    let mut findings = store.examine().await.unwrap().into_iter();
+    findings.any(|it| it.subject == "tls" && it.severity == Severity::Warning)
+}
+
+/// A private CA works for all connections. Another CA, another host name or no TLS is a permanent error.
 #[tokio::test]
 async fn servers_are_reached_over_tls() {
     let server = PostgresServer::start();
@@ -55,12 +58,15 @@ async fn servers_are_reached_over_tls() {
     let second = store.dedicated().await.unwrap();
     second.renew(&held).await.unwrap();
     until(secs(20), async || encrypted(&server).await == (3, 3)).await;
+    assert!(!warns_of_tls(&store).await);
     store.close().await.unwrap();
     second.close().await.unwrap();
 
     for (host, mode) in [("127.0.0.1", "require"), ("localhost", "verify-ca")] {
         let store = PostgresLock::connect(&url(host, mode, &authority)).await;
-        store.unwrap().close().await.unwrap();
+        let store = store.unwrap();
+        assert!(warns_of_tls(&store).await, "{mode}");
+        store.close().await.unwrap();
     }
     for (host, mode, authority) in [
         ("127.0.0.1", "verify-full", &other),
