@@ -130,6 +130,32 @@ fn unpack(release: Release, into: &Path) {
         // The other lock libraries need dependencies that are not in the lock file.
         replace(&root, "    \"integration-tests/peers\",\n", "");
     }
+    reuse_dependencies(into);
+}
+
+/// Gives the dependencies of a release the features and profile that they have in this workspace, so that they are
+/// not compiled again. Cargo unifies the features of all members, even of one that it does not build.
+/// <https://doc.rust-lang.org/cargo/reference/resolver.html#features>
+fn reuse_dependencies(release: &Path) {
+    let (member, tests) = (release.join("unify"), env!("CARGO_MANIFEST_DIR"));
+    fs::create_dir_all(member.join("src")).expect("a directory");
+    fs::write(member.join("src/lib.rs"), "").expect("a file");
+    let manifest = format!(
+        "package = {{ name = \"unify\", edition = \"2024\" }}
+         dependencies.integration-tests.path = {tests:?}
+         dependencies.distlock = {{ path = {:?}, features = [\"config\", \"full\", \"mysql\", \"tls\"] }}",
+        sources()
+    );
+    fs::write(member.join("Cargo.toml"), manifest).expect("a manifest");
+
+    let root = release.join("Cargo.toml");
+    replace(&root, "members = [", "members = [\"unify\",");
+    let profiles = |root: &Path| {
+        let manifest = fs::read_to_string(root).expect("a manifest");
+        manifest[manifest.find("\n[profile.").expect("a profile")..].to_owned()
+    };
+    let current = profiles(&sources().join("Cargo.toml"));
+    replace(&root, &profiles(&root), &current);
 }
 
 fn replace(file: &Path, from: &str, to: &str) {
