@@ -1,44 +1,45 @@
 -- The tables and functions of distlock on Postgres 14 or newer, version 3.
 --
--- `ensure_schema()` runs the steps that are missing; those who migrate by hand run the whole file,
--- the first time and for every later version. It only adds, so programs of older versions go on.
--- For another schema or another prefix replace `public.distlock_`, and ` distlock_` in the names of
--- the indexes. An application's role needs EXECUTE on the functions, which everybody has by default,
--- and:
+-- `ensure_schema()` runs the missing steps. To migrate manually, run the whole file for the first
+-- install and for each later version. Steps only add objects, so older programs keep working. For
+-- another schema or prefix, replace `public.distlock_`, and ` distlock_` in the index names.
+-- An application's role needs EXECUTE on the functions, which every role has by default, and:
 --
 --     GRANT USAGE ON SCHEMA public TO app;
 --     GRANT SELECT, INSERT, UPDATE, DELETE
 --         ON public.distlock_lock, public.distlock_queue, public.distlock_process,
 --            public.distlock_floor, public.distlock_limit TO app;
 --
--- A step that was released is never changed. The next one may add functions, and columns that may be
--- NULL or have a constant default; its last statement makes a function of its version, which says
--- that the step is done. Programs use the newest ones that they know.
+-- The statements of a released step are frozen. A new step may add functions, and columns that are
+-- nullable or have a constant default. Its last statement creates a function with the step's
+-- version, which marks the step as complete. Programs use the newest version that they know.
+--
+-- schema.sql is generated from the files in parts/.
 
--- Step 1: leases and waiters.
+-- Step 1 (frozen): leases and waiters.
 
--- One row per key that is held or was held not long ago. A release frees the row in place: no
--- index covers a column that changes and the pages keep room, so every update is a HOT update.
+-- One row per recently used key. A release frees the row in place. No index covers a column that
+-- changes, and the pages keep free space, so every update is a HOT update.
 CREATE TABLE IF NOT EXISTS public.distlock_lock (
     -- Compared by bytes, whatever the database's collation.
-    -- Without lists of duplicates, which a backward scan would return oldest first (see run_v1).
+    -- A backward scan would return deduplicated entries oldest first; see distlock_run_v2.
     key        text COLLATE "C" PRIMARY KEY WITH (deduplicate_items = off),
     -- The fencing token of the last grant.
     token      bigint NOT NULL,
-    -- NULL: nobody holds it.
+    -- NULL if the lock is free.
     owner      uuid,
     holds      uuid[] NOT NULL,
     since      timestamptz NOT NULL,
-    -- The end of the lease, or when the lock was given back.
+    -- When the lease expires, or when the lock was released.
     expires    timestamptz NOT NULL,
     label      text,
     host       text,
     pid        bigint,
-    -- Why the holder was asked to release; NULL when nobody has asked.
+    -- The reason of a release request, or NULL.
     revocation text,
-    -- Rows of the queue with this key.
+    -- The number of rows in distlock_queue with this key.
     waiters    integer NOT NULL DEFAULT 0,
-    -- While the lock is free and somebody waits: who may claim it, and until when.
+    -- For a free lock with waiters: the hold that it is reserved for, and until when.
     turn       uuid,
     turn_until timestamptz
 ) WITH (
@@ -47,7 +48,7 @@ CREATE TABLE IF NOT EXISTS public.distlock_lock (
     autovacuum_vacuum_cost_delay = 0
 );
 
--- Who waits, in the order of `place`. A row comes and goes with its lock's row locked.
+-- The waiters, ordered by `place`. They are inserted and deleted only with the lock's row locked.
 CREATE TABLE IF NOT EXISTS public.distlock_queue (
     key     text COLLATE "C" NOT NULL,
     hold    uuid NOT NULL,
@@ -63,20 +64,20 @@ CREATE TABLE IF NOT EXISTS public.distlock_queue (
 CREATE INDEX IF NOT EXISTS distlock_queue_order ON public.distlock_queue (key, place);
 CREATE INDEX IF NOT EXISTS distlock_queue_process ON public.distlock_queue (process);
 
--- The processes that have waiters; a waiter lives as long as its process says so.
+-- The last heartbeat of each process that has waiters.
 CREATE TABLE IF NOT EXISTS public.distlock_process (
     id    uuid PRIMARY KEY,
     alive timestamptz NOT NULL
 ) WITH (fillfactor = 30);
 
--- No later grant has a token as small as this: the largest token of the rows that were swept.
+-- The largest token of any swept row. Every later grant has a larger one.
 CREATE TABLE IF NOT EXISTS public.distlock_floor (
     id    boolean PRIMARY KEY DEFAULT true CHECK (id),
     token bigint NOT NULL
 );
 INSERT INTO public.distlock_floor (token) VALUES (0) ON CONFLICT DO NOTHING;
 
--- Tells a process that a waiter's turn has come. It is advice: no lock fails because of it.
+-- Notifies a process that its waiter is next. This is only a hint, so errors are ignored.
 CREATE OR REPLACE FUNCTION public.distlock_tell_v1(process uuid, hold uuid) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -86,21 +87,8 @@ EXCEPTION WHEN OTHERS THEN
 END
 $$;
 
--- A batch of requests: the arrays have one element for each, and so has the answer, in the same
--- order. `beat` says that the process lives and asks whose turn it is; it comes last. `force` ends
--- the grant with the token in `ttls`, or any when it is NULL; `ask` asks its holder to release, for
--- the reason in `labels`. `alone` says that no other request of
--- the batch has the same key. The caller sorts them by key, so that batches make rows in one order;
--- those that deadlock all the same, over a row of distlock_process, are sent again. A row that another session has locked is not waited for: its request is
--- answered `locked`, nothing is done about it, and the others of the batch are not kept.
---
--- Every decision is taken with the lock's row locked and on a clock read after that. It relies on
--- READ COMMITTED, where each statement inside sees what was committed before it.
---
--- While an old transaction is open anywhere, no version of a row that was updated since can go, and
--- `key = k` would visit them all, from the oldest to the one that counts. So a row is looked up
--- from the newest version backwards (a range and ORDER BY … DESC, since for `=` the planner drops
--- the order), and once it is locked it is found by its place, the ctid.
+-- Superseded by distlock_run_v2, which documents the arguments and results. This version serves
+-- databases in which step 2 has not run.
 CREATE OR REPLACE FUNCTION public.distlock_run_v1(
     me uuid, may_notify boolean,
     verbs text[], keys text[], owners uuid[], hold_ids uuid[], ttls bigint[],
@@ -112,8 +100,8 @@ CREATE OR REPLACE FUNCTION public.distlock_run_v1(
 ) LANGUAGE plpgsql AS $$
 #variable_conflict use_column
 DECLARE
-    -- How long the first waiter has to claim a lock that became free, and how long a process may
-    -- be silent before its waiters count as dead.
+    -- How long a free lock is reserved for the first waiter, and how long a process may miss
+    -- heartbeats before its waiters count as dead.
     span     CONSTANT interval := '2 s';
     floor    bigint;
     i        integer;
@@ -131,15 +119,14 @@ DECLARE
     dirty    boolean;
     locked   boolean;
     next     record;
-    -- The tokens of the requests that were simple.
+    -- The tokens of the uncontended requests.
     simple   bigint[];
-    -- What their holders were asked for; NULL when none was.
+    -- Their release requests; NULL if there is none.
     asked    text[];
 BEGIN
     SELECT token INTO floor FROM public.distlock_floor WHERE id;
     IF cardinality(keys) > 1 AND true = ANY (alone) THEN
-        -- Most requests are simple: nobody waits and nobody else holds. They are done in three
-        -- statements for all of them; first make the rows that are missing, ...
+        -- Uncontended requests take three statements in all: insert the missing rows, ...
         INSERT INTO public.distlock_lock (key, token, holds, since, expires)
             SELECT r.key, 0, '{}', clock_timestamp(), clock_timestamp()
             FROM unnest(verbs, keys) r (verb, key)
@@ -151,7 +138,7 @@ BEGIN
         IF FOUND THEN
             SELECT token INTO floor FROM public.distlock_floor WHERE id;
         END IF;
-        -- ... then lock those that nobody else has locked, ...
+        -- ... lock those that no other session has locked, ...
         SELECT array_agg(l.spot ORDER BY r.n) INTO spots
             FROM unnest(keys) WITH ORDINALITY r (key, n)
             LEFT JOIN LATERAL (
@@ -160,7 +147,7 @@ BEGIN
                 FOR UPDATE SKIP LOCKED
             ) l ON true;
         t := clock_timestamp();
-        -- ... then decide.
+        -- ... and update them.
         FOR next IN
             UPDATE public.distlock_lock l SET
                 token = CASE WHEN r.verb IN ('try', 'queue')
@@ -224,8 +211,8 @@ BEGIN
         wake := NULL; r_revocation := NULL;
 
         IF verb = 'beat' THEN
-            -- The process lives. Which of its waiters should look: the first at each lock that
-            -- is free, or all when the process was silent for so long that it may count as dead.
+            -- A heartbeat. Wakes the first waiter for each free lock, or all waiters if the process
+            -- may have been counted as dead.
             SELECT alive > clock_timestamp() - span INTO live
                 FROM public.distlock_process WHERE id = me FOR UPDATE;
             t := clock_timestamp();
@@ -249,7 +236,7 @@ BEGIN
             CONTINUE;
         END IF;
 
-        -- Lock the row; an attempt makes it when it is missing.
+        -- Lock the row. An attempt inserts it if it is missing.
         LOOP
             SELECT *, ctid AS spot INTO l FROM public.distlock_lock
                 WHERE key >= k AND key <= k ORDER BY key DESC LIMIT 1 FOR UPDATE SKIP LOCKED;
@@ -258,7 +245,7 @@ BEGIN
             EXIT WHEN locked OR verb NOT IN ('try', 'queue');
             INSERT INTO public.distlock_lock (key, token, holds, since, expires)
                 VALUES (k, 0, '{}', clock_timestamp(), clock_timestamp()) ON CONFLICT DO NOTHING;
-            -- The sweeper may have raised it while it deleted this row.
+            -- The sweeper may have raised the floor when it deleted this row.
             SELECT token INTO floor FROM public.distlock_floor WHERE id;
         END LOOP;
         IF l.key IS NULL AND locked THEN
@@ -325,7 +312,7 @@ BEGIN
             dirty := true;
         END IF;
 
-        -- The lock is free and somebody waits: see to it that it is a live waiter's turn.
+        -- Reserve a free lock for its first live waiter.
         IF NOT live AND l.waiters > 0 THEN
             IF l.turn IS NULL THEN
                 l.turn_until := greatest(l.expires, pg_postmaster_start_time()) + span;
@@ -363,8 +350,8 @@ BEGIN
         END IF;
 
         IF verb IN ('try', 'queue') THEN
-            -- A transaction that relies on this lock has its advisory lock (see verify_in and
-            -- lock_in_transaction); then it cannot change hands.
+            -- A transaction that relies on this lock holds its advisory lock (see verify_in and
+            -- lock_in_transaction), which prevents a new grant.
             IF mine OR NOT live AND (l.waiters = 0 OR l.turn = h) AND pg_try_advisory_xact_lock(
                 hashtextextended(k, 'public.distlock_lock'::regclass::oid::bigint))
             THEN
@@ -393,7 +380,7 @@ BEGIN
                     DELETE FROM public.distlock_queue WHERE key = k AND hold = h;
                     IF FOUND THEN
                         l.waiters := l.waiters - 1;
-                        -- The owner's other claims in the queue may enter at once.
+                        -- The owner's other queued requests are now reentrant.
                         FOR next IN
                             SELECT hold, process FROM public.distlock_queue
                                 WHERE key = k AND owner = o
@@ -443,7 +430,7 @@ BEGIN
                     held_us := (extract(epoch FROM t - l.since) * 1000000)::bigint;
                     remaining_us := (extract(epoch FROM l.expires - t) * 1000000)::bigint;
                 ELSIF l.waiters = 0 OR l.turn IS NULL OR l.turn = h THEN
-                    -- It is free but for a transaction, whose end nobody announces.
+                    -- Only a transaction blocks the lock. Its end sends no notification.
                     remaining_us := 100000;
                     IF l.waiters > 0 AND place = 1 THEN
                         l.turn := h;
@@ -469,10 +456,10 @@ BEGIN
 END
 $$;
 
--- Step 2: waiters keep their places when a standby is promoted, and larger parts have names.
+-- Step 2 (frozen): waiters keep their positions when a standby is promoted.
 
--- The timeline of the server's log, which a promotion changes; NULL where there is no such log, as
--- in some services that are made of Postgres.
+-- The WAL timeline, which a promotion changes. NULL on Postgres-compatible services that do not
+-- expose one.
 CREATE OR REPLACE FUNCTION public.distlock_timeline_v2() RETURNS uuid
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -482,10 +469,9 @@ EXCEPTION WHEN OTHERS THEN
 END
 $$;
 
--- Since when this server takes requests. Before that nobody could be heard, which says nothing of
--- who lives. A server does not know when it was promoted: the first request that asks notes it.
--- A timeline that is known is a row of distlock_process that never ends, and the time of the last
--- promotion is that of the process 0.
+-- When this server began to accept writes; heartbeats missed before then do not count. Postgres
+-- does not record the time of a promotion, so the first call on a new timeline does. Each known
+-- timeline is a row of distlock_process that never expires, and the row with ID 0 has that time.
 CREATE OR REPLACE FUNCTION public.distlock_up_since_v2() RETURNS timestamptz
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -508,8 +494,8 @@ INSERT INTO public.distlock_process (id, alive)
     SELECT timeline, 'infinity' FROM public.distlock_timeline_v2() AS timeline
     WHERE timeline IS NOT NULL ON CONFLICT DO NOTHING;
 
--- The process `me` lives. Which of its waiters should look: the first at each lock that is free, or
--- all when the process was silent for so long that it may count as dead.
+-- Records a heartbeat of the process `me`. Returns its number of waiters, and those that should
+-- retry: the first for each free lock, or all if the process may have been counted as dead.
 CREATE OR REPLACE FUNCTION public.distlock_beat_v2(me uuid, OUT queued integer, OUT wake uuid[])
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -535,8 +521,8 @@ BEGIN
 END
 $$;
 
--- A lock is free and somebody waits: whose turn it is, and until when. Who has died, or has let the
--- time to claim pass, leaves the queue. `free_since` counts while nobody has the turn.
+-- Chooses the waiter that a free lock is reserved for, and until when. Removes waiters that are dead
+-- or have missed their claim window. Without a reservation, the window starts at `free_since`.
 CREATE OR REPLACE FUNCTION public.distlock_turn_v2(
     lock_key text, free_since timestamptz, t timestamptz,
     INOUT waiters integer, INOUT turn uuid, INOUT turn_until timestamptz, OUT process uuid
@@ -561,7 +547,7 @@ BEGIN
             RETURN;
         END IF;
         EXIT WHEN head.is_alive AND turn_until > t;
-        -- Not heard of in time; but could it be heard?
+        -- The waiter is late, but the server may have been down.
         IF up_since IS NULL THEN
             up_since := public.distlock_up_since_v2();
             turn_until := greatest(turn_until, up_since + span);
@@ -577,7 +563,26 @@ BEGIN
 END
 $$;
 
--- As distlock_run_v1, which says what the arguments and the answers mean.
+-- Executes a batch. Each array has one element per request, and the result has one row per request,
+-- in the same order. `verbs` has the operations:
+--
+--   try, queue      acquire; `queue` also joins the queue
+--   renew, release  extend or release a hold; `release` also cancels a queued request
+--   force           force-release the grant with the token in `ttls`, or any grant if that is NULL
+--   ask             record a release request for that grant, with the reason in `labels`
+--   beat            a heartbeat; it comes last
+--
+-- `alone` is true if no other request in the batch has the same key. The caller sorts requests by
+-- key, so that all batches insert rows in the same order, and resends a batch that still deadlocks
+-- on distlock_process. If another session has locked a row, its request is answered with `locked`
+-- and has no effect, so that it does not delay the others.
+--
+-- Every decision is made with the lock's row locked, on a clock that is read afterward. This needs
+-- READ COMMITTED, where each inner statement sees what was committed before it.
+--
+-- An old open transaction keeps all later versions of a row, and `key = k` would visit them oldest
+-- first. So a row is looked up from its newest version backward, with a range and ORDER BY … DESC
+-- (for `=`, the planner drops the order). Once locked, it is addressed by its ctid.
 CREATE OR REPLACE FUNCTION public.distlock_run_v2(
     me uuid, may_notify boolean,
     verbs text[], keys text[], owners uuid[], hold_ids uuid[], ttls bigint[],
@@ -590,13 +595,13 @@ CREATE OR REPLACE FUNCTION public.distlock_run_v2(
 #variable_conflict use_column
 DECLARE
     span      CONSTANT interval := '2 s';
-    -- A new token is larger than this.
+    -- A new token must exceed this.
     floor     bigint;
     verb      text;
     this_key  text COLLATE "C";
     this_hold uuid;
     owner_id  uuid;
-    -- The lock's row, as it is going to be.
+    -- The lock's row, with the changes so far.
     l         record;
     t         timestamptz;
     lease_end timestamptz;
@@ -605,16 +610,15 @@ DECLARE
     is_mine   boolean;
     changed   boolean;
     next      record;
-    -- For the simple requests: the rows of their locks, the tokens that they are answered with, and
-    -- what the holder was asked for.
+    -- For uncontended requests: the ctids of their rows, their tokens and their release requests.
     spots     tid[];
     tokens    bigint[];
     asked     text[];
 BEGIN
     SELECT f.token INTO floor FROM public.distlock_floor f WHERE f.id;
 
-    -- Most requests are simple: nobody waits and nobody else holds. Where there are many, these are
-    -- done in three statements for all of them: first make the rows that are missing, ...
+    -- In a large batch, the uncontended requests take three statements in all: insert the missing
+    -- rows, ...
     IF cardinality(keys) > 7 AND true = ANY (alone) THEN
         INSERT INTO public.distlock_lock (key, token, holds, since, expires)
             SELECT r.key, 0, '{}', clock_timestamp(), clock_timestamp()
@@ -627,7 +631,7 @@ BEGIN
         IF FOUND THEN
             SELECT f.token INTO floor FROM public.distlock_floor f WHERE f.id;
         END IF;
-        -- ... then lock those that nobody else has locked, ...
+        -- ... lock those that no other session has locked, ...
         SELECT array_agg(l.spot ORDER BY r.n) INTO spots
             FROM unnest(keys) WITH ORDINALITY r (key, n)
             LEFT JOIN LATERAL (
@@ -636,7 +640,7 @@ BEGIN
                 FOR UPDATE SKIP LOCKED
             ) l ON true;
         t := clock_timestamp();
-        -- ... then decide.
+        -- ... and update them.
         FOR next IN
             UPDATE public.distlock_lock l SET
                 token = CASE WHEN r.verb IN ('try', 'queue')
@@ -703,7 +707,7 @@ BEGIN
             CONTINUE;
         END IF;
 
-        -- Lock the row; an attempt makes it when it is missing.
+        -- Lock the row. An attempt inserts it if it is missing.
         LOOP
             SELECT *, ctid AS spot INTO l FROM public.distlock_lock
                 WHERE key >= this_key AND key <= this_key ORDER BY key DESC LIMIT 1
@@ -714,7 +718,7 @@ BEGIN
             INSERT INTO public.distlock_lock (key, token, holds, since, expires)
                 VALUES (this_key, 0, '{}', clock_timestamp(), clock_timestamp())
                 ON CONFLICT DO NOTHING;
-            -- The sweeper may have raised it while it deleted this row.
+            -- The sweeper may have raised the floor when it deleted this row.
             SELECT f.token INTO floor FROM public.distlock_floor f WHERE f.id;
         END LOOP;
         IF l.key IS NULL THEN
@@ -728,7 +732,7 @@ BEGIN
         is_mine := is_held AND l.owner = owner_id;
         changed := false;
 
-        -- What ends or changes a lease.
+        -- Operations on an existing lease.
         IF verb = 'renew' THEN
             IF is_mine AND this_hold = ANY (l.holds) THEN
                 l.expires := greatest(l.expires, t + ttls[n] * interval '1 ms');
@@ -801,8 +805,8 @@ BEGIN
         END IF;
 
         IF verb IN ('try', 'queue') THEN
-            -- A transaction that relies on this lock has its advisory lock (see verify_in and
-            -- lock_in_transaction); then it cannot change hands.
+            -- A transaction that relies on this lock holds its advisory lock (see verify_in and
+            -- lock_in_transaction), which prevents a new grant.
             IF is_mine OR NOT is_held AND (l.waiters = 0 OR l.turn = this_hold)
                 AND pg_try_advisory_xact_lock(hashtextextended(
                         l.key, 'public.distlock_lock'::regclass::oid::bigint))
@@ -833,7 +837,7 @@ BEGIN
                         WHERE key = this_key AND hold = this_hold;
                     IF FOUND THEN
                         l.waiters := l.waiters - 1;
-                        -- The owner's other claims in the queue may enter at once.
+                        -- The owner's other queued requests are now reentrant.
                         FOR next IN
                             SELECT hold, process FROM public.distlock_queue
                                 WHERE key = this_key AND owner = owner_id
@@ -883,7 +887,7 @@ BEGIN
                     held_us := (extract(epoch FROM t - l.since) * 1000000)::bigint;
                     remaining_us := (extract(epoch FROM l.expires - t) * 1000000)::bigint;
                 ELSIF l.waiters = 0 OR l.turn IS NULL OR l.turn = this_hold THEN
-                    -- It is free but for a transaction, whose end nobody announces.
+                    -- Only a transaction blocks the lock. Its end sends no notification.
                     remaining_us := 100000;
                     IF l.waiters > 0 AND place = 1 THEN
                         l.turn := this_hold;
@@ -909,23 +913,23 @@ BEGIN
 END
 $$;
 
--- Step 3: locks that several owners hold together.
+-- Step 3 (frozen): shared locks.
 
--- Such a lock has the owner ffffffff-ffff-ffff-ffff-ffffffffffff, and `members` says who that is. For
--- the functions above, and for older programs, it is a lock that somebody holds.
+-- A shared lock has the owner ffffffff-ffff-ffff-ffff-ffffffffffff, and its holders in `members`. The
+-- earlier functions and older programs see it as an exclusive lock.
 ALTER TABLE public.distlock_lock ADD COLUMN IF NOT EXISTS members text;
 
--- How a waiter wants to share the lock; NULL: not at all.
+-- A waiter's shared mode; NULL if it is exclusive.
 ALTER TABLE public.distlock_queue ADD COLUMN IF NOT EXISTS permits bigint,
     ADD COLUMN IF NOT EXISTS permit_limit bigint;
 
--- The limits that replace those of the claims.
+-- Overrides of the limits in lock requests.
 CREATE TABLE IF NOT EXISTS public.distlock_limit (
     key     text COLLATE "C" PRIMARY KEY,
     permits bigint NOT NULL
 );
 
--- Who may use the locks may share them.
+-- Copy the privileges on distlock_lock to distlock_limit.
 DO $$
 DECLARE
     granted record;
@@ -943,11 +947,10 @@ BEGIN
 END
 $$;
 
--- Writes who holds a lock, if its row is still the version `was`, or missing where that is NULL. Without
--- an owner the lock is given back. Those who have `entered` leave the queue, and those who are `told`
--- may enter. The answer is `changed` when the row is another, or locked, and `pinned` when a transaction
--- relies on the lock, so that it cannot change hands; then nothing was done. Times are microseconds since
--- 1970.
+-- Writes a lock's holders if its row still has the version `was`, or is missing if that is NULL. A
+-- NULL owner releases the lock. The holds in `entered` leave the queue, and those in `told` are
+-- notified. Times are Unix microseconds. Nothing is written if the answer is `changed` (the row has
+-- another version or is locked) or `pinned` (a transaction relies on the lock and prevents a grant).
 CREATE OR REPLACE FUNCTION public.distlock_share_v3(
     me uuid, may_notify boolean, lock_key text, was text,
     new_token bigint, new_owner uuid, new_holds uuid[], new_members text,
@@ -970,8 +973,8 @@ BEGIN
         END IF;
         SELECT *, ctid AS spot INTO l FROM public.distlock_lock WHERE key = lock_key FOR UPDATE;
     ELSE
-        -- A version is where the row is, and the transaction that wrote it there. Who comes too late does not
-        -- lock the row: that would hold up the others.
+        -- A version is the row's ctid and xmin. An outdated write does not lock the row, which would
+        -- delay the others.
         SELECT *, ctid AS spot INTO l FROM public.distlock_lock
             WHERE ctid = (split_part(was, ')', 1) || ')')::tid AND xmin::text = split_part(was, ')', 2)
                 AND key = lock_key
@@ -989,7 +992,7 @@ BEGIN
         answer := 'done';
         RETURN;
     ELSIF new_owner IS NULL THEN
-        -- As an operator does it, which passes the turn on.
+        -- A force-release reserves the lock for the next waiter.
         SELECT r.wake INTO wake FROM public.distlock_run_v2(me, may_notify,
             ARRAY['force'], ARRAY[lock_key], ARRAY[me], ARRAY[me], ARRAY[l.token],
             ARRAY[NULL::text], ARRAY[''], ARRAY[0::bigint], ARRAY[false]) r;
@@ -997,7 +1000,7 @@ BEGIN
         RETURN;
     END IF;
     IF new_token <> l.token THEN
-        -- The sweeper may have raised it.
+        -- The sweeper may have raised the floor.
         IF new_token <= (SELECT f.token FROM public.distlock_floor f WHERE f.id) THEN
             RETURN;
         END IF;

@@ -301,6 +301,41 @@ mod tests {
         assert_eq!(steps().count(), STEPS.len());
     }
 
+    /// `UPDATE=1 cargo test -p lock-postgres --lib` regenerates the file.
+    #[test]
+    fn the_file_for_operators_consists_of_the_parts() {
+        let parts = [
+            include_str!("../sql/parts/0_header.sql"),
+            include_str!("../sql/parts/1_tables.sql"),
+            include_str!("../sql/parts/1_run_superseded.sql"),
+            include_str!("../sql/parts/2_waiters.sql"),
+            include_str!("../sql/parts/2_run.sql"),
+            include_str!("../sql/parts/3_shared.sql"),
+        ];
+        let whole = parts.join("\n");
+        if std::env::var_os("UPDATE").is_some() {
+            let file = concat!(env!("CARGO_MANIFEST_DIR"), "/sql/schema.sql");
+            return std::fs::write(file, whole).expect("a writable file");
+        }
+        assert!(whole == SCHEMA, "edit sql/parts, and run with UPDATE=1");
+    }
+
+    /// A database that has a step never runs it again, so a change would reach only new databases.
+    #[test]
+    fn released_steps_are_frozen() {
+        let checksum = |step: &str| {
+            let statements = step.lines().filter(|line| !line.trim().starts_with("--"));
+            let bytes = statements
+                .flat_map(str::split_whitespace)
+                .flat_map(str::bytes);
+            bytes.fold(0_u32, |sum, byte| {
+                sum.wrapping_mul(31).wrapping_add(byte.into())
+            })
+        };
+        let released: Vec<_> = steps().take(3).map(checksum).collect();
+        assert_eq!(released, [1_836_837_037, 3_765_329_143, 2_776_450_874]);
+    }
+
     #[test]
     fn names_are_words() {
         let is_valid = |schema: &str, prefix: &str| {

@@ -1,0 +1,17 @@
+-- The tables and functions of distlock on Postgres 14 or newer, version 3.
+--
+-- `ensure_schema()` runs the missing steps. To migrate manually, run the whole file for the first
+-- install and for each later version. Steps only add objects, so older programs keep working. For
+-- another schema or prefix, replace `public.distlock_`, and ` distlock_` in the index names.
+-- An application's role needs EXECUTE on the functions, which every role has by default, and:
+--
+--     GRANT USAGE ON SCHEMA public TO app;
+--     GRANT SELECT, INSERT, UPDATE, DELETE
+--         ON public.distlock_lock, public.distlock_queue, public.distlock_process,
+--            public.distlock_floor, public.distlock_limit TO app;
+--
+-- The statements of a released step are frozen. A new step may add functions, and columns that are
+-- nullable or have a constant default. Its last statement creates a function with the step's
+-- version, which marks the step as complete. Programs use the newest version that they know.
+--
+-- schema.sql is generated from the files in parts/.
