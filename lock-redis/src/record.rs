@@ -3,7 +3,8 @@
 use std::{fmt::Write as _, io::Write as _, sync::Arc, time::Duration};
 
 use lock_core::{
-    Asker, Busy, Claim, FencingToken, Holder, LockInfo, LockKey, OwnerId, StoreError, Ttl, Waiter,
+    Asker, Busy, Claim, FencingToken, Holder, LockInfo, LockKey, Mode, OwnerId, StoreError, Ttl,
+    Waiter,
 };
 use redis::{Cmd, Value};
 
@@ -144,7 +145,7 @@ pub(crate) fn asker(asker: &Asker, can_notify: bool) -> String {
     text
 }
 
-pub(crate) fn read_asker(text: &str) -> Option<Arc<Asker>> {
+fn read_asker(text: &str) -> Option<Arc<Asker>> {
     let mut parts = text.splitn(3, '\n');
     let pid = parts.next()?.parse().ok()?;
     let host = parts.next()?.to_owned();
@@ -241,6 +242,56 @@ impl Claimed {
             remaining,
             revocation: revocation.clone(),
         })
+    }
+}
+
+/// An entry of the members key.
+#[derive(Debug)]
+pub(crate) struct MemberEntry {
+    /// The mode of each hold.
+    pub(crate) modes: Vec<Mode>,
+    pub(crate) since: u64,
+    pub(crate) asker: Arc<Asker>,
+}
+
+impl MemberEntry {
+    pub(crate) fn read(text: &str) -> Option<Self> {
+        let mut lines = text.splitn(3, '\n');
+        let modes = lines.next()?.split(',').map(|hold| {
+            let mut parts = hold.split(':').skip(1);
+            mode(parts.next()?, parts.next()?)
+        });
+        Some(Self {
+            modes: modes.collect::<Option<_>>()?,
+            since: lines.next()?.parse().ok()?,
+            asker: read_asker(lines.next()?)?,
+        })
+    }
+}
+
+/// The stored permits of an exclusive hold.
+const ALL_PERMITS: u64 = 1 << 40;
+
+/// A mode as it is stored.
+pub(crate) fn permits_and_limit(mode: Mode) -> (u64, u64) {
+    match mode {
+        Mode::Shared { permits, limit, .. } => (permits.get().into(), limit.get().into()),
+        _ => (ALL_PERMITS, ALL_PERMITS),
+    }
+}
+
+fn mode(permits: &str, limit: &str) -> Option<Mode> {
+    if permits.parse() == Ok(ALL_PERMITS) {
+        return Some(Mode::Exclusive);
+    }
+    Some(Mode::shared(permits.parse().ok()?, limit.parse().ok()?))
+}
+
+/// Reads the `mode:HOLD` field of a waiter, which an exclusive one lacks.
+pub(crate) fn waiter_mode(text: &str) -> Option<Mode> {
+    match text.split_once('/') {
+        Some((permits, limit)) => mode(permits, limit),
+        None => Some(Mode::Exclusive),
     }
 }
 

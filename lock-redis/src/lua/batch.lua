@@ -1,4 +1,4 @@
--- Many releases and attempts at once, as long as their locks are uncontended.
+-- Releases and attempts for many uncontended locks, as in release/fast.lua and acquire/fast.lua. Follows lib/record.lua.
 --
 -- KEYS  for each release: claim; for each attempt: claim, token
 -- ARGV  1 how many releases there are
@@ -8,10 +8,10 @@
 -- Replies with a list, in the order of the items:
 --   token   the attempt is granted, with one hold
 --   1       released; the lock is free
---   0       nothing was done: this one has to be sent unbatched
+--   0       nothing was done: this request must be sent unbatched
 --
--- Every string argument takes time, so there are as few as possible. Releases come first: a server that is
--- out of memory refuses a script at its first write, unless that frees some.
+-- Each argument costs time, so there are as few as possible. Releases come first, because a server that is out of
+-- memory refuses a script at its first write, unless that write frees memory.
 local call, pcall, KEYS, ARGV = redis.call, redis.pcall, KEYS, ARGV
 local answers = {}
 local releases = tonumber(ARGV[1])
@@ -24,8 +24,7 @@ for i = 1, releases do
 	answers[i] = answer
 end
 
-local time = call('TIME')
-local now = #time[2] == 6 and time[1] .. time[2] or time[1] .. string.rep('0', 6 - #time[2]) .. time[2]
+local now = read_clock()
 local ttl, rest
 for i = 1, (#KEYS - releases) / 2 do
 	local key, arg = releases + 2 * i - 1, releases + 3 * i - 1
@@ -39,13 +38,13 @@ for i = 1, (#KEYS - releases) / 2 do
 	local answer = 0
 	if call('SET', claim, ARGV[arg] .. rest, 'NX', 'PX', ttl) then
 		local last = pcall('SET', token, now, 'PX', RETENTION, 'GET')
-		if not last or type(last) == 'string' and #last == #now and last < now and string.find(last, '^%d+$') then
+		if is_next_token(now, last) then
 			answer = now
 		else
-			-- Undo: there are waiters, the clock was set back, or the key was not written by distlock.
+			-- Undo: there are waiters, the clock was set back, or the token key has a foreign value.
 			call('DEL', claim)
 			if type(last) == 'string' then
-				if string.find(last, '^%d+%+?$') then
+				if read_token(last) then
 					call('SET', token, last, 'PX', RETENTION)
 				else
 					call('SET', token, last)

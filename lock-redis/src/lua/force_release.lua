@@ -1,12 +1,12 @@
--- Ends the current grant with all its holds. Follows lib/queue.lua.
+-- Force-releases the current grant with all its holds. Follows lib/queue.lua.
 --
 -- KEYS  1 claim  2 queue  3 waiters  4 token
--- ARGV  1 the token of the grant to end; "" for any
+-- ARGV  1 the token of the grant; "" for any
 --
 -- Replies
---   1           a grant was ended
+--   1           released
 --   0           the lock is free, or its grant has another token
---   DISTLOCK …  the claim was not written by distlock
+--   DISTLOCK …  the claim key has a foreign value
 local claim, foreign = read_claim(redis.call('GET', CLAIM))
 if foreign then
 	return foreign

@@ -1,81 +1,70 @@
--- Many claims that leave or join shared locks at once, as long as these have no waiters or release requests.
+-- Releases and attempts for many shared locks without waiters or release requests. Follows lib/record.lua.
 --
 -- KEYS  for each lock: claim, token, members, leases, limit
--- ARGV  for each lock: how many claims leave it, and how many join it;
---       then for each that leaves: owner, hold;
---       then for each that joins: owner, "HOLD:PERMITS:LIMIT\n", TTL in ms, asker; "" repeats the previous one's
+-- ARGV  for each lock: the numbers of releases and of attempts;
+--       then for each release: owner, hold;
+--       then for each attempt: owner, hold, permits, limit, TTL in ms, asker; "" repeats the previous TTL or asker
 --
--- Replies for each lock with {answers, token, first member}. The replies are a
--- digit for each claim, in their order:
+-- Replies for each lock with {answers, token, first member}. `answers` has a digit for each request, in order:
 --   1  done
---   0  nothing was done: this one has to be sent unbatched
+--   0  nothing was done: this request must be sent unbatched
 --
--- What is known of a group is read once and written once, however many claims there are.
+-- Each group is read once and written once, however many requests it has.
 local call, pcall, KEYS, ARGV, unpack = redis.call, redis.pcall, KEYS, ARGV, unpack
-local GROUP = string.rep('f', 32)
-local clock = call('TIME')
-local now = clock[1] .. string.rep('0', 6 - #clock[2]) .. clock[2]
-local time = clock[1] * 1000 + math.floor(clock[2] / 1000)
+local now, time = read_clock()
 
-local function digits(number)
-	return string.format('%.0f', number)
-end
-
-local replies, next, ttl, asker = {}, 1, nil, nil
+local replies, next_arg, ttl, asker = {}, 1, nil, nil
 for key = 1, #KEYS, 5 do
 	local CLAIM, TOKEN, MEMBERS, LEASES, LIMIT = unpack(KEYS, key, key + 4)
-	local leaves, joins = tonumber(ARGV[next]), tonumber(ARGV[next + 1])
-	local first_leave, first_join = next + 2, next + 2 + 2 * leaves
-	next = first_join + 4 * joins
+	local leaves, joins = tonumber(ARGV[next_arg]), tonumber(ARGV[next_arg + 1])
+	local first_leave, first_join = next_arg + 2, next_arg + 2 + 2 * leaves
+	next_arg = first_join + 6 * joins
 
 	-- The group: its token, its first member, the permits in use, and the entries of these owners.
-	-- A key that holds something else must not end the script, which may have changed other locks.
+	-- A key of another type must not abort the script, which may have changed other locks.
 	local value = pcall('GET', CLAIM)
 	local token, founder, used
 	local entries = {}
-	if type(value) == 'string' and string.sub(value, 1, 33) == '-' .. GROUP then
-		founder, token = string.match(value, '^.%x+\n(%x+)\n(%d+)\n%d+\n%d+\n[^\n]*\nshared$')
+	local claim = type(value) == 'string' and read_claim(value)
+	if is_uncontended_group(claim) then
+		founder, token = claim.holds, claim.token
 		local fields = { 'token', 'used' }
 		for i = first_leave, first_join - 1, 2 do
 			fields[#fields + 1] = ARGV[i]
 		end
-		for i = first_join, next - 1, 4 do
+		for i = first_join, next_arg - 1, 6 do
 			fields[#fields + 1] = ARGV[i]
 		end
 		local found = call('HMGET', MEMBERS, unpack(fields))
-		if token and found[1] == token then
+		if found[1] == token then
 			used = tonumber(found[2])
 			for i = 3, #fields do
 				entries[fields[i]] = found[i]
 			end
 		end
-	elseif not value and joins > 0 then
-		local last = pcall('GET', TOKEN)
-		if not last or type(last) == 'string' and #last == #now and last < now and string.find(last, '^%d+$') then
-			token, used = now, 0
-		end
+	elseif not value and joins > 0 and is_next_token(now, pcall('GET', TOKEN)) then
+		token, used = now, 0
 	end
 
 	local answers, changed, longest = {}, {}, 0
 	for i = first_leave, first_join - 1, 2 do
 		local owner = ARGV[i]
-		local permits = used and string.match(entries[owner] or '', '^' .. ARGV[i + 1] .. ':(%d+):%d+\n')
+		local permits = used and only_hold_permits(entries[owner], ARGV[i + 1])
 		if permits then
 			used = used - permits
 			entries[owner], changed[owner] = false, 0
 		end
 		answers[#answers + 1] = permits and '1' or '0'
 	end
-	local limit = used and joins > 0 and tonumber(call('GET', LIMIT) or '')
-	for i = first_join, next - 1, 4 do
-		local owner, hold = ARGV[i], ARGV[i + 1]
-		ttl = ARGV[i + 2] ~= '' and tonumber(ARGV[i + 2]) or ttl
-		asker = ARGV[i + 3] ~= '' and ARGV[i + 3] or asker
-		local permits, most = string.match(hold, ':(%d+):(%d+)\n')
-		permits, most = tonumber(permits), limit or tonumber(most)
-		if used and not entries[owner] and used + math.min(permits, most) <= most then
+	local limit_override = used and joins > 0 and tonumber(call('GET', LIMIT) or '')
+	for i = first_join, next_arg - 1, 6 do
+		local owner, hold, permits, limit = ARGV[i], ARGV[i + 1], tonumber(ARGV[i + 2]), tonumber(ARGV[i + 3])
+		ttl = ARGV[i + 4] ~= '' and tonumber(ARGV[i + 4]) or ttl
+		asker = ARGV[i + 5] ~= '' and ARGV[i + 5] or asker
+		local max_permits = limit_override or limit
+		if used and not entries[owner] and used + math.min(permits, max_permits) <= max_permits then
 			used = used + permits
-			entries[owner], changed[owner] = hold .. now .. '\n' .. asker, time + ttl
+			entries[owner], changed[owner] = first_hold_entry(hold, permits, limit, now, asker), time + ttl
 			founder, longest = founder or owner, math.max(longest, ttl)
 			answers[#answers + 1] = '1'
 		else
@@ -85,18 +74,16 @@ for key = 1, #KEYS, 5 do
 
 	if longest > 0 and not value then
 		call('SET', TOKEN, token, 'PX', RETENTION)
-		local pid, host = string.match(asker, '^(%d+)\n([^\n]*)')
-		local claim = '-' .. GROUP .. '\n' .. founder .. '\n' .. token .. '\n' .. now .. '\n' .. pid .. '\n' .. host
-		call('SET', CLAIM, claim .. '\nshared', 'PX', digits(longest))
+		call('SET', CLAIM, format_claim(group_claim(founder, token, now, asker)), 'PX', digits(longest))
 		call('DEL', MEMBERS, LEASES)
 	end
 	local fields, leases, gone = { 'token', token, 'used', digits(used or 0) }, {}, {}
-	for owner, ends in pairs(changed) do
-		if ends == 0 then
+	for owner, expiry in pairs(changed) do
+		if expiry == 0 then
 			gone[#gone + 1] = owner
 		else
 			fields[#fields + 1], fields[#fields + 2] = owner, entries[owner]
-			leases[#leases + 1], leases[#leases + 2] = digits(ends), owner
+			leases[#leases + 1], leases[#leases + 2] = digits(expiry), owner
 		end
 	end
 	if #gone > 0 then
@@ -109,7 +96,7 @@ for key = 1, #KEYS, 5 do
 	if #gone + #leases > 0 then
 		local last = call('ZRANGE', LEASES, -1, -1, 'WITHSCORES')[2]
 		if last then
-			-- The lock is held until the last lease ends. The other keys are not needed without the claim.
+			-- As `update_expiry` in lib/group.lua.
 			local left = math.max(last - time, 1)
 			call('HSET', MEMBERS, unpack(fields))
 			call('PEXPIRE', CLAIM, digits(left))

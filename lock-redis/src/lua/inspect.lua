@@ -8,7 +8,7 @@
 local time = redis.call('TIME')
 local now = time[1] .. string.format('%06d', time[2])
 
-local function look(claim, queue, waiters)
+local function read_lock(claim, queue, waiters)
 	local holder = redis.call('GET', claim)
 	local holds = queue and redis.call('ZRANGE', queue, 0, -1) or {}
 	if not holder and #holds == 0 then
@@ -28,6 +28,6 @@ end
 
 local answers = {}
 for i = 1, #KEYS, 3 do
-	answers[#answers + 1] = look(KEYS[i], KEYS[i + 1], KEYS[i + 2])
+	answers[#answers + 1] = read_lock(KEYS[i], KEYS[i + 1], KEYS[i + 2])
 end
 return answers

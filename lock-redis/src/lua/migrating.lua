@@ -1,4 +1,4 @@
--- The steps of a renewal or a release while the lock's slot is being migrated.
+-- The steps of a renewal or a release while the lock's slot is being migrated. Follows lib/record.lua.
 --
 -- ARGV  1 step  2 owner  3 hold  4 TTL, ms  5 the step's value
 --
@@ -9,30 +9,25 @@
 -- release  claim                            1
 -- leave    claim, members, leases           1
 local step, owner, hold, ttl, value = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4]), ARGV[5]
-local clock = redis.call('TIME')
-local time = clock[1] * 1000 + math.floor(clock[2] / 1000)
-local GROUP = '^[-+]' .. string.rep('f', 32) .. '\n(%x+)\n(%d+)\n%d+\n%d+\n[^\n]*\n[^\n]*\n?(.*)$'
-
-local function digits(number)
-	return string.format('%.0f', number)
-end
+local _, time = read_clock()
 
 local function extend(key, lease)
 	redis.call('PEXPIRE', key, digits(math.max(redis.call('PTTL', key), lease)))
 end
 
 local function is_live(leases)
-	-- As ZSCORE, which existing ACL rules do not allow.
+	-- Equivalent to ZSCORE, which existing ACL rules do not allow.
 	return tonumber(redis.call('ZADD', leases, 'XX', 'INCR', 0, owner) or 0) > time
 end
 
 if step == 'member' then
 	local fields = redis.call('HMGET', KEYS[1], 'token', owner, 'request:' .. owner)
-	local holds = string.match(fields[2] or '', '^[^\n]*')
+	local member = read_member(fields[2])
+	local mode = member and member.holds[hold]
 	-- A downgrade needs all keys.
-	if string.find(holds, hold .. ':' .. value .. ':', 1, true) then
+	if mode and mode.permits == tonumber(value) then
 		extend(KEYS[1], ttl + 1000)
-		return { fields[1], select(2, string.gsub(holds, ',', '')) + 1, fields[3] }
+		return { fields[1], member.count, fields[3] }
 	end
 elseif step == 'lease' then
 	if is_live(KEYS[1]) then
@@ -41,20 +36,21 @@ elseif step == 'lease' then
 		return 1
 	end
 elseif step == 'group' then
-	local founder, token, reason = string.match(redis.call('GET', KEYS[1]) or '', GROUP)
-	if token == value then
+	local claim = read_claim(redis.call('GET', KEYS[1]))
+	if claim and claim.owner == GROUP and claim.token == value then
 		extend(KEYS[1], ttl)
-		return { founder, reason }
+		return { claim.holds, claim.reason or '' }
 	end
 elseif step == 'release' then
-	if string.sub(redis.call('GET', KEYS[1]) or '', 2, 67) == owner .. '\n' .. hold .. '\n' then
+	local claim = read_claim(redis.call('GET', KEYS[1]))
+	if claim and claim.owner == owner and claim.holds == hold then
 		return redis.call('DEL', KEYS[1])
 	end
 elseif step == 'leave' then
-	local _, token = string.match(redis.call('GET', KEYS[1]) or '', GROUP)
+	local claim = read_claim(redis.call('GET', KEYS[1]))
 	local fields = redis.call('HMGET', KEYS[2], 'token', 'used', owner)
-	local permits = string.match(fields[3] or '', '^' .. hold .. ':(%d+):%d+\n')
-	if permits and token == fields[1] and is_live(KEYS[3]) then
+	local permits = only_hold_permits(fields[3], hold)
+	if permits and claim and claim.owner == GROUP and claim.token == fields[1] and is_live(KEYS[3]) then
 		if redis.call('ZCARD', KEYS[3]) == 1 then
 			redis.call('DEL', KEYS[1], KEYS[2], KEYS[3])
 		else

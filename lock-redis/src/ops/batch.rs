@@ -11,7 +11,7 @@ use crate::{
     record::{self, Part, add_keys, text},
 };
 
-/// What a batch may contain.
+/// A request that can be batched.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) claim: Claim,
@@ -56,12 +56,12 @@ pub(crate) trait Batch {
     /// Adds the keys and arguments.
     fn fill(format: &Format, command: &mut Cmd, requests: &[&Request]);
 
-    /// For each request, the reply that its own script would give; `None` if it must be sent unbatched. Empty if
-    /// the reply cannot be read.
+    /// For each request, the reply that its own script would give; `None` if it must be sent unbatched. The whole
+    /// result is `None` if the reply cannot be read.
     fn answers(reply: Value, requests: &[&Request]) -> Option<Vec<Option<Value>>>;
 }
 
-/// Locks with a single owner; see batch.lua.
+/// Exclusive locks; see batch.lua.
 pub(crate) enum Exclusive {}
 
 impl Batch for Exclusive {
@@ -108,7 +108,7 @@ impl Batch for Exclusive {
     }
 }
 
-/// Locks with several owners; see group_batch.lua.
+/// Shared locks; see group_batch.lua.
 pub(crate) enum Shared {}
 
 impl Shared {
@@ -126,9 +126,9 @@ impl Batch for Shared {
     }
 
     fn order(a: &Request, b: &Request) -> Ordering {
-        let is_join = |request: &Request| request.operation != Operation::Leave;
+        let is_attempt = |request: &Request| request.operation != Operation::Leave;
         let keys = a.claim.key.cmp(&b.claim.key);
-        keys.then_with(|| is_join(a).cmp(&is_join(b)))
+        keys.then_with(|| is_attempt(a).cmp(&is_attempt(b)))
     }
 
     fn fill(format: &Format, command: &mut Cmd, requests: &[&Request]) {
@@ -143,17 +143,17 @@ impl Batch for Shared {
             let leaves = lock.partition_point(|request| request.operation == Operation::Leave);
             command.arg(leaves).arg(lock.len() - leaves);
             for Request { claim, operation } in lock {
-                command.arg(claim.owner.to_string());
+                command
+                    .arg(claim.owner.to_string())
+                    .arg(claim.hold.to_string());
                 if let Operation::Join {
                     ttl,
                     permits,
                     limit,
                 } = operation
                 {
-                    command.arg(format!("{}:{permits}:{limit}\n", claim.hold));
+                    command.arg(permits.get()).arg(limit.get());
                     previous.add(format, command, ttl.as_millis(), &claim.asker);
-                } else {
-                    command.arg(claim.hold.to_string());
                 }
             }
         }

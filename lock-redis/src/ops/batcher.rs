@@ -34,8 +34,8 @@ pub(crate) struct Commands {
     pub(crate) connection: Connection,
     pub(crate) scripts: Arc<Scripts>,
     pub(crate) format: Format,
-    /// Whether a script may use the keys of several locks: not in a cluster. That may only turn out
-    /// later.
+    /// Whether a script may use the keys of several locks: not in a cluster. That may be discovered
+    /// only from an error.
     pub(crate) may_batch: Arc<AtomicBool>,
 }
 
@@ -53,9 +53,9 @@ impl Commands {
         fill: impl Fn(&mut Cmd, &[T]) + Sync,
     ) -> Vec<Result<Value, Failure>> {
         /// With this many locks, a script takes a few milliseconds.
-        const MOST: usize = 1000;
-        let share = if self.may_batch() { MOST } else { 1 };
-        let batches = locks.chunks(share).map(async |batch| {
+        const MAX_LOCKS: usize = 1000;
+        let batch_size = if self.may_batch() { MAX_LOCKS } else { 1 };
+        let batches = locks.chunks(batch_size).map(async |batch| {
             let error = match self.run_for(script, batch, &fill).await {
                 Ok(answers) => return answers.into_iter().map(Ok).collect(),
                 Err(error) => error,
@@ -165,9 +165,11 @@ impl Transport for Commands {
         in_flight: usize,
     ) -> Vec<QueuedRequest<Self>> {
         /// While a script runs, the server does nothing else.
-        const MOST: usize = 64;
+        const MAX_LOCKS: usize = 64;
         let half = (in_flight + queue.len()).div_ceil(2);
-        queue.drain(..half.min(MOST).min(queue.len())).collect()
+        queue
+            .drain(..half.min(MAX_LOCKS).min(queue.len()))
+            .collect()
     }
 
     async fn send_batch(&self, batch: Vec<QueuedRequest<Self>>) {

@@ -15,7 +15,7 @@ use crate::{
 };
 
 impl Node {
-    /// One attempt, with the reply of acquire/fast.lua. With a channel, the claim queues; `queued_since` is when it
+    /// One attempt, with the reply of acquire/fast.lua. With a channel, the request queues; `queued_since` is when it
     /// joined the queue, if it has.
     async fn attempt(
         &self,
@@ -41,10 +41,10 @@ impl Node {
             })
         };
         let reply = batcher.send(&request, unbatched).await?;
-        self.attempted(reply, ttl)
+        self.read_attempt(reply, ttl)
     }
 
-    fn attempted(&self, reply: Reply, ttl: Ttl) -> Result<(Attempt, Value), Failure> {
+    fn read_attempt(&self, reply: Reply, ttl: Ttl) -> Result<(Attempt, Value), Failure> {
         match (reply::attempt(&reply.value, ttl), reply.missing) {
             (Some(Attempt::Granted(_)), Some(missing)) => Err(missing.into()),
             (Some(answer @ Attempt::Granted(_)), None) => {
@@ -103,7 +103,7 @@ impl Node {
                 .arg(record::asker(&claim.asker, batcher.format.can_notify))
                 .arg(token.to_string());
         });
-        Ok(self.attempted(sent.await?, ttl)?.0)
+        Ok(self.read_attempt(sent.await?, ttl)?.0)
     }
 
     pub(crate) async fn renew(&self, claim: &Claim) -> Result<Renewal, Failure> {
@@ -120,13 +120,13 @@ impl Node {
         };
         self.waiters.forget(claim.hold);
         // The reply may contain a notification for a waiter of this store.
-        let here = self.wakeup.open().map(|_| self.wakeup.channel());
-        let here = here.as_deref();
-        let expected = here.map(|_| self.wakeup.expect());
+        let own_channel = self.wakeup.open().map(|_| self.wakeup.channel());
+        let own_channel = own_channel.as_deref();
+        let expected = own_channel.map(|_| self.wakeup.expect());
         let unbatched = || {
             let script = &batcher.scripts.release;
             batcher.run(script, &claim.key, &Part::ALL, move |command| {
-                command.arg(&record::id(claim)[..]).arg(here);
+                command.arg(&record::id(claim)[..]).arg(own_channel);
             })
         };
         let reply = batcher.send(&request, unbatched).await?;
@@ -146,7 +146,7 @@ impl Node {
         Ok(reply::release(answer, reply.resent)?)
     }
 
-    /// The replies are in the order of the claims.
+    /// Renews exclusive holds that are in no group. The results are in the order of `claims`.
     pub(crate) async fn renew_exclusive<'a>(
         &self,
         claims: &'a [Claim],

@@ -1,4 +1,4 @@
-//! Keeping, releasing and reading a lock while its slot is being migrated.
+//! Renewing, releasing and reading a lock while its slot is being migrated.
 //!
 //! A node then refuses a script unless all its keys exist there (`getNodeByQuery` in `cluster.c`), and most
 //! scripts name keys that need not exist. So these operations name as few as possible. They return `None` if they
@@ -9,15 +9,14 @@ use redis::Value;
 
 use crate::{
     node::Node,
-    ops::shared::demand,
-    record::{Part, int, text},
+    record::{Part, int, permits_and_limit, text},
 };
 
 impl Node {
     /// Renews a shared hold one key at a time, because the keys may be on two nodes. The claim comes last: if it
     /// still has the group's token, the member's lease was extended in time.
     pub(crate) async fn renew_migrating(&self, claim: &Claim, mode: Mode) -> Option<SharedRenewal> {
-        let (permits, _) = demand(mode);
+        let (permits, _) = permits_and_limit(mode);
         let member = self
             .step("member", claim, &[Part::Members], permits)
             .await?;
@@ -36,7 +35,7 @@ impl Node {
             lock_core::FencingToken::new(token)?,
             text(founder)?.parse().ok()?,
         );
-        // As `request_to` in lib/group.lua.
+        // As `request_for` in lib/group.lua.
         let reason = text(reason).filter(|it| !it.is_empty());
         let reason = reason.map(|reason| text(request).unwrap_or(reason));
         membership.revocation = reason.filter(|it| !it.is_empty()).map(Into::into);
@@ -76,7 +75,7 @@ impl Node {
         });
         let reply = reply.await.ok()?;
         let is_release = ["release", "leave"].contains(&step);
-        let counts = reply.value != Value::Nil && (is_release || reply.missing.is_none());
-        counts.then_some(reply.value)
+        let is_confirmed = reply.value != Value::Nil && (is_release || reply.missing.is_none());
+        is_confirmed.then_some(reply.value)
     }
 }

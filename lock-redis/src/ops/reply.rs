@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use lock_core::{
-    Attempt, Grant, GroupInfo, GroupWaiter, Member, Membership, Mode, OwnerId, Release, Renewal,
+    Attempt, Grant, GroupInfo, GroupWaiter, Member, Membership, OwnerId, Release, Renewal,
     SharedRenewal, StoreError, Ttl,
     backend::{larger, sole_member},
 };
@@ -11,8 +11,7 @@ use redis::Value;
 
 use crate::{
     error::{reply_error, unexpected_reply},
-    ops::shared::ALL,
-    record::{self, int, text},
+    record::{self, MemberEntry, int, text},
 };
 
 const REFUSED: i64 = 0;
@@ -67,7 +66,7 @@ pub(crate) fn renewal(answer: &Value, ttl: Ttl) -> Result<Renewal, StoreError> {
     }
 }
 
-/// The reply of enter/slow.lua, for an attempt or a renewal.
+/// The reply of acquire_shared/fast.lua, for an attempt or a renewal.
 pub(crate) fn membership(reply: &Value, ttl: Ttl) -> Option<SharedRenewal> {
     let Value::Array(parts) = reply else {
         let taken_over = int(reply)? == TAKEN_OVER;
@@ -83,7 +82,7 @@ pub(crate) fn membership(reply: &Value, ttl: Ttl) -> Option<SharedRenewal> {
     Some(SharedRenewal::Renewed(member))
 }
 
-/// The reply of release/fast.lua and leave/slow.lua, without its notification.
+/// The reply of release/fast.lua and release_shared/fast.lua, without its notification.
 pub(crate) fn release(reply: &Value, was_resent: bool) -> Result<Release, StoreError> {
     match int(reply) {
         Some(WITHDRAWN) => Ok(Release::Withdrawn),
@@ -105,7 +104,7 @@ pub(crate) fn member_since(reply: &Value, owner: OwnerId) -> Option<u64> {
     let owner = owner.to_string();
     let mut members = members.chunks_exact(3);
     let member = members.find(|member| text(&member[0]) == Some(&owner))?;
-    text(&member[2])?.lines().nth(1)?.parse().ok()
+    Some(MemberEntry::read(text(&member[2])?)?.since)
 }
 
 /// The reply of members.lua.
@@ -142,18 +141,15 @@ fn member(parts: &[Value], now: u64) -> Option<(u64, Member)> {
     let [owner, end, entry] = parts else {
         return None;
     };
-    let (holds, rest) = text(entry)?.split_once('\n')?;
-    let (since, asker) = rest.split_once('\n')?;
-    let since: u64 = since.parse().ok()?;
-    let modes = holds.split(',').map(|hold| {
-        let mut parts = hold.split(':').skip(1);
-        mode(parts.next()?, parts.next()?)
-    });
-    let modes: Vec<Mode> = modes.collect::<Option<_>>()?;
+    let MemberEntry {
+        modes,
+        since,
+        asker,
+    } = MemberEntry::read(text(entry)?)?;
     let end: f64 = text(end)?.parse().ok()?;
     let mut member = Member::new(
         text(owner)?.parse().ok()?,
-        record::read_asker(asker)?,
+        asker,
         modes.iter().copied().reduce(larger)?,
         Duration::from_micros(now.saturating_sub(since)),
         Duration::from_millis((end as u64).saturating_sub(now / 1000)),
@@ -164,16 +160,8 @@ fn member(parts: &[Value], now: u64) -> Option<(u64, Member)> {
 
 fn waiter(parts: &[Value], now: u64) -> Option<GroupWaiter> {
     let waiter = record::waiter(&parts[0], now)?;
-    let mode = match text(parts.get(1)?)?.split_once('/') {
-        Some((permits, limit)) => mode(permits, limit)?,
-        None => Mode::Exclusive,
-    };
-    Some(GroupWaiter::new(waiter, mode))
-}
-
-fn mode(permits: &str, limit: &str) -> Option<Mode> {
-    if permits.parse() == Ok(ALL) {
-        return Some(Mode::Exclusive);
-    }
-    Some(Mode::shared(permits.parse().ok()?, limit.parse().ok()?))
+    Some(GroupWaiter::new(
+        waiter,
+        record::waiter_mode(text(parts.get(1)?)?)?,
+    ))
 }

@@ -10,7 +10,7 @@ use crate::connection::script::Lua;
 #[derive(Debug)]
 pub(crate) struct Scripts {
     pub(crate) acquire: Lua,
-    /// Like `acquire`, with the token that other servers have given.
+    /// Like `acquire`, with the token that other servers have granted.
     pub(crate) acquire_above: Lua,
     pub(crate) release: Lua,
     pub(crate) batch: Lua,
@@ -18,11 +18,11 @@ pub(crate) struct Scripts {
     pub(crate) force_release: Lua,
     pub(crate) request_release: Lua,
     pub(crate) inspect: Lua,
-    pub(crate) enter: Lua,
-    pub(crate) leave: Lua,
+    pub(crate) acquire_shared: Lua,
+    pub(crate) release_shared: Lua,
     pub(crate) group_batch: Lua,
     pub(crate) limit: Lua,
-    pub(crate) tell: Lua,
+    pub(crate) notify: Lua,
     pub(crate) members: Lua,
     pub(crate) migrating: Lua,
 }
@@ -35,17 +35,31 @@ macro_rules! lua {
     };
 }
 
-const ACQUIRE: &str = lua!("acquire/fast", "lib/queue", "acquire/slow");
-const RELEASE: &str = lua!("release/fast", "lib/queue", "release/slow");
-const ENTER: &str = lua!("enter/fast", "lib/queue", "lib/group", "enter/slow");
-const LEAVE: &str = lua!("leave/fast", "lib/queue", "lib/group", "leave/slow");
+const ACQUIRE: &str = lua!("acquire/fast", "lib/record", "lib/queue", "acquire/slow");
+const RELEASE: &str = lua!("release/fast", "lib/record", "lib/queue", "release/slow");
+const ACQUIRE_SHARED: &str = lua!(
+    "lib/record",
+    "acquire_shared/fast",
+    "lib/queue",
+    "lib/group",
+    "acquire_shared/slow"
+);
+const RELEASE_SHARED: &str = lua!(
+    "lib/record",
+    "release_shared/fast",
+    "lib/queue",
+    "lib/group",
+    "release_shared/slow"
+);
+const LIMIT: &str = lua!("lib/record", "lib/queue", "lib/group", "limit", "notify");
+const NOTIFY: &str = lua!("lib/record", "lib/queue", "lib/group", "notify");
 
 impl Scripts {
     /// The times are part of the text, since they differ between applications, not between calls. They
     /// are strings, because Lua would convert numbers at each use.
     pub(crate) fn new(claim_window: Duration, token_retention: Duration) -> Self {
         let times = format!(
-            "local WINDOW, RETENTION, here, given = '{}', '{}', nil, nil\n",
+            "local WINDOW, RETENTION, own_channel, given_token = '{}', '{}', nil, nil\n",
             millis(claim_window),
             millis(token_retention)
         );
@@ -61,20 +75,20 @@ impl Scripts {
         Self {
             acquire: granting(ACQUIRE),
             // This attempt does not queue, so the token takes the place of the channel.
-            acquire_above: granting(&format!("given = ARGV[4]\n{ACQUIRE}")),
+            acquire_above: granting(&format!("given_token = ARGV[4]\n{ACQUIRE}")),
             release: writing(RELEASE),
-            batch: granting(lua!("batch")),
-            renew: granting(lua!("renew")),
-            force_release: writing(lua!("lib/queue", "force_release")),
-            request_release: writing(lua!("lib/queue", "request_release")),
+            batch: granting(lua!("lib/record", "batch")),
+            renew: granting(lua!("lib/record", "renew")),
+            force_release: writing(lua!("lib/record", "lib/queue", "force_release")),
+            request_release: writing(lua!("lib/record", "request_release")),
             inspect: reading(lua!("inspect")),
-            enter: granting(&guarded(ENTER)),
-            leave: writing(&guarded(LEAVE)),
-            group_batch: granting(&guarded(lua!("group_batch"))),
-            limit: writing(&guarded(lua!("lib/queue", "lib/group", "limit", "tell"))),
-            tell: writing(&guarded(lua!("lib/queue", "lib/group", "tell"))),
-            migrating: granting(lua!("migrating")),
-            members: reading(lua!("members")),
+            acquire_shared: granting(&guarded(ACQUIRE_SHARED)),
+            release_shared: writing(&guarded(RELEASE_SHARED)),
+            group_batch: granting(&guarded(lua!("lib/record", "group_batch"))),
+            limit: writing(&guarded(LIMIT)),
+            notify: writing(&guarded(NOTIFY)),
+            migrating: granting(lua!("lib/record", "migrating")),
+            members: reading(lua!("lib/record", "members")),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Locks that several owners hold together. Scripts decide who may enter; see `lib/group.lua`.
+//! Shared locks. The scripts decide which requests are granted; see `lib/group.lua`.
 
 use std::{num::NonZeroU32, sync::atomic::Ordering};
 
@@ -18,28 +18,25 @@ use crate::{
         batch::{Operation, Request},
         reply,
     },
-    record::{self, Part},
+    record::{self, Part, permits_and_limit},
 };
 
-/// The permits of an exclusive hold in the scripts.
-pub(crate) const ALL: u64 = 1 << 40;
-
-/// What enter/slow.lua does for a claim.
+/// What the script `acquire_shared` does with a request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
-    /// Lets it enter if there is room.
-    Enter,
-    /// The same; otherwise the claim will queue.
+    /// Grants it if it fits.
+    Acquire,
+    /// The same; otherwise the request will join the queue.
     Queue,
     /// Renews its lease.
     Renew,
 }
 
-/// Which holds of a member leave/slow.lua ends.
+/// The holds of a member that the script `release_shared` releases.
 #[derive(Clone, Copy, Debug)]
 enum Holds {
     One(HoldId),
-    /// All, if the owner joined at this time: a resent request must not end its next membership.
+    /// All, if the owner joined at this time: a resent request must not release its next membership.
     All {
         since: u64,
     },
@@ -58,7 +55,7 @@ impl Modes for Node {
         let answer = self.release_or_withdraw(claim).await?;
         if answer == Release::Withdrawn && self.shares.load(Ordering::Relaxed) {
             let batcher = &self.batcher;
-            let notified = batcher.run(&batcher.scripts.tell, &claim.key, &Part::GROUP, |_| ());
+            let notified = batcher.run(&batcher.scripts.notify, &claim.key, &Part::GROUP, |_| ());
             if let Err(error) = notified.await {
                 tracing::debug!(error = %error.error, "waiters were not notified; they poll");
             }
@@ -66,17 +63,17 @@ impl Modes for Node {
         Ok(answer)
     }
 
-    /// If there is no room for the claim, acquire/fast.lua puts it into the queue as an exclusive one. That may
-    /// grant it the whole lock, which it then shares.
+    /// A request that does not fit joins the queue through the exclusive script. If that grants the lock instead,
+    /// the grant is converted to a group.
     async fn acquire_member(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, Failure> {
         self.check_vote().await?;
         let action = if claim.queue {
             Action::Queue
         } else {
-            Action::Enter
+            Action::Acquire
         };
         if !self.waiters.is_queued(claim.hold)
-            && let Some(member) = self.enter(claim, mode, action, None).await?
+            && let Some(member) = self.join_group(claim, mode, action, None).await?
         {
             return Ok(SharedAttempt::Admitted(member));
         }
@@ -87,8 +84,8 @@ impl Modes for Node {
             {
                 return Ok(SharedAttempt::Busy(busy.clone()));
             }
-            // A member may have left before the claim was in the queue.
-            match (self.enter(claim, mode, action, None).await?, attempt) {
+            // A member may have left before the request was queued.
+            match (self.join_group(claim, mode, action, None).await?, attempt) {
                 (Some(member), _) => {
                     self.waiters.forget(claim.hold);
                     return Ok(SharedAttempt::Admitted(member));
@@ -103,8 +100,8 @@ impl Modes for Node {
     }
 
     async fn upgrade_member(&self, claim: &Claim, busy: Busy) -> Result<SharedAttempt, Failure> {
-        let entered = self.enter(claim, Mode::Exclusive, Action::Enter, None);
-        let Some(member) = entered.await? else {
+        let joined = self.join_group(claim, Mode::Exclusive, Action::Acquire, None);
+        let Some(member) = joined.await? else {
             return Ok(SharedAttempt::Busy(busy));
         };
         self.waiters.forget(claim.hold);
@@ -112,7 +109,8 @@ impl Modes for Node {
     }
 
     async fn renew_member(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, Failure> {
-        self.run_enter(claim, mode, Action::Renew, None).await
+        self.run_acquire_shared(claim, mode, Action::Renew, None)
+            .await
     }
 
     async fn release_member(&self, claim: &Claim) -> Result<Release, Failure> {
@@ -120,7 +118,7 @@ impl Modes for Node {
             claim: claim.clone(),
             operation: Operation::Leave,
         };
-        let unbatched = || self.end_holds(&claim.key, claim.owner, Holds::One(claim.hold));
+        let unbatched = || self.release_holds(&claim.key, claim.owner, Holds::One(claim.hold));
         let reply = self.batcher.send(&request, unbatched).await?;
         let release = reply::release(&reply.value, reply.resent)?;
         if release != Release::NotHeld {
@@ -142,22 +140,23 @@ impl Modes for Node {
 }
 
 impl Node {
-    /// One attempt to enter, perhaps for a lock that other servers have granted with a token.
-    async fn enter(
+    /// One attempt to join the group. `given` is the token with which other servers have granted the lock.
+    async fn join_group(
         &self,
         claim: &Claim,
         mode: Mode,
         action: Action,
         given: Option<FencingToken>,
     ) -> Result<Option<Membership>, Failure> {
-        Ok(match self.run_enter(claim, mode, action, given).await? {
-            SharedRenewal::Renewed(member) => Some(member),
-            _ => None,
-        })
+        Ok(
+            match self.run_acquire_shared(claim, mode, action, given).await? {
+                SharedRenewal::Renewed(member) => Some(member),
+                _ => None,
+            },
+        )
     }
 
-    /// Runs enter/slow.lua.
-    async fn run_enter(
+    async fn run_acquire_shared(
         &self,
         claim: &Claim,
         mode: Mode,
@@ -166,10 +165,10 @@ impl Node {
     ) -> Result<SharedRenewal, Failure> {
         self.shares.store(true, Ordering::Relaxed);
         let ttl = self.granted(claim.ttl);
-        let (permits, limit) = demand(mode);
+        let (permits, limit) = permits_and_limit(mode);
         let batcher = &self.batcher;
         let unbatched = || {
-            let script = &batcher.scripts.enter;
+            let script = &batcher.scripts.acquire_shared;
             batcher.run(script, &claim.key, &Part::GROUP, move |command| {
                 command
                     .arg(claim.owner.to_string())
@@ -179,7 +178,7 @@ impl Node {
                     .arg(permits)
                     .arg(limit)
                     .arg(match action {
-                        Action::Enter => "",
+                        Action::Acquire => "",
                         Action::Queue => "queue",
                         Action::Renew => "renew",
                     })
@@ -200,9 +199,9 @@ impl Node {
             }
             _ => unbatched().await?,
         };
-        let entered = reply::membership(&reply.value, ttl);
-        let entered = entered.ok_or_else(|| unexpected_reply(&reply.value))?;
-        if let SharedRenewal::Renewed(_) = entered {
+        let outcome = reply::membership(&reply.value, ttl);
+        let outcome = outcome.ok_or_else(|| unexpected_reply(&reply.value))?;
+        if let SharedRenewal::Renewed(_) = outcome {
             if let Some(error) = reply.missing {
                 return Err(error.into());
             }
@@ -210,7 +209,7 @@ impl Node {
                 self.server().check_uptime()?;
             }
         }
-        Ok(entered)
+        Ok(outcome)
     }
 
     /// An attempt for a lock that other servers have granted with `token`.
@@ -222,9 +221,9 @@ impl Node {
     ) -> Result<SharedAttempt, Failure> {
         // A server that does not count yet still records the hold, so that a holder gets its vote back.
         self.recheck_uptime().await.ok();
-        let enter = || self.enter(claim, mode, Action::Enter, Some(token));
+        let join = || self.join_group(claim, mode, Action::Acquire, Some(token));
         if !mode.is_exclusive()
-            && let Some(member) = enter().await?
+            && let Some(member) = join().await?
         {
             return Ok(SharedAttempt::Admitted(member));
         }
@@ -236,7 +235,7 @@ impl Node {
                 Ok(SharedAttempt::Busy(busy))
             }
             // Downgrade a new exclusive grant, or upgrade a member.
-            attempt => Ok(match (enter().await?, attempt) {
+            attempt => Ok(match (join().await?, attempt) {
                 (Some(member), _) => SharedAttempt::Admitted(member),
                 (None, Attempt::Busy(busy)) => SharedAttempt::Busy(busy),
                 (None, Attempt::Granted(_)) => SharedAttempt::Busy(Busy::default()),
@@ -255,14 +254,14 @@ impl Node {
         results
     }
 
-    /// Ends holds of a member; returns the reply of leave/slow.lua.
-    fn end_holds<'a>(
+    /// Releases holds of a member, and returns the script's reply.
+    fn release_holds<'a>(
         &'a self,
         key: &'a LockKey,
         owner: OwnerId,
         holds: Holds,
     ) -> BoxFuture<'a, Result<Reply, Failure>> {
-        let script = &self.batcher.scripts.leave;
+        let script = &self.batcher.scripts.release_shared;
         self.batcher.run(script, key, &Part::GROUP, move |command| {
             command.arg(owner.to_string());
             match holds {
@@ -278,7 +277,7 @@ impl Node {
         owner: OwnerId,
     ) -> Result<bool, Failure> {
         while let Some(since) = reply::member_since(&self.read_members(key).await?, owner) {
-            let reply = self.end_holds(key, owner, Holds::All { since }).await?;
+            let reply = self.release_holds(key, owner, Holds::All { since }).await?;
             if reply::release(&reply.value, reply.resent)? != Release::NotHeld {
                 return Ok(true);
             }
@@ -321,13 +320,5 @@ impl Node {
         let batcher = &self.batcher;
         let reply = batcher.run(&batcher.scripts.members, key, &PARTS, |_| ());
         Ok(reply.await?.value)
-    }
-}
-
-/// The permits and the limit of a mode in the scripts.
-pub(crate) fn demand(mode: Mode) -> (u64, u64) {
-    match mode {
-        Mode::Shared { permits, limit, .. } => (permits.get().into(), limit.get().into()),
-        _ => (ALL, ALL),
     }
 }

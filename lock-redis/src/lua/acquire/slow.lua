@@ -1,21 +1,20 @@
--- The second part of acquire/fast.lua: everything but the grant of an uncontended lock.
-id = string.sub(id, 2)
-local owner, hold = string.sub(id, 1, 32), string.sub(id, 34, 65)
-local channel, came = not given and ARGV[4], ARGV[5]
+-- The rest of acquire/fast.lua: every case but an uncontended grant. Follows lib/queue.lua.
+local owner, hold = string.sub(id, 2, 33), string.sub(id, 35, 66)
+local channel, queued_since = not given_token and ARGV[4], ARGV[5]
 
--- Grants the lock to the claim.
-local function take(last)
-	local token, refusal = next_token(last, now)
+-- Grants the lock to this request, given the value of the token key.
+local function grant_request(token_value)
+	local token, refusal = next_token(token_value, now)
 	if not token then
 		return refusal
 	end
-	local waited_for = redis.call('EXISTS', QUEUE) == 1
-	local set = grant(id, token, now, asker, ttl, waited_for)
+	local claim = { owner = owner, holds = hold, token = token, since = now, asker = asker }
+	local set = grant(claim, ttl, redis.call('EXISTS', QUEUE) == 1)
 	return set.err and set or { 1, token, 1 }
 end
 
--- Writes back the last token. A value that distlock has not written gets no end, as before.
-local function restore()
+-- Undoes the first part's write of the token key. A foreign value is restored without an expiry.
+local function restore_token()
 	if read_token(last) then
 		redis.call('SET', TOKEN, last, 'PX', RETENTION)
 	else
@@ -23,12 +22,12 @@ local function restore()
 	end
 end
 
-if fresh then
-	-- The first part has set the claim already, but not accepted the last token.
+if was_free then
+	-- The first part has written the claim, and then rejected the last token.
 	if type(last) == 'string' and redis.call('EXISTS', QUEUE) == 0 then
-		local answer = take(last)
+		local answer = grant_request(last)
 		if answer.err then
-			restore()
+			restore_token()
 			redis.call('DEL', CLAIM)
 		end
 		return answer
@@ -37,7 +36,7 @@ if fresh then
 	if type(last) ~= 'string' then
 		return last
 	end
-	restore()
+	restore_token()
 	if not read_token(last) then
 		return redis.error_reply(FOREIGN)
 	end
@@ -50,11 +49,11 @@ if foreign then
 end
 
 if not claim then
-	local turn = hand_over(nil, hold)
-	if turn == hold or not turn then
-		local answer = take(redis.call('GET', TOKEN))
+	local first = hand_over(nil, hold)
+	if first == hold or not first then
+		local answer = grant_request(redis.call('GET', TOKEN))
 		if not answer.err then
-			tell_owner(owner)
+			notify_owner(owner)
 		end
 		return answer
 	end
@@ -62,49 +61,51 @@ if not claim then
 	claim = read_claim(value)
 end
 
+-- A reentrant or repeated request, or one that follows a handover.
 if claim and claim.owner == owner then
-	local left = redis.call('PTTL', CLAIM)
-	local holds = claim.holds
-	if not has_hold(holds, hold) then
-		holds = holds .. ',' .. hold
-		redis.call('SET', CLAIM, claim.mark .. owner .. '\n' .. holds .. claim.rest, 'PX', math.max(left, tonumber(ttl)))
-	else
+	local lease = math.max(redis.call('PTTL', CLAIM), tonumber(ttl))
+	if has_hold(claim, hold) then
 		-- Always a write, so that WAIT has something to wait for.
-		redis.call('PEXPIRE', CLAIM, math.max(left, tonumber(ttl)))
+		redis.call('PEXPIRE', CLAIM, lease)
+	else
+		claim.holds = claim.holds .. ',' .. hold
+		redis.call('SET', CLAIM, format_claim(claim), 'PX', lease)
 	end
-	-- Only without other holds of this owner, which rely on their token.
-	if given and holds == hold and is_less(claim.token, given) then
-		local mark = claim.mark == '+' and '+' or ''
-		redis.call('SET', TOKEN, given .. mark, 'PX', RETENTION)
-		local rest = '\n' .. given .. string.sub(claim.rest, #claim.token + 2)
-		redis.call('SET', CLAIM, claim.mark .. owner .. '\n' .. holds .. rest, 'PX', math.max(left, tonumber(ttl)))
-		claim.token = given
+	-- The token is raised only if no other hold relies on it.
+	if given_token and claim.holds == hold and is_less(claim.token, given_token) then
+		claim.token = given_token
+		redis.call('SET', TOKEN, format_token(given_token, claim.mark == '+'), 'PX', RETENTION)
+		redis.call('SET', CLAIM, format_claim(claim), 'PX', lease)
 	end
 	if redis.call('ZREM', QUEUE, hold) == 1 then
-		forget(hold, owner)
-		tell_owner(owner)
+		delete_waiter(hold, owner)
+		notify_owner(owner)
 	end
-	return { 1, claim.token, count(holds) }
+	return { 1, claim.token, hold_count(claim) }
 end
 
--- Puts the hold into the queue, or keeps it there. Returns an error if that fails.
-local function enqueue(rank)
-	-- The next release or attempt has to see that there are waiters. The marks of a claim and of its token
-	-- are the same.
-	if not claim or claim.mark == '-' then
-		local digits, mark = read_token(redis.call('GET', TOKEN))
-		if not digits then
-			return redis.error_reply(FOREIGN)
-		end
-		if mark == '' then
-			redis.call('SET', TOKEN, digits .. '+', 'PX', RETENTION)
-		end
-		if claim then
-			redis.call('SETRANGE', CLAIM, 0, '+')
-		end
+-- Sets the marks of the claim and the token, so that the next release or attempt checks the queue. Returns an error
+-- reply on failure.
+local function mark_waiters()
+	if claim and claim.mark == '+' then
+		return
 	end
-	-- Redis keeps what a script wrote before an error. So after an error this writes nothing else and removes
-	-- the hold from the queue, so that no key stays forever.
+	local token, mark = read_token(redis.call('GET', TOKEN))
+	if not token then
+		return redis.error_reply(FOREIGN)
+	end
+	if mark == '' then
+		redis.call('SET', TOKEN, format_token(token, true), 'PX', RETENTION)
+	end
+	if claim then
+		redis.call('SETRANGE', CLAIM, 0, '+')
+	end
+end
+
+-- Adds the hold to the queue, or updates its entry if it has a `rank`. Returns an error reply on failure.
+local function enqueue(rank)
+	-- Redis keeps a script's writes after an error. So the first error stops all writes, and the hold is removed again:
+	-- otherwise a key could stay without an expiry.
 	local refusal
 	local function write(...)
 		local answer = not refusal and redis.pcall(...)
@@ -114,28 +115,29 @@ local function enqueue(rank)
 		return answer
 	end
 
-	local since = came or now
-	local prolong = true
+	local since = queued_since or now
+	local extends_keys = true
 	if rank then
-		since = string.match(redis.call('HGET', WAITERS, hold) or '', '^%x+\n[^\n]*\n(%d+)\n') or since
+		local waiter = read_waiter(redis.call('HGET', WAITERS, hold))
+		since = waiter and waiter.since or since
 	else
 		local score = since
-		if not came then
-			-- Scores always grow, even if the clock was set back.
+		if not queued_since then
+			-- Scores increase even if the clock was set back.
 			local tail = redis.call('ZRANGE', QUEUE, -1, -1, 'WITHSCORES')[2]
 			if tail and tonumber(tail) >= tonumber(now) then
-				score = string.format('%.0f', tonumber(tail) + 1)
+				score = digits(tonumber(tail) + 1)
 			end
-			-- In a long queue, one arrival in a hundred extends the keys; that is often enough.
-			prolong = not tail or string.sub(now, -2) == '00'
+			-- Unless the queue is new, one arrival in a hundred is enough to keep its keys alive.
+			extends_keys = not tail or string.sub(now, -2) == '00'
 		end
 		write('ZADD', QUEUE, score, hold)
 		if write('HSETNX', WAITERS, 'owner:' .. owner, hold) == 0 then
 			write('HSET', WAITERS, 'many:' .. owner, '')
 		end
 	end
-	write('HSET', WAITERS, hold, owner .. '\n' .. channel .. '\n' .. since .. '\n' .. asker)
-	if prolong then
+	write('HSET', WAITERS, hold, format_waiter({ owner = owner, channel = channel, since = since, asker = asker }))
+	if extends_keys then
 		write('PEXPIRE', QUEUE, RETENTION)
 		write('PEXPIRE', WAITERS, RETENTION)
 	end
@@ -146,23 +148,23 @@ local function enqueue(rank)
 	return refusal
 end
 
-local rank, told = redis.call('ZRANK', QUEUE, hold), 0
+local rank, notified = redis.call('ZRANK', QUEUE, hold), 0
 if channel then
-	if channel ~= '-' and is_heard(channel) == false then
-		-- It listens at another server. Without a channel it polls, and does not count as dead.
+	if channel ~= '-' and has_subscriber(channel) == false then
+		-- The waiter is subscribed on another server. It polls instead, so that it does not count as dead.
 		channel = '-'
 	end
-	local refusal = enqueue(rank)
+	local refusal = mark_waiters() or enqueue(rank)
 	if refusal then
 		return refusal
 	end
-	if claim and channel ~= '-' and can_tell(string.match(claim.rest, '^\n%d+\n%d+\n(.*)$')) then
-		told = 1
+	if claim and channel ~= '-' and can_notify(claim.asker) then
+		notified = 1
 	end
 end
 local queued = redis.call('ZCARD', QUEUE)
 if channel and not rank then
-	-- Without an earlier position, a new waiter is the last.
-	rank = came and redis.call('ZRANK', QUEUE, hold) or queued - 1
+	-- A new waiter is last, unless it has got its earlier position back.
+	rank = queued_since and redis.call('ZRANK', QUEUE, hold) or queued - 1
 end
-return { 0, value or '', redis.call('PTTL', CLAIM), rank and rank + 1 or 0, queued, now, told }
+return { 0, value or '', redis.call('PTTL', CLAIM), rank and rank + 1 or 0, queued, now, notified }

@@ -1,5 +1,5 @@
--- Calls `run`, which is a script about shared locks. Redis keeps what a script wrote before an error. Where the user
--- lacks the right to a command, a key that the script has just made could so stay forever.
+-- Calls `run`, which is a script for shared locks. Redis keeps a script's writes after an error, so a command that
+-- the user may not run could leave a new key without an expiry.
 local done, answer = pcall(run)
 if done then
 	return answer
@@ -7,7 +7,7 @@ end
 local text = type(answer) == 'table' and answer.err or answer
 if string.find(text, 'ACL failure') or string.find(text, 'NOPERM') or string.find(text, "can't run this command") then
 	for _, key in ipairs(KEYS) do
-		-- Only a limit lasts until it is removed.
+		-- Only a limit override has no expiry.
 		local left = string.find(key, ':limit$') and 0 or redis.pcall('PTTL', key)
 		if (left == -1 or type(left) == 'table') and type(redis.pcall('PEXPIRE', key, RETENTION)) == 'table' then
 			redis.pcall('DEL', key)

@@ -1,9 +1,9 @@
--- The second part of release/fast.lua: several holds, waiters, and claims without the lock.
+-- The rest of release/fast.lua: reentrant holds, handovers and queued requests. Follows lib/queue.lua.
 local owner, hold = string.sub(id, 2, 33), string.sub(id, 35, 66)
-here = ARGV[2]
+own_channel = ARGV[2]
 
 local function reply(answer)
-	return #notices == 0 and answer or { answer, table.concat(notices, ' ') }
+	return #own_notifications == 0 and answer or { answer, table.concat(own_notifications, ' ') }
 end
 
 local claim, foreign = read_claim(value)
@@ -11,26 +11,27 @@ if foreign then
 	return foreign
 end
 
-if claim and claim.owner == owner and has_hold(claim.holds, hold) then
-	local left = {}
+if claim and claim.owner == owner and has_hold(claim, hold) then
+	local remaining = {}
 	for other in string.gmatch(claim.holds, '%x+') do
 		if other ~= hold then
-			left[#left + 1] = other
+			remaining[#remaining + 1] = other
 		end
 	end
-	if #left == 0 then
+	if #remaining == 0 then
 		hand_over(claim.token)
 	else
-		redis.call('SET', CLAIM, claim.mark .. owner .. '\n' .. table.concat(left, ',') .. claim.rest, 'KEEPTTL')
+		claim.holds = table.concat(remaining, ',')
+		redis.call('SET', CLAIM, format_claim(claim), 'KEEPTTL')
 	end
-	return reply(#left)
+	return reply(#remaining)
 end
 
 local answer = -2
-local entry = redis.call('HGET', WAITERS, hold)
-if entry and string.sub(entry, 1, 33) == owner .. '\n' then
+local waiter = read_waiter(redis.call('HGET', WAITERS, hold))
+if waiter and waiter.owner == owner then
 	redis.call('ZREM', QUEUE, hold)
-	forget(hold, owner)
+	delete_waiter(hold, owner)
 	answer = -1
 end
 if not claim then
