@@ -6,7 +6,7 @@ use crate::{
     error::store_error,
     ops::{
         cleanup::CreatedLocks,
-        entry::{Entered, Entering},
+        join::{Granted, Joining},
         snapshot::Queue,
     },
     record::Data,
@@ -26,7 +26,7 @@ pub(crate) struct StoreState {
     /// Reads of queues, by session id and lock.
     pub(crate) reads: KeyBatcher<(i64, String), (), Arc<Queue>>,
     /// Claims that join a group, by session id and lock.
-    pub(crate) entries: KeyBatcher<(i64, String), Entering, Option<Entered>>,
+    pub(crate) entries: KeyBatcher<(i64, String), Joining, Option<Granted>>,
     pub(crate) capabilities: Capabilities,
 }
 

@@ -1,4 +1,4 @@
-//! One attempt: it creates the claim's node, and its queue position decides.
+//! One attempt: it creates a node for the request, whose queue position decides the outcome.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use futures_util::future::{OptionFuture, join, join3};
 use lock_core::{
     Busy, Claim, Membership, Mode, Result, SharedAttempt, StoreError, backend::permits,
 };
-use zookeeper_client::{Client, CreateMode, Error};
+use zookeeper_client::{Client, CreateMode, CreateSequence, Error, Stat};
 
 use crate::{
     claims::{ClaimNode, WaitFor},
@@ -15,8 +15,8 @@ use crate::{
     handle::StoreState,
     ops::{
         admin::{read_data, token},
-        entry::{Entered, Entering},
         foreign,
+        join::{Granted, Joining},
         snapshot::{Children, Queue, read},
     },
     record::{Data, Entries, Node, claim_path, lock_path, node_path, to_bytes},
@@ -25,15 +25,18 @@ use crate::{
 /// How many members of a group are read to describe it in a refusal.
 const MEMBERS_READ: usize = 8;
 
-/// A claim's own node.
+type Created = Result<(Stat, CreateSequence), Error>;
+type Listed = Result<Option<Arc<Queue>>, Error>;
+
+/// The node of a lock request.
 pub(crate) enum OwnNode {
-    /// It was created now, so its session is alive; with the queue as it was then.
+    /// This attempt has created it, which proves that its session is alive. The queue was listed right after.
     Created(ClaimNode, Option<Arc<Queue>>),
     Existing(ClaimNode),
 }
 
 impl StoreState {
-    /// One attempt in any mode, for a lock that others may share.
+    /// One attempt in any mode.
     pub(crate) async fn attempt(
         &self,
         claim: &Claim,
@@ -41,7 +44,7 @@ impl StoreState {
     ) -> Result<SharedAttempt, StoreError> {
         let outcome = repeat_if_disconnected(|| self.attempt_once(claim, mode)).await;
         if outcome.as_ref().is_err_and(|error| !error.is_transient()) {
-            // The caller will not try again, so the claim must not stay in the queue.
+            // The caller will not retry, so the request must not stay in the queue.
             let id = claim_path(&lock_path(&self.root, &claim.key), claim);
             if self.claims.get(&id).is_some_and(|node| !node.is_held) {
                 Box::pin(self.release(claim)).await.ok();
@@ -57,7 +60,7 @@ impl StoreState {
             let (claim_node, is_written, queue) =
                 match self.own_node(claim, mode, &id, &lock).await? {
                     OwnNode::Created(claim_node, Some(queue)) => (claim_node, true, queue),
-                    // Its session has just created the node, so it is up to date.
+                    // The session has just written, so this read is up to date.
                     OwnNode::Created(claim_node, None) => {
                         let queue = self.read_queue(&claim_node.session, &lock).await?;
                         (claim_node, true, queue)
@@ -87,51 +90,51 @@ impl StoreState {
             if !claim_node.is_held {
                 foreign::check(&claim_node.session, &lock, &queue).await?;
             }
-            let is_there = queue.has(claim_node.name());
+            let is_queued = queue.has(claim_node.name());
             if queue.is_held_by(claim_node.name()) && !self.outlasts_lease(&claim_node, claim) {
                 self.move_to_session(claim, mode, &id, &lock).await?;
                 continue;
             }
-            let entered = if queue.is_held_by(claim_node.name()) {
+            let granted = if queue.is_held_by(claim_node.name()) {
                 if !downgrade(&claim_node.session, &lock, &queue, claim, mode).await? {
                     continue;
                 }
                 self.confirm(claim, &claim_node, &queue, is_written).await?
-            } else if is_there && queue.admits(claim, mode) {
+            } else if is_queued && queue.admits(claim, mode) {
                 self.notify_next(&lock, &queue);
-                let entering = self.entering(claim, mode, claim_node, queue);
-                self.enter(&lock, entering).await?
+                let joining = self.joining(claim, mode, claim_node, queue);
+                self.join_holders(&lock, joining).await?
             } else if let Some(busy) = self.busy(claim, &claim_node, &lock, &queue).await? {
                 return Ok(SharedAttempt::Busy(busy));
             } else {
                 None
             };
-            match entered.map(|entered| self.hold(claim, &id, entered)) {
+            match granted.map(|granted| self.record_grant(claim, &id, granted)) {
                 Some(Some(membership)) => return Ok(SharedAttempt::Admitted(membership)),
-                None if !is_there => drop(self.claims.remove(&id)),
-                // The queue has changed, or the lease has ended meanwhile.
+                None if !is_queued => drop(self.claims.remove(&id)),
+                // The queue has changed, or the lease has expired meanwhile.
                 _ => {}
             }
         }
     }
 
-    /// Records a grant; `None` if the claim's lease has ended meanwhile.
-    fn hold(&self, claim: &Claim, id: &str, entered: Entered) -> Option<Membership> {
+    /// Records a grant. Returns `None` if its lease has expired meanwhile.
+    fn record_grant(&self, claim: &Claim, id: &str, granted: Granted) -> Option<Membership> {
         let ttl = self.granted(claim);
-        let mut membership = Membership::new(ttl, entered.holds, entered.token, entered.founder);
-        membership.revocation = entered.data.revocation.clone();
+        let mut membership = Membership::new(ttl, granted.holds, granted.token, granted.founder);
+        membership.revocation = granted.data.revocation.clone();
         self.claims
-            .update(id, |node| node.version_if_alone = entered.version_if_alone);
+            .update(id, |node| node.version_if_alone = granted.version_if_alone);
         self.claims
-            .hold(id, entered.data, entered.version)
+            .hold(id, granted.data, granted.version)
             .then_some(membership)
     }
 
     /// Sends the write of [`confirm`](Self::confirm) together with the read that decides, which saves a round trip.
     /// `None` if the node has changed or is gone.
     ///
-    /// The read is executed after the write, so it is up to date. If the claim must wait on, the write does no harm: the
-    /// version of a waiter's node is only a hint to those behind it.
+    /// The read is executed after the write, so it is up to date. If the request must keep waiting, the write is
+    /// harmless: the version of a waiter's node is only a hint to later waiters.
     async fn write_and_read(
         &self,
         claim: &Claim,
@@ -168,19 +171,19 @@ impl StoreState {
         if queue.is_held_by(claim_node.name()) {
             return Ok(queue);
         }
-        // The member may be behind, and show claims as waiting that have just entered.
+        // The server may lag behind, and show new members as waiters.
         self.sessions.sync(&claim_node.session).await?;
         self.read_queue(&claim_node.session, lock).await
     }
 
-    pub(crate) fn entering(
+    pub(crate) fn joining(
         &self,
         claim: &Claim,
         mode: Mode,
         node: ClaimNode,
         queue: Arc<Queue>,
-    ) -> Entering {
-        Entering {
+    ) -> Joining {
+        Joining {
             claim: claim.clone(),
             mode,
             data: self.renewed(claim, &node),
@@ -190,7 +193,7 @@ impl StoreState {
         }
     }
 
-    /// The claim's own node, which is created when it is missing.
+    /// Returns the request's node, and creates it if it is missing.
     pub(crate) async fn own_node(
         &self,
         claim: &Claim,
@@ -202,7 +205,7 @@ impl StoreState {
             return Ok(OwnNode::Existing(claim_node));
         }
         let (lease, path) = (self.granted(claim).as_duration(), node_path(id, mode));
-        // Only the session of an earlier request is sure to see whether that has created a node.
+        // Only the session of an earlier attempt is sure to see whether that attempt created a node.
         let earlier = self.claims.slot(id);
         let slot = match earlier.filter(|slot| self.sessions.outlasts(&slot.session, lease)) {
             Some(slot) => slot,
@@ -211,91 +214,112 @@ impl StoreState {
         let session = slot.session.clone();
         let in_flight = slot.pacer.admit(&session, self.sessions.runtime()).await;
         if let Some(claim_node) = self.claims.get(id) {
-            // A concurrent attempt of the claim has created it.
+            // A concurrent attempt has created it.
             in_flight.answered();
             return Ok(OwnNode::Existing(claim_node));
         }
+        let record = |claim_node: ClaimNode| {
+            self.claims
+                .put(id, claim_node.clone(), self.sessions.runtime());
+            claim_node
+        };
         let may_have_two_nodes = self.claims.request(id, &slot);
-        if may_have_two_nodes {
-            // The session may use another member than before.
-            self.sessions.sync(&session).await?;
-            let queue = read(&session, lock).await.map_err(store_error)?;
-            for node in queue.nodes_of(claim) {
-                let path = format!("{lock}/{}", node.name);
-                if let Some((data, stat)) = read_data(&session, &path).await?
-                    && stat.ephemeral_owner == session.session_id().0
-                {
-                    let claim_node = ClaimNode::new(slot, path, data, &stat);
-                    self.claims
-                        .put(id, claim_node.clone(), self.sessions.runtime());
-                    return Ok(OwnNode::Existing(claim_node));
-                }
-            }
+        if may_have_two_nodes
+            && let Some((path, data, stat)) = self.find_earlier_node(&session, claim, lock).await?
+        {
+            return Ok(OwnNode::Existing(record(ClaimNode::new(
+                slot, path, data, &stat,
+            ))));
         }
+
         let data = Data {
             ttl: self.granted(claim).as_millis(),
             asker: claim.asker.clone(),
             revocation: None,
             waited: None,
         };
-        let options = CreateMode::EphemeralSequential.with_acls(self.sessions.acls());
-        let bytes = to_bytes(&data);
-        // Claims of this process that may enter together share a later read instead.
-        let has_others = self.claims.has_others(lock, id);
-        let lists = mode.is_exclusive() || !has_others;
-        // Creating a lock that exists fails, but costs the servers as much as a write.
-        let mut creates_lock = !self.created.mark_used(lock) && !has_others;
-        let container = CreateMode::Container.with_acls(self.sessions.acls());
         let sent = clock::now();
-        let (created, others) = loop {
-            // All are sent at the same time, and executed in this order.
-            let parent =
-                OptionFuture::from(creates_lock.then(|| session.create(lock, &[], &container)));
-            let created = session.create(&path, &bytes, &options);
-            let others = OptionFuture::from(lists.then(|| session.get_children(lock)));
-            let (parent, created, others) = join3(parent, created, others).await;
-            if let Some(Ok(_)) = parent {
-                self.created.insert(lock);
-            }
-            match (created, others) {
-                (Err(Error::NoNode), _) => match parent {
-                    None | Some(Ok(_) | Err(Error::NodeExists)) => creates_lock = true,
-                    Some(Err(Error::NoNode)) => {
-                        self.create_root(&session).await.map_err(store_error)?
-                    }
-                    Some(Err(error)) => return Err(store_error(error)),
-                },
-                (Err(error @ (Error::NoAuth | Error::InvalidAcl)), _) if !may_have_two_nodes => {
-                    self.claims.remove(id);
-                    return Err(store_error(error));
-                }
-                (created, others) => break (created.map_err(store_error)?, others),
-            }
-        };
+        let (created, listed) = self.create_node(&session, (lock, id), mode, &data).await?;
+        if matches!(created, Err(Error::NoAuth | Error::InvalidAcl)) && !may_have_two_nodes {
+            self.claims.remove(id);
+        }
+        let (stat, sequence) = created.map_err(store_error)?;
         in_flight.answered();
-        let (stat, sequence) = created;
         self.clock.observe(sent, stat.ctime);
         let mut claim_node = ClaimNode::new(slot, format!("{path}{sequence}"), data, &stat);
         claim_node.may_have_two_nodes = may_have_two_nodes;
-        self.claims
-            .put(id, claim_node.clone(), self.sessions.runtime());
-        let others = others.transpose().map_err(store_error)?;
-        let others = others.map(|(names, lock)| (Children::new(names), lock));
-        let others =
-            others.filter(|(children, lock)| lock.data_length == 0 && children.is_ordered());
-        let queue = others.map(|(children, lock)| Queue::new(children, &Entries::default(), &lock));
-        Ok(OwnNode::Created(claim_node, queue.map(Arc::new)))
+        let claim_node = record(claim_node);
+        Ok(OwnNode::Created(claim_node, listed.map_err(store_error)?))
     }
 
-    /// Confirms that the claim's node holds the lock. Unless this attempt has written the node, it does so now,
-    /// which proves that its session is alive: a member that is cut off from the others still answers reads.
+    /// Finds the node that an unanswered attempt has created in this session.
+    async fn find_earlier_node(
+        &self,
+        session: &Client,
+        claim: &Claim,
+        lock: &str,
+    ) -> Result<Option<(String, Data, Stat)>, StoreError> {
+        // The session may have moved to a server that lags behind.
+        self.sessions.sync(session).await?;
+        let queue = read(session, lock).await.map_err(store_error)?;
+        for node in queue.nodes_of(claim) {
+            let path = format!("{lock}/{}", node.name);
+            if let Some((data, stat)) = read_data(session, &path).await?
+                && stat.ephemeral_owner == session.session_id().0
+            {
+                return Ok(Some((path, data, stat)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Creates the node of the request `id`, and its missing parents. Also lists the queue in the same round trip,
+    /// unless a later read can be shared.
+    async fn create_node(
+        &self,
+        session: &Client,
+        (lock, id): (&str, &str),
+        mode: Mode,
+        data: &Data,
+    ) -> Result<(Created, Listed), StoreError> {
+        let (path, bytes) = (node_path(id, mode), to_bytes(data));
+        let options = CreateMode::EphemeralSequential.with_acls(self.sessions.acls());
+        let container = CreateMode::Container.with_acls(self.sessions.acls());
+        let has_others = self.claims.has_others(lock, id);
+        let lists = mode.is_exclusive() || !has_others;
+        // Creating a node that exists fails, but costs the servers as much as a write.
+        let mut creates_lock = !self.created.mark_used(lock) && !has_others;
+        loop {
+            // The requests are pipelined, and executed in this order.
+            let parent =
+                OptionFuture::from(creates_lock.then(|| session.create(lock, &[], &container)));
+            let created = session.create(&path, &bytes, &options);
+            let children = OptionFuture::from(lists.then(|| session.get_children(lock)));
+            let (parent, created, children) = join3(parent, created, children).await;
+            if let Some(Ok(_)) = parent {
+                self.created.insert(lock);
+            }
+            if !matches!(created, Err(Error::NoNode)) {
+                let listed = children.transpose().map(|children| queue_of(children?));
+                return Ok((created, listed));
+            }
+            match parent {
+                None | Some(Ok(_) | Err(Error::NodeExists)) => creates_lock = true,
+                Some(Err(Error::NoNode)) => self.create_root(session).await.map_err(store_error)?,
+                Some(Err(error)) => return Err(store_error(error)),
+            }
+        }
+    }
+
+    /// Confirms that the request's node holds the lock. Unless this attempt has written the node, it does so now,
+    /// which proves that its session is alive: a server that is cut off from the others still answers reads.
     async fn confirm(
         &self,
         claim: &Claim,
         claim_node: &ClaimNode,
         queue: &Queue,
         is_written: bool,
-    ) -> Result<Option<Entered>, StoreError> {
+    ) -> Result<Option<Granted>, StoreError> {
         let data = self.renewed(claim, claim_node);
         let version = if is_written {
             claim_node.version
@@ -314,7 +338,7 @@ impl StoreState {
                 Err(error) => return Err(store_error(error)),
             }
         };
-        Ok(Some(Entered {
+        Ok(Some(Granted {
             token: token(queue.token.unwrap_or(claim_node.created))?,
             founder: queue.founder().unwrap_or(claim.owner),
             holds: queue.holds(claim.owner),
@@ -324,8 +348,8 @@ impl StoreState {
         }))
     }
 
-    /// Who has the lock; `None` when the holder has just gone. A claim that queues, or has queued before, keeps its
-    /// node and learns what to wait for; any other deletes it.
+    /// Describes the holder, or returns `None` if it has just released. A request that queues, or has queued before,
+    /// keeps its node and records what to wait for. Any other deletes its node.
     async fn busy(
         &self,
         claim: &Claim,
@@ -343,8 +367,8 @@ impl StoreState {
         else {
             return Ok(None);
         };
-        let leaves = !claim.queue && claim_node.busy.is_none();
-        if leaves {
+        let withdraws = !claim.queue && claim_node.busy.is_none();
+        if withdraws {
             match claim_node.session.delete(&claim_node.path, None).await {
                 Ok(()) | Err(Error::NoNode) => drop(self.claims.remove(&id)),
                 Err(error) => return Err(store_error(error)),
@@ -353,20 +377,20 @@ impl StoreState {
         let ahead = &queue.waiters()[..position as usize - 1];
         let own = ahead.iter().rev().find(|node| node.owner == claim.owner);
         let path = |node: &Node| format!("{lock}/{}", node.name);
-        let wants_alone = queue.waiters()[ahead.len()].mode.is_exclusive();
+        let is_exclusive = queue.waiters()[ahead.len()].mode.is_exclusive();
         let wait_for = match own {
             Some(own) => WaitFor::Changed(path(own)),
-            // The members of a group come and go in any order.
-            None if ahead.is_empty() && (queue.is_shared() || !wants_alone) => WaitFor::Lock,
-            // The claim may get the lock together with the one before it.
-            None if !ahead.is_empty() && !wants_alone => WaitFor::Changed(path(before)),
+            // Members release in any order.
+            None if ahead.is_empty() && (queue.is_shared() || !is_exclusive) => WaitFor::Lock,
+            // The request may be granted together with its predecessor.
+            None if !ahead.is_empty() && !is_exclusive => WaitFor::Changed(path(before)),
             None => WaitFor::Gone(path(before)),
         };
         let busy = Busy {
             remaining: holder.remaining,
             holder: Some(holder),
-            position: (!leaves).then_some(position),
-            queued: queue.waiters().len() as u32 - u32::from(leaves),
+            position: (!withdraws).then_some(position),
+            queued: queue.waiters().len() as u32 - u32::from(withdraws),
         };
         self.claims.update(&id, |claim_node| {
             claim_node.busy = Some(busy.clone());
@@ -377,7 +401,14 @@ impl StoreState {
     }
 }
 
-/// Downgrades a hold if the claim asks for a smaller mode; `false` when something has changed meanwhile.
+/// The queue of a lock, if its children alone determine it: the lock has no list of holders.
+fn queue_of((names, lock): (Vec<String>, Stat)) -> Option<Arc<Queue>> {
+    let children = Children::new(names);
+    let is_complete = lock.data_length == 0 && children.is_ordered();
+    is_complete.then(|| Arc::new(Queue::new(children, &Entries::default(), &lock)))
+}
+
+/// Downgrades a hold if the request has a weaker mode. Returns `false` if the queue must be read again.
 pub(crate) async fn downgrade(
     session: &Client,
     lock: &str,
@@ -403,14 +434,13 @@ pub(crate) async fn downgrade(
         nodes: holders.iter().map(|node| node.name.clone()).collect(),
         modes,
     };
-    // The version alone does not tell this lock's node from a later one with the same path.
+    // The version alone does not distinguish this lock's node from a later one with the same path.
     let mut change = session.new_multi_writer();
     let changed = change
         .add_check_version(&format!("{lock}/{}", own.name), -1)
         .and_then(|()| change.add_set_data(lock, &to_bytes(&entries), Some(queue.version)));
     changed.map_err(store_error)?;
     match change.commit().await.map_err(Error::from) {
-        // The queue has changed: it must be read again.
         Ok(_) | Err(Error::BadVersion | Error::NoNode | Error::RuntimeInconsistent) => Ok(false),
         Err(error) => Err(store_error(error)),
     }

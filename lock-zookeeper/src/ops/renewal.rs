@@ -10,7 +10,7 @@ use crate::{
     ops::{
         admin::read_data,
         attempt::OwnNode,
-        entry::{Entering, enter_one},
+        join::{Joining, join_one},
         release::remove,
         snapshot::read,
     },
@@ -105,18 +105,18 @@ impl StoreState {
                 let taken_over = queue.owner().is_some_and(|owner| owner != claim.owner);
                 return Ok(Renewal::Gone { taken_over });
             };
-            let entering = Entering {
+            let joining = Joining {
                 moves_from: Some(old.name.clone()),
-                ..self.entering(claim, mode, claim_node, queue)
+                ..self.joining(claim, mode, claim_node, queue)
             };
-            let Some(entered) = enter_one(lock, &entering).await? else {
+            let Some(granted) = join_one(lock, &joining).await? else {
                 continue;
             };
-            let mut others = entering.queue.nodes_of(claim);
-            others.retain(|node| node.name != entering.node.name());
+            let mut others = joining.queue.nodes_of(claim);
+            others.retain(|node| node.name != joining.node.name());
             remove(&session, lock, &others).await?;
-            let revocation = entered.data.revocation.clone();
-            if self.claims.hold(id, entered.data, entered.version) {
+            let revocation = granted.data.revocation.clone();
+            if self.claims.hold(id, granted.data, granted.version) {
                 return Ok(Renewal::Renewed {
                     ttl: self.granted(claim),
                     revocation,

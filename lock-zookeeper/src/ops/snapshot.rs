@@ -120,16 +120,16 @@ impl Queue {
         let has_entered = |node: &Node| list.contains(&node.name);
         // The sort is stable: the waiters stay in order.
         nodes.sort_by_cached_key(|node| !has_entered(node));
-        let entered = nodes.iter().filter(|node| has_entered(node)).count();
+        let granted = nodes.iter().filter(|node| has_entered(node)).count();
         let mut seen = HashSet::new();
         let (nodes, doubles): (Vec<_>, _) = nodes.into_iter().partition(|node| {
             let is_first = seen.insert((node.owner, node.hold));
             is_first || has_entered(node)
         });
         Self {
-            holders: entered.max(1).min(nodes.len()),
-            token: (entered > 0).then_some(entries.token),
-            founder: entries.founder.filter(|_| entered > 0),
+            holders: granted.max(1).min(nodes.len()),
+            token: (granted > 0).then_some(entries.token),
+            founder: entries.founder.filter(|_| granted > 0),
             modes: entries.modes.clone(),
             limit: children.limit,
             unknown: children.unknown,
@@ -378,17 +378,17 @@ mod tests {
             (vec![1, 2, 3], false, vec![1], vec![2, 3]),
             (vec![1, 3], true, vec![1], vec![3]),
         ];
-        for (left, entered, holders, waiters) in cases {
+        for (left, granted, holders, waiters) in cases {
             let names = Children::new(left.iter().map(|node| nodes[*node].clone()).collect());
             let none = Entries::default();
-            let queue = Queue::new(names, if entered { &entries } else { &none }, &lock);
+            let queue = Queue::new(names, if granted { &entries } else { &none }, &lock);
             let of = |part: &[Node]| -> Vec<_> {
                 let index = |node: &Node| nodes.iter().position(|name| *name == node.name);
                 part.iter().filter_map(index).collect()
             };
-            assert_eq!(of(queue.holders()), holders, "{left:?} {entered}");
-            assert_eq!(of(queue.waiters()), waiters, "{left:?} {entered}");
-            let token = entered && [0, 2].contains(holders.first().unwrap_or(&1));
+            assert_eq!(of(queue.holders()), holders, "{left:?} {granted}");
+            assert_eq!(of(queue.waiters()), waiters, "{left:?} {granted}");
+            let token = granted && [0, 2].contains(holders.first().unwrap_or(&1));
             assert_eq!(queue.token, token.then_some(7));
         }
         let queue = Queue::new(Children::new(nodes.to_vec()), &entries, &lock);

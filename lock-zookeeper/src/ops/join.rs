@@ -1,0 +1,251 @@
+//! Joining a lock that has holders: the request's node is added to the list in the lock's data.
+//!
+//! The list is versioned, so only one write of it succeeds at a time. The requests of this process share a write.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use lock_core::{Claim, FencingToken, Mode, OwnerId, Result, StoreError, backend::backoff};
+use tokio::time::sleep;
+use zookeeper_client::{Client, Error, MultiWriteResult};
+
+use crate::{
+    claims::ClaimNode,
+    error::store_error,
+    handle::StoreState,
+    ops::{
+        admin::{read_data, token},
+        snapshot::{Queue, read},
+    },
+    record::{Data, Entries, to_bytes},
+};
+
+/// A server closes the connection after a request above `jute.maxbuffer`, just under 1 MB by default (the
+/// administrator's guide, "Unsafe Options"). This leaves room for [`MAX_BATCH`] nodes and their data.
+const MAX_LIST_BYTES: usize = 800_000;
+const MAX_BATCH: usize = 100;
+
+/// The longest pause after another process has changed the list first, unless the server is slow.
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
+
+/// A granted request.
+pub(crate) struct Granted {
+    pub(crate) token: FencingToken,
+    /// The owner that was granted the token.
+    pub(crate) founder: OwnerId,
+    pub(crate) holds: u32,
+    /// The data of its node, and their version.
+    pub(crate) data: Data,
+    pub(crate) version: i32,
+    /// As [`ClaimNode::version_if_alone`].
+    pub(crate) version_if_alone: Option<i32>,
+}
+
+/// A request that can be granted according to `queue`.
+pub(crate) struct Joining {
+    pub(crate) claim: Claim,
+    pub(crate) mode: Mode,
+    pub(crate) node: ClaimNode,
+    /// The new data of its node.
+    pub(crate) data: Data,
+    pub(crate) queue: Arc<Queue>,
+    /// For a hold that moves to this node: the name of the node by which it holds the lock so far.
+    pub(crate) moves_from: Option<String>,
+}
+
+impl StoreState {
+    /// Joins a lock that the request's owner holds or others share. Returns `None` if the lock has changed meanwhile.
+    pub(crate) async fn join_holders(
+        &self,
+        lock: &str,
+        joining: Joining,
+    ) -> Result<Option<Granted>, StoreError> {
+        if joining.mode.is_exclusive() {
+            return join_one(lock, &joining).await;
+        }
+        let (session, lock) = (joining.node.session.clone(), lock.to_owned());
+        let key = (session.session_id().0, lock.clone());
+        let serve = move |batch| join_batch(session.clone(), lock.clone(), batch);
+        self.entries.send(key, joining, serve).await
+    }
+}
+
+pub(crate) async fn join_one(lock: &str, one: &Joining) -> Result<Option<Granted>, StoreError> {
+    let granted = write(&one.node.session, lock, &one.queue, &[one]).await?;
+    Ok(granted.into_iter().next())
+}
+
+async fn join_batch(
+    session: Client,
+    lock: String,
+    batch: Vec<Joining>,
+) -> Result<Vec<Option<Granted>>, StoreError> {
+    if let [one] = batch.as_slice()
+        && let Some(granted) = join_one(&lock, one).await?
+    {
+        return Ok(vec![Some(granted)]);
+    }
+    let mut answers = Vec::with_capacity(batch.len());
+    for batch in batch.chunks(MAX_BATCH) {
+        answers.extend(join_admitted(&session, &lock, batch).await?);
+    }
+    Ok(answers)
+}
+
+/// Grants the requests that the queue still admits; they have read it at different times.
+async fn join_admitted(
+    session: &Client,
+    lock: &str,
+    batch: &[Joining],
+) -> Result<Vec<Option<Granted>>, StoreError> {
+    let mut conflicts = 0;
+    loop {
+        let begin = Instant::now();
+        let queue = read(session, lock).await.map_err(store_error)?;
+        let is_admitted = |one: &Joining| {
+            let name = one.node.name();
+            queue.has(name) && !queue.is_held_by(name) && queue.admits(&one.claim, one.mode)
+        };
+        let is_admitted: Vec<_> = batch.iter().map(is_admitted).collect();
+        let admitted = batch.iter().zip(&is_admitted).filter(|(_, may)| **may);
+        let admitted: Vec<_> = admitted.map(|(one, _)| one).collect();
+        let granted = write(session, lock, &queue, &admitted).await?;
+        if granted.len() == admitted.len() {
+            let mut granted = granted.into_iter();
+            let answers = is_admitted.iter().map(|may| may.then(|| granted.next())?);
+            return Ok(answers.collect());
+        }
+        // If all losers tried again at once, n processes would need n rounds each.
+        conflicts += 1;
+        let round = begin.elapsed();
+        sleep(backoff(conflicts, 2 * round, MAX_BACKOFF.max(4 * round))).await;
+    }
+}
+
+/// Adds requests to the holders in one transaction; an exclusive one must be the only one. The result is empty if the
+/// lock has changed since `queue` was read.
+async fn write(
+    session: &Client,
+    lock: &str,
+    queue: &Queue,
+    claims: &[&Joining],
+) -> Result<Vec<Granted>, StoreError> {
+    let holders = queue.holders();
+    let (Some(one), Some(first)) = (claims.first(), holders.first()) else {
+        return Ok(Vec::new());
+    };
+    queue.check_writable(lock)?;
+    let first_path = format!("{lock}/{}", first.name);
+    let Some((first_data, stat)) = read_data(session, &first_path).await? else {
+        return Ok(Vec::new());
+    };
+    // Former members must not write beside the exclusive owner, with the same token.
+    let is_upgrade = one.mode.is_exclusive() && queue.is_shared();
+    let (created, founder) = if is_upgrade {
+        (one.node.created, one.claim.owner)
+    } else {
+        let founder = queue.founder().unwrap_or(first.owner);
+        (queue.token.unwrap_or(stat.czxid), founder)
+    };
+    let list = holder_list(queue, claims, created, founder)?;
+    let mut data = Vec::with_capacity(claims.len());
+    for one in claims {
+        // A hold inherits the release request of its owner, and no other member's.
+        let own = holders.iter().find(|node| node.owner == one.claim.owner);
+        let revocation = match own.filter(|_| !is_upgrade) {
+            None => None,
+            Some(own) if own == first => first_data.revocation.clone(),
+            Some(own) => match read_data(session, &format!("{lock}/{}", own.name)).await? {
+                Some((own, _)) => own.revocation,
+                None => return Ok(Vec::new()),
+            },
+        };
+        data.push(Data {
+            revocation,
+            ..one.data.clone()
+        });
+    }
+    // The grant lasts as long as any holder's node exists. A hold that moves needs its own.
+    let holder = one.moves_from.as_ref().unwrap_or(&first.name);
+    let nodes = claims.iter().map(|one| one.node.path.as_str()).zip(&data);
+    let versions = commit(
+        session,
+        lock,
+        holder,
+        (&list, queue.version),
+        nodes.collect(),
+    )
+    .await;
+    let versions = versions.map_err(store_error)?;
+    let token = token(created)?;
+    let granted = claims.iter().zip(data).zip(versions);
+    let granted = granted.map(|((one, data), version)| {
+        let owner = one.claim.owner;
+        // Two nodes of the same request, from two processes, are one hold.
+        let is_new = |claim: &Claim| !holders.iter().any(|node| node.is_of(claim));
+        let added = claims.iter().map(|other| &other.claim);
+        let added = added.filter(|other| other.owner == owner && is_new(other));
+        Granted {
+            token,
+            founder,
+            holds: queue.holds(owner) + added.count() as u32,
+            data,
+            version,
+            version_if_alone: None,
+        }
+    });
+    Ok(granted.collect())
+}
+
+/// The lock's data after `claims` have joined.
+fn holder_list(
+    queue: &Queue,
+    claims: &[&Joining],
+    token: i64,
+    founder: OwnerId,
+) -> Result<Vec<u8>, StoreError> {
+    let holders = queue.holders();
+    let names = holders.iter().map(|node| node.name.as_str());
+    let names = names.chain(claims.iter().map(|one| one.node.name()));
+    let list = to_bytes(&Entries {
+        token,
+        founder: Some(founder),
+        nodes: names.map(str::to_owned).collect(),
+        modes: queue.modes.clone(),
+    });
+    if list.len() > MAX_LIST_BYTES {
+        return Err(StoreError::permanent(format!(
+            "the lock has {} holders, and ZooKeeper cannot store a longer list of them",
+            holders.len()
+        )));
+    }
+    Ok(list)
+}
+
+/// Writes the list and the nodes, if the list still has this version and the node `holder` exists. Returns the nodes'
+/// new versions, or none after a conflict.
+async fn commit(
+    session: &Client,
+    lock: &str,
+    holder: &str,
+    (list, version): (&[u8], i32),
+    nodes: Vec<(&str, &Data)>,
+) -> Result<Vec<i32>, Error> {
+    let mut transaction = session.new_multi_writer();
+    transaction.add_check_version(&format!("{lock}/{holder}"), -1)?;
+    transaction.add_set_data(lock, list, Some(version))?;
+    for (path, data) in nodes {
+        transaction.add_set_data(path, &to_bytes(data), None)?;
+    }
+    let results = match transaction.commit().await.map_err(Error::from) {
+        Err(Error::NoNode | Error::BadVersion | Error::RuntimeInconsistent) => Vec::new(),
+        results => results?,
+    };
+    let versions = results.iter().skip(2).map_while(|result| match result {
+        MultiWriteResult::SetData { stat } => Some(stat.version),
+        _ => None,
+    });
+    Ok(versions.collect())
+}
