@@ -104,7 +104,7 @@ impl DistributedLock for EtcdLock {
         claim: &Claim,
         mode: Mode,
     ) -> Result<SharedAttempt, StoreError> {
-        self.handle.enter_group(claim, mode).await
+        self.handle.attempt_in_group(claim, mode).await
     }
 
     async fn renew_shared(

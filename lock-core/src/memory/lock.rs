@@ -1,4 +1,4 @@
-//! One lock in memory: its holders, its queue, and whose turn it is. Plain state; callers pass the time.
+//! One lock in memory: its holders and its queue. Callers pass the time.
 
 use std::{num::NonZeroU32, sync::Arc};
 
@@ -17,26 +17,26 @@ pub(super) struct Lock {
     /// Never without members.
     group: Option<Group>,
     queue: Queue,
-    /// While the lock is free and the queue is not empty: until when the first may claim it.
+    /// For a free lock with waiters: until when it is reserved for the first.
     reserved_until: Moment,
-    /// Replaces the limits of the claims.
+    /// Overrides the limits in requests.
     pub(super) limit: Option<NonZeroU32>,
 }
 
 impl Lock {
-    /// Ends what has run out by `now`.
+    /// Removes expired leases, and waiters that are dead or have missed their claim window.
     pub(super) fn remove_expired(&mut self, now: Moment) {
         if let Some(group) = &mut self.group {
             let last = group.expires();
             if group.expire(now) {
-                self.left(last);
+                self.after_release(last);
             }
         }
         while self.group.is_none() && !self.queue.is_empty() && self.reserved_until <= now {
             self.queue.pop_front();
             self.hand_over(self.reserved_until);
         }
-        // A group may never end; a dead waiter at the front would keep out the others.
+        // A group may last forever, so a dead first waiter would block the others.
         while self.group.as_ref().is_some_and(Group::is_shared)
             && self.queue.front().is_some_and(|first| first.is_dead(now))
         {
@@ -45,8 +45,8 @@ impl Lock {
         }
     }
 
-    /// A member has left at `at`.
-    fn left(&mut self, at: Moment) {
+    /// Completes a release or an expiry that happened at `at`.
+    fn after_release(&mut self, at: Moment) {
         if self
             .group
             .take_if(|group| group.members.is_empty())
@@ -58,13 +58,13 @@ impl Lock {
         }
     }
 
-    /// The lock is free since `at`: the first waiter's turn.
+    /// Reserves the lock, which became free at `at`, for the first waiter.
     fn hand_over(&mut self, at: Moment) {
         self.reserved_until = at + CLAIM_WINDOW;
         self.notify_next();
     }
 
-    /// Notifies the waiters that may enter now.
+    /// Notifies the waiters that can be granted now.
     pub(super) fn notify_next(&self) {
         if self.queue.is_empty() {
             return;
@@ -72,7 +72,7 @@ impl Lock {
         let waiting = self.queue.iter().map(Queued::claim);
         let next = next(self.group.as_ref(), waiting, self.limit);
         for queued in self.queue.iter().take(next) {
-            queued.turn.notify_one();
+            queued.signal.notify_one();
         }
     }
 
@@ -88,7 +88,7 @@ impl Lock {
     }
 
     /// Raises the token of a grant to that of other stores, if this is its only hold.
-    pub(super) fn raise(&mut self, hold: HoldId, token: FencingToken) {
+    pub(super) fn raise_token(&mut self, hold: HoldId, token: FencingToken) {
         if let Some(group) = &mut self.group
             && let [member] = group.members.as_slice()
             && matches!(member.holds[..], [(only, _)] if only == hold)
@@ -116,15 +116,15 @@ impl Lock {
         let group = self
             .group
             .get_or_insert_with(|| Group::new(token, claim.owner, now));
-        let had = group.mode_of(claim.owner);
+        let mode_before = group.mode_of(claim.owner);
         let membership = group.enter(claim, mode, ttl, token, now);
-        if had.is_some() && had != group.mode_of(claim.owner) {
+        if mode_before.is_some() && mode_before != group.mode_of(claim.owner) {
             self.notify_next();
         }
         if was_queued {
-            // The owner's other claims in the queue may enter at once.
+            // The owner's other queued requests are now reentrant.
             for queued in self.queue.of_owner(claim.owner) {
-                queued.turn.notify_one();
+                queued.signal.notify_one();
             }
         }
         SharedAttempt::Admitted(membership)
@@ -142,13 +142,13 @@ impl Lock {
         let Some(group) = &mut self.group else {
             return gone(false);
         };
-        let Some(had) = group.mode_of(claim.owner) else {
+        let Some(mode_before) = group.mode_of(claim.owner) else {
             return gone(true);
         };
         let Some(membership) = group.renew(claim, mode, ttl, now) else {
             return gone(false);
         };
-        if group.mode_of(claim.owner) != Some(had) {
+        if group.mode_of(claim.owner) != Some(mode_before) {
             self.notify_next();
         }
         SharedRenewal::Renewed(membership)
@@ -156,13 +156,13 @@ impl Lock {
 
     pub(super) fn release(&mut self, claim: &Claim, now: Moment) -> Release {
         if let Some(holds) = self.group.as_mut().and_then(|group| group.leave(claim)) {
-            self.left(now);
+            self.after_release(now);
             return Release::Released { holds };
         }
-        let Some(place) = self.queue.remove(claim) else {
+        let Some(index) = self.queue.remove(claim) else {
             return Release::NotHeld;
         };
-        if place == 0 && self.group.is_none() {
+        if index == 0 && self.group.is_none() {
             self.hand_over(now);
         } else {
             self.notify_next();
@@ -170,37 +170,37 @@ impl Lock {
         Release::Withdrawn
     }
 
-    /// Ends the grant; with a token, only that one. Returns whether there was one.
-    pub(super) fn end(&mut self, token: Option<FencingToken>, now: Moment) -> bool {
+    /// Releases the grant, if it has this token or none is given. Returns whether it did.
+    pub(super) fn force_release(&mut self, token: Option<FencingToken>, now: Moment) -> bool {
         let is_match = |group: &mut Group| token.is_none_or(|token| token == group.token);
-        let ended = self.group.take_if(is_match).is_some();
-        if ended {
+        let released = self.group.take_if(is_match).is_some();
+        if released {
             self.hand_over(now);
         }
-        ended
+        released
     }
 
-    /// Ends all holds of one owner. Returns whether it had any.
-    pub(super) fn remove(&mut self, owner: OwnerId, now: Moment) -> bool {
+    /// Releases all holds of one owner. Returns whether it had any.
+    pub(super) fn remove_member(&mut self, owner: OwnerId, now: Moment) -> bool {
         let removed = self.group.as_mut().is_some_and(|group| group.remove(owner));
         if removed {
-            self.left(now);
+            self.after_release(now);
         }
         removed
     }
 
-    /// Asks the holder to release the lock. Returns whether there is one.
+    /// Records a release request. Returns whether the lock has a holder.
     pub(super) fn request_release(&mut self, token: Option<FencingToken>, reason: &str) -> bool {
         let group = self.group.as_mut();
         group.is_some_and(|group| group.request_release(token, &reason.into()))
     }
 
-    /// Notifies a waiter of its turn.
-    pub(super) fn turn(&mut self, claim: &Claim) -> Option<Arc<Notify>> {
-        Some(self.queue.get_mut(claim)?.turn.clone())
+    /// Returns the signal on which a queued request is notified.
+    pub(super) fn signal_of(&mut self, claim: &Claim) -> Option<Arc<Notify>> {
+        Some(self.queue.get_mut(claim)?.signal.clone())
     }
 
-    /// A waiter no longer waits for its turn, maybe to try again.
+    /// Records that a waiter has stopped listening, perhaps to make another attempt.
     pub(super) fn stopped_waiting(&mut self, claim: &Claim, now: Moment) {
         if let Some(queued) = self.queue.get_mut(claim) {
             queued.seen = now;
@@ -216,7 +216,7 @@ impl Lock {
                 || self.reserved_until.since(now),
                 |group| group.remaining(mode, now),
             ),
-            position: position.map(|place| place as u32 + 1),
+            position: position.map(|index| index as u32 + 1),
             queued: self.queue.len() as u32,
         }
     }
@@ -242,12 +242,12 @@ impl Lock {
         GroupInfo::new(members.unwrap_or_default(), waiters.collect(), self.limit)
     }
 
-    /// Whether it has neither holders nor waiters.
+    /// Whether the lock has neither holders nor waiters.
     fn is_idle(&self) -> bool {
         self.group.is_none() && self.queue.is_empty()
     }
 
-    /// Whether it has no state that must be kept.
+    /// Whether the lock has no state that must be kept.
     pub(super) fn can_be_removed(&self) -> bool {
         self.is_idle() && self.limit.is_none()
     }

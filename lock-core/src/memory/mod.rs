@@ -1,4 +1,4 @@
-//! The store in memory: one process, the complete contract; the reference model of the others.
+//! The in-memory store. It implements the whole contract, and is the reference model for the other stores.
 
 mod lock;
 mod queue;
@@ -117,7 +117,7 @@ struct State {
 }
 
 impl State {
-    /// A token of other stores, or the next one here if that is larger.
+    /// Returns the token of other stores, or the next one here if that is larger.
     fn token_above(&mut self, given: FencingToken) -> FencingToken {
         self.last_token = (self.last_token + 1).max(given.as_u64());
         FencingToken::new(self.last_token).unwrap_or(given)
@@ -130,7 +130,7 @@ impl State {
 }
 
 impl MemoryLock {
-    /// One attempt, perhaps for a lock that other stores have granted with a token.
+    /// Makes one attempt. `given` is the token with which other stores have granted the lock.
     fn attempt(
         &self,
         claim: &Claim,
@@ -146,12 +146,11 @@ impl MemoryLock {
         let lock = state.locks.entry(claim.key.clone()).or_default();
         lock.remove_expired(now);
         if let Some(given) = given {
-            lock.raise(claim.hold, given);
+            lock.raise_token(claim.hold, given);
         }
         Ok(lock.attempt(claim, mode, ttl, token, now))
     }
 
-    /// The error says whether another owner has the lock.
     fn renewal(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, StoreError> {
         let ttl = claim.ttl.max(self.capabilities().min_ttl);
         self.with_lock(&claim.key, |lock, now| match lock {
@@ -179,7 +178,7 @@ impl MemoryLock {
     }
 }
 
-/// A waiter that waits for its turn; dropping this tells the lock that it no longer does.
+/// Marks a waiter as listening until it is dropped.
 struct Waiting<'a>(&'a MemoryLock, &'a Claim);
 
 impl Drop for Waiting<'_> {
@@ -225,10 +224,10 @@ impl DistributedLock for MemoryLock {
     }
 
     async fn wait(&self, claim: &Claim, _busy: &Busy) {
-        let turn = self.with_lock(&claim.key, |lock, _| lock?.turn(claim));
-        if let Ok(Some(turn)) = turn {
+        let signal = self.with_lock(&claim.key, |lock, _| lock?.signal_of(claim));
+        if let Ok(Some(signal)) = signal {
             let _waiting = Waiting(self, claim);
-            turn.notified().await;
+            signal.notified().await;
         }
     }
 
@@ -263,7 +262,7 @@ impl DistributedLock for MemoryLock {
         token: Option<FencingToken>,
     ) -> Result<bool, StoreError> {
         self.with_lock(key, |lock, now| {
-            lock.is_some_and(|lock| lock.end(token, now))
+            lock.is_some_and(|lock| lock.force_release(token, now))
         })
     }
 
@@ -302,7 +301,7 @@ impl DistributedLock for MemoryLock {
 
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         self.with_lock(key, |lock, now| {
-            lock.is_some_and(|lock| lock.remove(owner, now))
+            lock.is_some_and(|lock| lock.remove_member(owner, now))
         })
     }
 
@@ -343,7 +342,7 @@ mod tests {
     use super::*;
     use crate::{Asker, HoldId, ManualClock, Ttl};
 
-    /// A store whose time stands still, and claims on one lock that queue.
+    /// A store with a stopped clock, and queueing requests for one lock.
     fn setup<const N: usize>() -> (MemoryLock, [Claim; N]) {
         let claim = |_| Claim {
             key: LockKey::new("k").unwrap(),
@@ -357,7 +356,7 @@ mod tests {
         (store, std::array::from_fn(claim))
     }
 
-    /// The reply to an attempt; this store has it at once.
+    /// Makes an attempt, which this store answers immediately.
     fn attempt(store: &MemoryLock, claim: &Claim) -> Attempt {
         store.try_acquire(claim).now_or_never().unwrap().unwrap()
     }
@@ -375,7 +374,7 @@ mod tests {
         let (store, [claim]) = setup();
         for token in [1_000_000, 1_000_001] {
             let Attempt::Granted(grant) = attempt(&store, &claim) else {
-                panic!("nobody else is there");
+                panic!("the lock is free");
             };
             assert_eq!(grant.token.as_u64(), token);
             release(&store, &claim);
@@ -384,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn only_waiters_that_may_enter_are_notified() {
+    fn only_waiters_that_can_be_granted_are_notified() {
         let (store, [holder, first, second, third, mut again]) = setup();
         again.owner = third.owner;
         for claim in [&holder, &first, &second, &third, &again] {

@@ -24,9 +24,9 @@ pub(super) struct Queued {
     pub(super) mode: Mode,
     asker: Arc<Asker>,
     since: Moment,
-    /// When it last tried or stopped waiting. While it waits, it has a clone of `turn`.
+    /// When the waiter last made an attempt or stopped listening. While it listens, it has a clone of `signal`.
     pub(super) seen: Moment,
-    pub(super) turn: Arc<Notify>,
+    pub(super) signal: Arc<Notify>,
 }
 
 impl Queue {
@@ -73,7 +73,7 @@ impl Queue {
         numbers.filter_map(|(_, number)| self.waiters.get(self.index_of(*number)?))
     }
 
-    /// Adds a claim at the end, unless it is in the queue.
+    /// Appends a request, unless it is already queued.
     pub(super) fn join(&mut self, claim: &Claim, mode: Mode, now: Moment) {
         if let Some(queued) = self.get_mut(claim) {
             queued.seen = now;
@@ -89,11 +89,11 @@ impl Queue {
             asker: claim.asker.clone(),
             since: now,
             seen: now,
-            turn: Arc::default(),
+            signal: Arc::default(),
         });
     }
 
-    /// Removes a claim. Returns its index, if it was in the queue.
+    /// Removes a request. Returns its index, if it was in the queue.
     pub(super) fn remove(&mut self, claim: &Claim) -> Option<usize> {
         let number = self.numbers.remove(&(claim.owner, claim.hold))?;
         let index = self.index_of(number)?;
@@ -107,9 +107,9 @@ impl Queued {
         (self.owner, self.hold, self.mode)
     }
 
-    /// Whether it does not wait, and has not tried for as long as the claim window.
+    /// Whether the waiter is not listening, and has made no attempt for a claim window.
     pub(super) fn is_dead(&self, now: Moment) -> bool {
-        Arc::strong_count(&self.turn) == 1 && self.seen + CLAIM_WINDOW <= now
+        Arc::strong_count(&self.signal) == 1 && self.seen + CLAIM_WINDOW <= now
     }
 
     pub(super) fn info(&self, now: Moment) -> Waiter {

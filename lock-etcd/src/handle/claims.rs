@@ -1,4 +1,4 @@
-//! What this process remembers of its claims. It saves requests; the keys in the store decide.
+//! The local state of this process's lock requests. It only saves round trips: the keys in the store decide.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -10,7 +10,7 @@ use crate::{
     record::{Entry, Id},
 };
 
-/// A claim of this process, and the key that contains its hold: its own key, or that of an earlier hold
+/// A request of this process, and the key that contains its hold: its own key, or that of an earlier hold
 /// of the same owner.
 pub(crate) type LocalClaim = (State, Entry);
 
@@ -18,13 +18,13 @@ pub(crate) type LocalClaim = (State, Entry);
 pub(crate) enum State {
     /// An attempt is in flight, or its reply was lost.
     Trying,
-    /// It is in the queue; with its lease if that was certainly alive when the key was read.
+    /// The request is queued. The lease is present if it was certainly alive when the key was read.
     Queued(Option<Lease>),
-    /// It has the lock.
+    /// The request holds the lock.
     Held,
 }
 
-/// The claims of all handles of a store, and when each was last looked up.
+/// The requests of all handles of a store, and when each was last looked up.
 #[derive(Debug, Default)]
 pub(crate) struct Claims(Mutex<HashMap<Id, (LocalClaim, Moment)>>);
 
@@ -53,7 +53,7 @@ impl Claims {
         claims.insert(id.clone(), ((state, entry), SystemClock.now()));
     }
 
-    /// Replaces the key of a held claim with a newer read of it, unless the claim was released meanwhile.
+    /// Replaces the key of a held request with a newer read of it, unless the request was released meanwhile.
     pub(crate) fn update_held(&self, id: &Id, entry: &Entry) {
         if let Some(((State::Held, known), _)) = self.0.lock().get_mut(id)
             && known.modified < entry.modified
@@ -70,7 +70,7 @@ impl Claims {
         forgotten.map(|((_, entry), _)| entry)
     }
 
-    /// The leases of the claims that are in the queue, or may be. Forgets claims that are abandoned and
+    /// The leases of the requests that are in the queue, or may be. Forgets requests that are abandoned and
     /// have no live lease.
     pub(crate) fn queued(&self, now: Moment, is_alive: impl Fn(i64) -> bool) -> Vec<i64> {
         let mut claims = self.0.lock();
@@ -82,7 +82,7 @@ impl Claims {
         queued.map(|((_, entry), _)| entry.lease).collect()
     }
 
-    /// Forgets the claims in the queue, and returns their leases.
+    /// Forgets the requests in the queue, and returns their leases.
     pub(crate) fn take_queued(&self) -> Vec<i64> {
         let mut claims = self.0.lock();
         let queued = claims.extract_if(|_, ((state, _), _)| matches!(state, State::Queued(_)));

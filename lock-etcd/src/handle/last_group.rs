@@ -1,4 +1,4 @@
-//! The shared lock that claims of this process have joined last. It saves reads; the keys in the store decide.
+//! The shared lock that requests of this process have joined last. It saves reads; the keys in the store decide.
 
 use lock_core::LockKey;
 use parking_lot::Mutex;
@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use crate::{ops::snapshot::Snapshot, record::Entry};
 
 /// The keys of that lock, without those that this process has deleted since. If nothing else has changed,
-/// other claims can join without a read.
+/// other requests can join without a read.
 #[derive(Debug, Default)]
 pub(crate) struct LastGroup(Mutex<Option<(LockKey, Snapshot)>>);
 
@@ -32,7 +32,7 @@ impl LastGroup {
     }
 
     /// Removes a key that was deleted.
-    pub(crate) fn left(&self, key: &LockKey, entry: &Entry) {
+    pub(crate) fn remove(&self, key: &LockKey, entry: &Entry) {
         if let Some((of, lock)) = &mut *self.0.lock()
             && of == key
         {

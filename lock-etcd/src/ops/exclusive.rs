@@ -1,4 +1,4 @@
-//! Acquiring a lock: one transaction when it is free, and one more when others want it.
+//! Exclusive attempts: one transaction for a free lock, and one more for a contended one.
 
 use std::sync::Arc;
 
@@ -21,11 +21,11 @@ use crate::{
 
 /// From this position on, a waiter learns about its lock from the watch. To find the first key, the server would
 /// load and sort all of them (`Range` in etcd's `server/etcdserver/apply.go`), and serve nothing else meanwhile.
-/// A late watch can only delay such a waiter; those near the front ask the server.
+/// A late watch can only delay such a waiter; those near the front read from the server.
 const FAR_BACK: u32 = 32;
 
 impl Handle {
-    /// One attempt of a claim: it puts its key if it has none, and gets the lock if that key is the first.
+    /// Makes one attempt. It puts the request's key if that is missing, and is granted if that key is the first.
     pub(crate) async fn attempt(self: &Arc<Self>, claim: &Claim) -> Result<Attempt, StoreError> {
         let (claims, leases) = (&self.shared.claims, &self.shared.leases);
         let (name, ttl) = (self.shared.names.of(claim), self.shared.granted(claim.ttl));
@@ -46,7 +46,10 @@ impl Handle {
                         None => self.read_view(&name, Some(own)).await?,
                     }
                 }
-                lost => match self.put(claim, &name, ttl, began, lost.as_ref()).await {
+                unanswered => match self
+                    .put(claim, &name, ttl, began, unanswered.as_ref())
+                    .await
+                {
                     Ok(Some(view)) => view,
                     Ok(None) => continue,
                     Err(error) if error.recovery == Recovery::FreeSpace => {
@@ -57,30 +60,30 @@ impl Handle {
             };
             let needs_group = |first: &Entry| {
                 let is_own = |own: &Entry| own.key == first.key;
-                let enters = first.has(claim) && view.own.as_ref().is_none_or(is_own);
-                first.is_shared() || first.is_of(claim) && !enters
+                let is_granted = first.has(claim) && view.own.as_ref().is_none_or(is_own);
+                first.is_shared() || first.is_of(claim) && !is_granted
             };
             if view.first.as_ref().is_some_and(needs_group) {
-                // Others may share the lock, or the owner holds it by the key of another hold.
+                // The lock may be shared, or the owner holds it through another hold's key.
                 // Boxed, so that the future of every attempt stays small.
-                let entered = Box::pin(self.enter_group(claim, Mode::Exclusive)).await?;
-                return Ok(entered.into());
+                let attempt = Box::pin(self.attempt_in_group(claim, Mode::Exclusive)).await?;
+                return Ok(attempt.into());
             }
             let Some(first) = view.first.take_if(|first| first.has(claim)) else {
-                if self.note_waiting(claim, &name, &view) {
+                if self.record_waiting(claim, &name, &view) {
                     return self.busy(view).await;
                 }
                 continue;
             };
             let lease = match known {
-                // A watch reports events in the order of the server's history. So the claim's key was
+                // A watch reports events in the order of the server's history. So the request's key was
                 // alive when the key before it was deleted, and its lease needs no check until it could
-                // have ended.
+                // have expired.
                 Some((State::Queued(lease), _)) if view.term == 0 => lease,
                 _ => leases.find(first.lease).filter(|_| view.term > 0),
             };
-            let secured = self.confirm_hold(claim, ttl, began, first, lease, view.term);
-            let Some(entry) = secured.await? else {
+            let confirmed = self.confirm_hold(claim, ttl, began, first, lease, view.term);
+            let Some(entry) = confirmed.await? else {
                 claims.forget(&name.id);
                 continue;
             };
@@ -95,8 +98,8 @@ impl Handle {
         Err(contended())
     }
 
-    /// Reads a lock when the server takes no new keys: the claim may have one already, and one that does not
-    /// queue needs only to learn who holds the lock.
+    /// Reads a lock when the server accepts no new keys. The request may already have one, and a request that
+    /// does not queue only needs to learn the holder.
     async fn read_without_space(
         &self,
         claim: &Claim,
@@ -112,47 +115,47 @@ impl Handle {
         Ok(view)
     }
 
-    /// Remembers whether a claim that does not hold the lock is in the queue. Returns whether that
+    /// Records whether a refused request is queued. Returns whether that
     /// answers the attempt; otherwise it is repeated.
-    fn note_waiting(&self, claim: &Claim, name: &Name, view: &View) -> bool {
+    fn record_waiting(&self, claim: &Claim, name: &Name, view: &View) -> bool {
         let Some(own) = &view.own else {
             self.forget(name);
             return !claim.queue && view.first.is_some();
         };
         let lease = self.shared.leases.find(own.lease);
-        // A member that has missed an election may show the key of a lease that has ended.
+        // A member that has missed an election may show the key of an expired lease.
         let certain = lease.filter(|lease| (1..=lease.term).contains(&view.term));
         let claims = &self.shared.claims;
         claims.set(&name.id, State::Queued(certain), own.clone());
-        // The position is unknown if an earlier request, whose answer was lost, has put the key.
+        // The position is unknown if an earlier attempt, whose reply was lost, has put the key.
         view.position.is_some()
     }
 
-    /// Puts the claim's key if the lock is free, or at the end of the queue. `None` means: try again.
+    /// Puts the request's key if the lock is free, or at the end of the queue. Returns `None` if the caller should retry.
     async fn put(
         &self,
         claim: &Claim,
         name: &Name,
         ttl: Ttl,
         began: Moment,
-        lost: Option<&LocalClaim>,
+        unanswered: Option<&LocalClaim>,
     ) -> Result<Option<View>, Failure> {
         let (leases, claims) = (&self.shared.leases, &self.shared.claims);
         // With the same lease the key has the same name, so a late copy of the request puts no second one.
-        let again = lost.and_then(|(_, lost)| leases.reuse(lost.lease));
-        if let Some((_, lost)) = lost {
+        let reused = unanswered.and_then(|(_, earlier)| leases.reuse(earlier.lease));
+        if let Some((_, earlier)) = unanswered {
             let now = claims.find(&name.id);
-            if now.is_none_or(|(_, now)| now.lease != lost.lease) {
-                // Another attempt of the claim was answered in the meantime, and no longer uses the lease.
-                again.inspect(|lease| leases.answered(lease.id));
+            if now.is_none_or(|(_, now)| now.lease != earlier.lease) {
+                // A concurrent attempt was answered in the meantime, and no longer uses the lease.
+                reused.inspect(|lease| leases.answered(lease.id));
                 return Ok(None);
             }
-            if again.is_none() {
-                // From now on, no request in flight can put a key with it.
-                self.revoke(lost.lease).await?;
+            if reused.is_none() {
+                // Revoking the lease keeps an attempt in flight from putting a key.
+                self.revoke(earlier.lease).await?;
             }
         }
-        let lease = match again {
+        let lease = match reused {
             Some(lease) => lease,
             None => self.lease(ttl).await?,
         };
@@ -164,7 +167,7 @@ impl Handle {
                 self.renew_lease(lease.id).await.ok();
             }
         };
-        let (sent, ()) = join(self.send(claim, name, &own, lost.is_some()), extended).await;
+        let (sent, ()) = join(self.send(claim, name, &own, unanswered.is_some()), extended).await;
         let (view, repeated) = match sent {
             Ok(sent) => sent,
             Err(error) => {
@@ -192,16 +195,16 @@ impl Handle {
         is_repeat: bool,
     ) -> Result<(View, bool), Failure> {
         let mut repeated = false;
-        // On a lock that seems free, the first transaction neither queues nor looks at the queue.
+        // On a lock that seems free, the first transaction neither queues nor reads the queue.
         let mut is_busy = is_repeat || self.wakeup.first(name.lock()).is_some();
         let mut may_wait = false;
         loop {
             let queue = is_busy && claim.queue;
             if queue && !is_repeat {
-                // Another process may have queued this claim already, or its owner may hold the lock.
+                // Another process may have queued this request already, or its owner may hold the lock.
                 let mut view = self.wakeup.read_view(name.lock(), claim).await?;
                 if let Some(own) = view.own.take() {
-                    // The watch may be late: the key may be gone, or belong to another claim by now.
+                    // The watch may be late: the key may be gone, or belong to another request by now.
                     view = self.read_view(name, Some(&own)).await?;
                     view.own.take_if(|own| !own.has(claim));
                 }
@@ -274,19 +277,19 @@ impl Handle {
         Ok((view, done.repeated))
     }
 
-    /// Forgets a claim whose key was refused for good, perhaps because its lease had ended.
+    /// Forgets a request whose key was rejected permanently, or because its lease had expired.
     pub(crate) fn refused(&self, name: &Name, error: &Failure) {
-        let has_ended = error.recovery == Recovery::NewLease;
-        if has_ended {
-            // It was in the pool, and the others there may have ended as well.
+        let has_expired = error.recovery == Recovery::NewLease;
+        if has_expired {
+            // The lease came from the pool, whose other leases may have expired too.
             self.shared.leases.end_unused();
         }
-        if has_ended || !error.error.is_transient() {
+        if has_expired || !error.error.is_transient() {
             self.forget(name);
         }
     }
 
-    /// Forgets a claim whose key is gone or was never put, and ends its lease.
+    /// Forgets a request whose key is gone or was never put, and schedules its lease for revocation.
     pub(crate) fn forget(&self, name: &Name) {
         if let Some(own) = self.shared.claims.forget(&name.id) {
             self.shared.leases.end(own.lease);
@@ -304,7 +307,9 @@ impl Handle {
             holder: holder.transpose()?,
             remaining,
             // The first key holds the lock and is not in the queue.
-            position: view.position.map(|place| place.saturating_sub(1).max(1)),
+            position: view
+                .position
+                .map(|position| position.saturating_sub(1).max(1)),
             queued: view.count.saturating_sub(1),
         }))
     }

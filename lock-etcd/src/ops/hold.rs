@@ -1,4 +1,4 @@
-//! Does a claim have its lock? This decision is behind each grant and each renewal.
+//! Decides whether a request holds its lock. Every grant and renewal relies on this.
 
 use lock_core::{Claim, Moment, StoreError, Ttl};
 
@@ -13,17 +13,17 @@ use crate::{
 /// What to do next for a hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// The claim has the lock for its TTL.
+    /// The request holds the lock for its TTL.
     Held,
-    /// It has the lock, and needs a lease of another length.
+    /// The request holds the lock, and needs a lease of another length.
     Replace,
-    /// Its lease may have ended: send a keep-alive, then read the key again.
+    /// The lease may have expired: send a keep-alive, then read the key again.
     ReadAgain,
-    /// It has no hold.
+    /// The hold no longer exists.
     Gone,
 }
 
-/// Decides whether a claim holds its lock for a TTL from `from` on.
+/// Decides whether a request holds its lock for a TTL from `from` on.
 ///
 /// `entry` is the first key of the lock and `term` the raft term of the member that it was read from.
 /// `lease` is its lease as known before that read.
@@ -59,7 +59,7 @@ pub(crate) fn is_oversized(entry: &Entry, lease: Lease, ttl: Ttl) -> bool {
 }
 
 impl Handle {
-    /// Makes sure that a hold lasts for its TTL from `from` on; `None` when it is gone.
+    /// Ensures that a hold lasts for its TTL, counted from `from`. Returns `None` if it is gone.
     ///
     /// The other arguments are those of [`next`].
     pub(crate) async fn confirm_hold(
@@ -84,21 +84,21 @@ impl Handle {
                     lease = self.renew_lease(entry.lease).await?;
                     let Some(lease) = lease else { return Ok(None) };
                     let mut read = self.read_all(&[&entry.key]).await?;
-                    let (now, of) = read.pop().ok_or_else(unexpected_reply)?;
-                    (found, term) = (now.filter(|now| now.created == entry.created), of);
+                    let (current, read_term) = read.pop().ok_or_else(unexpected_reply)?;
+                    (found, term) = (current.filter(|it| it.created == entry.created), read_term);
                     if lease.term < term {
                         self.connection.change_member().await;
                     }
                 }
                 Next::Replace => {
                     let mut new = self.lease(ttl).await?;
-                    // One from the pool may end before the lease that it replaces.
+                    // A pooled lease may expire before the one that it replaces.
                     if new.end() < from + ttl.as_duration() {
                         let kept = self.renew_lease(new.id).await?;
                         new = kept.ok_or_else(contended)?;
                     }
                     let replace = statements::change(&entry, [put(&entry, Some(new.id))]);
-                    // After an error, the key may have the new lease; so that is not revoked.
+                    // After an error, the key may have the new lease, which therefore is not revoked.
                     let done = self.txn(replace).await?;
                     leases.answered(new.id);
                     (lease, term) = (Some(new), done.term);

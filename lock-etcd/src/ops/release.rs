@@ -1,4 +1,4 @@
-//! Releasing a lock, or leaving its queue.
+//! Releasing a lock, or canceling a queued request.
 
 use lock_core::{Claim, Release, StoreError};
 
@@ -12,10 +12,10 @@ use crate::{
     record::{Entry, Id},
 };
 
-/// The keys that have a claim's hold.
+/// The keys that have a request's hold.
 struct Found {
     first: Entry,
-    /// A claim can have a key in the queue beside the one that holds the lock.
+    /// A request can have a queued key besides the one that holds the lock.
     rest: Vec<Entry>,
     is_held: bool,
     /// How many holds the owner has in other keys.
@@ -48,7 +48,7 @@ impl Found {
 }
 
 impl Handle {
-    /// Releases a held or queued claim. That is one transaction if this process knows the key and it is
+    /// Releases a held or queued request. That is one transaction if this process knows the key and it is
     /// unchanged.
     pub(crate) async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         let claims = &self.shared.claims;
@@ -60,7 +60,7 @@ impl Handle {
             _ => None,
         };
         self.start_upkeep(); // the lease may have to be revoked
-        // What an earlier copy of the request, which got no reply, has done if the hold is gone.
+        // The result of an unanswered earlier copy, in case the hold turns out to be gone.
         let mut earlier = Release::NotHeld;
         for _ in 0..TRIES {
             if known.is_none() {
@@ -76,7 +76,7 @@ impl Handle {
                 claims.forget(&id);
                 let emptied = Some(&found.first).filter(|_| found.holds() == 0);
                 for entry in found.rest.iter().chain(emptied) {
-                    self.shared.last_group.left(&claim.key, entry);
+                    self.shared.last_group.remove(&claim.key, entry);
                     self.shared.leases.put_back(entry.lease);
                 }
                 return Ok(found.release());
@@ -88,7 +88,7 @@ impl Handle {
         Err(contended())
     }
 
-    /// Reads the keys of a hold. If there are none, this process forgets the claim.
+    /// Reads the keys of a hold. If there are none, this process forgets the request.
     async fn find_hold(&self, claim: &Claim, id: &Id) -> Result<Option<Found>, StoreError> {
         let lock = self.read_lock(&claim.key).await?;
         let is_held = lock.is_held_by(claim);

@@ -39,7 +39,7 @@ impl Handle {
         let claims = claims.iter().map(|claim| {
             let ttl = self.shared.granted(claim.ttl);
             let held = self.held(&self.shared.names.of(claim));
-            (claim, ttl, held.filter(|held| !self.is_over(held, ttl)))
+            (claim, ttl, held.filter(|held| !self.is_overdue(held, ttl)))
         });
         let claims: Vec<_> = claims.collect();
         let held = || {
@@ -85,7 +85,7 @@ impl Handle {
         join_all(answers.collect::<Vec<_>>()).await
     }
 
-    /// Keeps the leases of these keys alive for their TTLs. Returns those that have not ended, by id.
+    /// Keeps the leases of these keys alive for their TTLs. Returns those that have not expired, by ID.
     async fn keep_leases(&self, held: &[(&Entry, Ttl)]) -> Result<HashMap<i64, Lease>, StoreError> {
         // Several holds of an owner can share a lease; it needs one keep-alive.
         let (mut leases, mut due) = (HashMap::new(), BTreeSet::new());
@@ -128,7 +128,7 @@ impl Handle {
         let held = members.iter().filter_map(|(claim, _)| {
             let held = self.held(&self.shared.names.of(claim))?;
             let ttl = self.shared.granted(claim.ttl);
-            (!self.is_over(&held, ttl)).then_some((held, ttl))
+            (!self.is_overdue(&held, ttl)).then_some((held, ttl))
         });
         let held: Vec<_> = held.collect();
         let held: Vec<_> = held.iter().map(|(entry, ttl)| (entry, *ttl)).collect();
@@ -164,26 +164,26 @@ impl Handle {
         join_all(answers.collect::<Vec<_>>()).await
     }
 
-    /// The key by which a claim holds its lock, as far as this process knows.
+    /// The key by which a request holds its lock, as far as this process knows.
     pub(crate) fn held(&self, name: &Name) -> Option<Entry> {
         let (state, entry) = self.shared.claims.find(&name.id)?;
         (state == State::Held).then_some(entry)
     }
 
     /// Whether the TTL has passed, as far as this process knows.
-    fn is_over(&self, held: &Entry, ttl: Ttl) -> bool {
+    fn is_overdue(&self, held: &Entry, ttl: Ttl) -> bool {
         let lease = self.shared.leases.find(held.lease);
         let end = lease.map(|lease| lease.renewed + lease.ttl().max(ttl.as_duration()));
         end.is_some_and(|end| end <= SystemClock.now())
     }
 
-    /// Ends a hold whose TTL has passed, as far as this process knows. Returns whether it did.
-    pub(crate) async fn end_overdue(&self, name: &Name, ttl: Ttl) -> Result<bool, StoreError> {
-        let Some(held) = self.held(name).filter(|held| self.is_over(held, ttl)) else {
+    /// Deletes a hold whose TTL has passed, as far as this process knows. Returns whether it did.
+    pub(crate) async fn delete_overdue(&self, name: &Name, ttl: Ttl) -> Result<bool, StoreError> {
+        let Some(held) = self.held(name).filter(|held| self.is_overdue(held, ttl)) else {
             return Ok(false);
         };
-        // The server ends leases with a delay, and may still renew this one. If the key has changed, the
-        // owner has entered or left from another process.
+        // The server expires leases with a delay, and may still renew this one. If the key has changed, the
+        // owner has acquired or released in another process.
         let end = change(&held, [delete(&held)]);
         let ended = self.txn(end).await?.succeeded;
         if ended {
@@ -204,24 +204,24 @@ impl Handle {
         }
     }
 
-    /// Renews one hold. It may also get a mode that allows more than before, never less.
+    /// Renews one hold. A weaker `mode` downgrades it.
     async fn renew_member(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, StoreError> {
         let (name, ttl) = (self.shared.names.of(claim), self.shared.granted(claim.ttl));
-        if self.end_overdue(&name, ttl).await? {
+        if self.delete_overdue(&name, ttl).await? {
             return Ok(SharedRenewal::Gone { taken_over: false });
         }
         let mut lock = self.read_lock(&claim.key).await?;
         for _ in 0..TRIES {
             let began = SystemClock.now();
             match lock.next(claim, mode) {
-                Step::Entered(entry) => {
+                Step::Granted(entry) => {
                     let lease = self.oversized_lease(&entry, ttl);
-                    let secured = self.confirm_hold(claim, ttl, began, entry, lease, lock.term);
-                    if let Some(entry) = secured.await? {
+                    let confirmed = self.confirm_hold(claim, ttl, began, entry, lease, lock.term);
+                    if let Some(entry) = confirmed.await? {
                         self.shared.claims.set(&name.id, State::Held, entry);
                         return Ok(SharedRenewal::Renewed(lock.membership(claim, ttl)?));
                     }
-                    // The lease has just ended; the key goes with it.
+                    // The lease has just expired, which deletes the key.
                     lock = self.read_lock(&claim.key).await?;
                 }
                 Step::Write(entry) if lock.is_held_by(claim) => {
@@ -229,9 +229,9 @@ impl Handle {
                 }
                 _ => {
                     // Other holds of the owner may still use the lease.
-                    let is_there =
+                    let lease_is_used =
                         |held: &Entry| lock.entries.iter().any(|e| e.lease == held.lease);
-                    if self.held(&name).is_some_and(|held| !is_there(&held)) {
+                    if self.held(&name).is_some_and(|held| !lease_is_used(&held)) {
                         self.forget(&name);
                     }
                     let is_own = lock.members().any(|entry| entry.is_of(claim));

@@ -1,5 +1,4 @@
-//! Entering a lock that several owners may hold together. Claims of this process that come at the same time
-//! join in one transaction.
+//! Attempts for a lock that may be shared. Concurrent requests of this process join in one transaction.
 
 use std::sync::Arc;
 
@@ -20,20 +19,20 @@ use crate::{
     record::{Entry, Name, Value},
 };
 
-/// A claim, and the value of the key that it is about to put.
+/// A request, and the value of the key that it is about to put.
 type Joining<'a> = (&'a Claim, Value);
 
 impl Handle {
     /// One attempt in any mode, on a lock that others may share.
-    pub(crate) async fn enter_group(self: &Arc<Self>, claim: &Claim, mode: Mode) -> Answer {
-        // One after the other or in a batch: concurrent attempts of this process would conflict.
+    pub(crate) async fn attempt_in_group(self: &Arc<Self>, claim: &Claim, mode: Mode) -> Answer {
+        // Attempts are sequential or batched, because concurrent ones would conflict.
         let handle = self.clone();
-        let enter = move |attempts| handle.clone().enter_all(attempts);
+        let serve = move |attempts| handle.clone().attempt_batch(attempts);
         let attempt = (claim.clone(), mode);
-        self.joining.send(claim.key.clone(), attempt, enter).await?
+        self.joining.send(claim.key.clone(), attempt, serve).await?
     }
 
-    async fn enter_all(
+    async fn attempt_batch(
         self: Arc<Self>,
         attempts: Vec<(Claim, Mode)>,
     ) -> Result<Vec<Answer>, StoreError> {
@@ -42,17 +41,17 @@ impl Handle {
         while let rest @ [(claim, mode), ..] = &attempts[answers.len()..] {
             let began = SystemClock.now();
             let joined = if may_join {
-                self.join_together(rest, began).await
+                self.join_as_batch(rest, began).await
             } else {
                 None
             };
             if let Some((mut lock, count)) = joined {
                 for (claim, mode) in &rest[..count] {
-                    answers.push(self.enter(claim, *mode, began, &mut lock).await);
+                    answers.push(self.perform_steps(claim, *mode, began, &mut lock).await);
                 }
             } else {
-                // If it gets in, perhaps as the first, the others can join it.
-                let answer = self.enter_alone(claim, *mode, began).await;
+                // If this request is granted, the others can join its group.
+                let answer = self.attempt_unbatched(claim, *mode, began).await;
                 may_join = matches!(answer, Ok(SharedAttempt::Admitted(_)));
                 answers.push(answer);
             }
@@ -60,50 +59,56 @@ impl Handle {
         Ok(answers)
     }
 
-    async fn enter_alone(&self, claim: &Claim, mode: Mode, began: Moment) -> Answer {
+    async fn attempt_unbatched(&self, claim: &Claim, mode: Mode, began: Moment) -> Answer {
         let claims = &self.shared.claims;
         let name = self.shared.names.of(claim);
         let mut lock = match claims.find(&name.id) {
             None if mode.is_exclusive() => self.read_lock(&claim.key).await?,
-            // A new claim tries to put its key at once; if that fails, the reply shows the lock.
+            // A new request tries to put its key without a read; if that fails, the reply shows the lock.
             None => Snapshot::default(),
             Some((state, own)) => {
                 let lock = self.read_lock(&claim.key).await?;
                 if state == State::Trying && !lock.entries.iter().any(|entry| entry.has(claim)) {
-                    // From now on, no request in flight can put a key with it.
+                    // Revoking the lease keeps an attempt in flight from putting a key.
                     self.revoke(own.lease).await?;
                     claims.forget(&name.id);
                 }
                 lock
             }
         };
-        let answer = self.enter(claim, mode, began, &mut lock).await;
+        let answer = self.perform_steps(claim, mode, began, &mut lock).await;
         if !mode.is_exclusive() && matches!(answer, Ok(SharedAttempt::Admitted(_))) {
             self.shared.last_group.set(&claim.key, lock);
         }
         answer
     }
 
-    /// Does what a claim has to do to enter, and updates `lock`, which may be out of date.
-    async fn enter(&self, claim: &Claim, mode: Mode, began: Moment, lock: &mut Snapshot) -> Answer {
+    /// Performs the steps of an attempt, and updates `lock`, which may be outdated.
+    async fn perform_steps(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        began: Moment,
+        lock: &mut Snapshot,
+    ) -> Answer {
         let claims = &self.shared.claims;
         let (name, ttl) = (self.shared.names.of(claim), self.shared.granted(claim.ttl));
         for _ in 0..TRIES {
             let entry = match lock.next(claim, mode) {
-                Step::Entered(entry) => entry,
+                Step::Granted(entry) => entry,
                 Step::Write(entry) => {
                     self.write(&claim.key, lock, entry).await?;
                     continue;
                 }
                 Step::Join(value) => {
                     let mut when = lock.is_unchanged(&self.shared.names, &claim.key);
-                    // The release of an older key, if it is sent without a read, has to notice this one.
+                    // Rewrite the owner's older keys, so that a release without a read notices the new one.
                     let older = lock.members().filter(|entry| entry.is_of(claim));
                     let older: Vec<_> = older.cloned().collect();
                     when.extend(older.iter().map(is_unchanged));
-                    let notice = older.iter().map(|entry| put(entry, None)).collect();
+                    let rewrites = older.iter().map(|entry| put(entry, None)).collect();
                     let joining = [(claim, value)];
-                    if self.put_keys(&joining, began, lock, when, notice).await? {
+                    if self.put_keys(&joining, began, lock, when, rewrites).await? {
                         for mut entry in older {
                             entry.modified = lock.revision;
                             lock.update(&entry);
@@ -115,7 +120,7 @@ impl Handle {
                     let joining = [(claim, value)];
                     let queued = self.put_keys(&joining, began, lock, Vec::new(), Vec::new());
                     if queued.await? {
-                        // A member may have left before the key was put.
+                        // A member may have released before the key was put.
                         *lock = self.read_lock(&claim.key).await?;
                     }
                     continue;
@@ -127,19 +132,19 @@ impl Handle {
                 }
             };
             let lease = self.shared.leases.find(entry.lease);
-            let entered = self.confirm_hold(claim, ttl, began, entry, lease, lock.term);
-            let Some(mut entry) = entered.await? else {
+            let confirmed = self.confirm_hold(claim, ttl, began, entry, lease, lock.term);
+            let Some(mut entry) = confirmed.await? else {
                 claims.forget(&name.id);
                 *lock = self.read_lock(&claim.key).await?;
                 continue;
             };
-            // It has entered by the key of another hold of its owner, and needs its own no longer.
+            // The request was granted through another key of its owner, so its own is not needed.
             let others = lock.entries.iter().filter(|other| other.key != entry.key);
             for other in others.filter(|other| other.has(claim)) {
                 self.revoke(other.lease).await?;
             }
             if mode.is_exclusive() {
-                self.renew_tickets(claim, lock).await?;
+                self.propagate_ticket(claim, lock).await?;
             }
             let is_sibling = |other: &Entry| other.is_of(claim) && !other.has(claim);
             entry.has_siblings = lock.members().any(is_sibling);
@@ -149,17 +154,17 @@ impl Handle {
         Err(contended())
     }
 
-    /// An owner that has become the only one has a newer token. Writes that into its older keys, so that
-    /// it keeps the token when the newest key goes.
-    async fn renew_tickets(&self, claim: &Claim, lock: &Snapshot) -> Result<(), StoreError> {
+    /// Writes the new token of an upgrade into the owner's older keys, so that the owner keeps it when the
+    /// newest key is deleted.
+    async fn propagate_ticket(&self, claim: &Claim, lock: &Snapshot) -> Result<(), StoreError> {
         let Some(ticket) = lock.ticket() else {
             return Ok(());
         };
-        let has_it = |entry: &Entry| {
+        let has_ticket = |entry: &Entry| {
             entry.created as u64 == ticket.0.as_u64() || entry.value.group == Some(ticket)
         };
         let own = lock.members().filter(|entry| entry.is_of(claim));
-        for entry in own.filter(|entry| !has_it(entry)) {
+        for entry in own.filter(|entry| !has_ticket(entry)) {
             let mut entry = entry.clone();
             entry.value.group = Some(ticket);
             // If the key has changed, it is being released, and needs no token.
@@ -193,15 +198,15 @@ impl Handle {
         Ok(())
     }
 
-    /// Puts a key for each claim under some conditions, and does what else `to` says. Returns whether they
-    /// were met. Updates `lock` in any case.
+    /// Puts a key for each request and performs `operations`, if the conditions `when` hold. Returns whether
+    /// they did. Updates `lock` in any case.
     async fn put_keys(
         &self,
         joining: &[Joining<'_>],
         began: Moment,
         lock: &mut Snapshot,
         mut when: Vec<Compare>,
-        mut to: Vec<TxnOp>,
+        mut operations: Vec<TxnOp>,
     ) -> Result<bool, StoreError> {
         let StoreState {
             names,
@@ -214,17 +219,17 @@ impl Handle {
         };
         let own = self.new_keys(joining, began).await?;
         when.extend(own.iter().map(|(_, entry)| is_missing(entry)));
-        to.extend(own.iter().map(|(_, entry)| put(entry, Some(entry.lease))));
-        // Others may join without a read, and have to know it.
-        to.push(TxnOp::get(names.limit(key), None));
+        operations.extend(own.iter().map(|(_, entry)| put(entry, Some(entry.lease))));
+        // Later requests may join without a read, and need the limit.
+        operations.push(TxnOp::get(names.limit(key), None));
         let join = Txn::new()
             .when(when)
-            .and_then(to)
+            .and_then(operations)
             .or_else(Snapshot::reads(names, key));
         let done = match self.txn(join).await {
             Ok(done) => done,
             Err(error) => {
-                // All of them: it is unknown whose lease has ended.
+                // It is unknown which lease has expired.
                 own.iter().for_each(|(name, _)| self.refused(name, &error));
                 if error.recovery != Recovery::NewLease {
                     return Err(error.error);
@@ -259,7 +264,7 @@ impl Handle {
         Ok(true)
     }
 
-    /// New keys, with leases that last for the TTLs of their claims from `began` on.
+    /// New keys, with leases that last for the TTLs of their requests from `began` on.
     async fn new_keys(
         &self,
         joining: &[Joining<'_>],
@@ -285,9 +290,9 @@ impl Handle {
         Ok(keys)
     }
 
-    /// Puts the keys of the first claims that can join a shared lock, all in one transaction. Returns the
-    /// lock since then, and how many they are; `None` if there are not at least two.
-    async fn join_together(
+    /// Puts the keys of the first requests that can join a group, in one transaction. Returns the resulting
+    /// lock and the number of those requests, or `None` if there are fewer than two.
+    async fn join_as_batch(
         &self,
         attempts: &[(Claim, Mode)],
         began: Moment,
@@ -324,7 +329,7 @@ impl Handle {
         None
     }
 
-    /// The first claims that can join a lock, all together.
+    /// The longest prefix of `attempts` that can join the group.
     fn joining<'a>(&self, lock: &Snapshot, attempts: &'a [(Claim, Mode)]) -> Vec<Joining<'a>> {
         // Each has its own condition, and there are three for the lock.
         let max = self.connection.cluster().max_txn_ops().saturating_sub(3);
@@ -347,7 +352,7 @@ impl Handle {
         joining
     }
 
-    /// Remembers that a claim is in the queue, and returns what it waits for.
+    /// Records that a request is queued, and describes what blocks it.
     async fn queued(&self, claim: &Claim, name: &Name, mode: Mode, lock: &Snapshot) -> Busy {
         let own = lock.entries.iter().find(|entry| entry.has(claim));
         if let Some(own) = own {

@@ -1,8 +1,8 @@
-//! Locks that several owners hold together: who is in, and what a claim does to enter.
+//! Shared locks: which keys are members, and the next step of a request.
 //!
 //! Each member has its own key with its own lease. The first key of a lock always holds it; a later one
 //! does so if its value names the group that it has joined. So clients that know no groups, such as those
-//! of version 0.1, wait until all members have left.
+//! of version 0.1, wait until all members have released.
 
 use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
 /// For a group that does not exist yet: its real token is the revision at which its first key is put.
 const NO_TOKEN: FencingToken = FencingToken::new(1).expect("it is not 0");
 
-/// The reply to a claim that wants to enter.
+/// The result of an attempt.
 pub(crate) type Answer = Result<SharedAttempt, StoreError>;
 
 /// The keys of a lock at one revision.
@@ -30,18 +30,18 @@ pub(crate) type Answer = Result<SharedAttempt, StoreError>;
 pub(crate) struct Snapshot {
     /// In the order of their creation.
     pub(crate) entries: Vec<Entry>,
-    /// The limit that replaces those of the claims.
+    /// Overrides the limits in requests.
     pub(crate) limit: Option<NonZeroU32>,
     pub(crate) revision: i64,
     /// The raft term of the member that answered.
     pub(crate) term: u64,
 }
 
-/// What a claim has to do to enter a lock.
+/// The next step of a request.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Nothing: this key contains its hold.
-    Entered(Entry),
+    /// None: this key contains the hold.
+    Granted(Entry),
     /// Write this existing key, if the lock has not changed.
     Write(Entry),
     /// Put a key with this value, if the lock has not changed.
@@ -58,7 +58,7 @@ pub(crate) fn read_limit(limit: &GetResponse) -> Option<NonZeroU32> {
 }
 
 /// Whether the key at an index holds the lock.
-fn is_in(entries: &[Entry], index: usize) -> bool {
+fn is_member(entries: &[Entry], index: usize) -> bool {
     let (ahead, entry) = (&entries[..index], &entries[index]);
     let is_own = |other: &Entry| other.value.owner == entry.value.owner;
     match ahead {
@@ -111,24 +111,24 @@ impl Snapshot {
     pub(crate) fn members(&self) -> impl Iterator<Item = &Entry> {
         let entries = self.entries.iter().enumerate();
         entries
-            .filter(|(index, _)| is_in(&self.entries, *index))
+            .filter(|(index, _)| is_member(&self.entries, *index))
             .map(|(_, entry)| entry)
     }
 
     pub(crate) fn waiters(&self) -> impl Iterator<Item = &Entry> {
         let entries = self.entries.iter().enumerate();
         entries
-            .filter(|(index, _)| !is_in(&self.entries, *index))
+            .filter(|(index, _)| !is_member(&self.entries, *index))
             .map(|(_, entry)| entry)
     }
 
-    /// Whether the hold of a claim has the lock.
+    /// Whether the hold of a request has the lock.
     pub(crate) fn is_held_by(&self, claim: &Claim) -> bool {
         self.members().any(|entry| entry.has(claim))
     }
 
-    /// The token of the grant, and the owner to whom it was given. An owner that has become the only one
-    /// has a newer token than the group had.
+    /// The token of the grant, and the owner to whom it was given. An upgraded owner has a newer
+    /// token than its group had.
     ///
     /// A shared key without a group founds one only if no member names another: it may be a waiter that became
     /// the first key before it could join.
@@ -144,9 +144,9 @@ impl Snapshot {
         newest.or_else(|| own_ticket(self.entries.first()?))
     }
 
-    /// Converts it for the rules that all stores share; `remaining` returns what is left of a key's lease.
+    /// Converts the snapshot for the rules that all stores share; `remaining` returns what is left of a key's lease.
     pub(crate) fn state(&self, remaining: impl Fn(&Entry) -> Duration) -> LockState {
-        const LEAST: Duration = Duration::from_millis(1);
+        const MIN_REMAINING: Duration = Duration::from_millis(1);
         let moment = |millis: u64| Moment::from_nanos(millis.saturating_mul(1_000_000));
         let now = moment(now());
         let (token, founder) = self.ticket().unwrap_or((NO_TOKEN, OwnerId::GROUP));
@@ -157,8 +157,8 @@ impl Snapshot {
                 holds: holds.map(|it| (*it, entry.value.mode_of(*it))).collect(),
                 asker: entry.value.asker.clone(),
                 since: moment(entry.value.since),
-                // A key that still exists counts, even if its lease should have ended.
-                expires: now + remaining(entry).max(LEAST),
+                // A key that still exists counts, even if its lease should have expired.
+                expires: now + remaining(entry).max(MIN_REMAINING),
                 write_leases: BTreeMap::new(),
                 revocation: entry.value.revocation.clone(),
             }
@@ -183,19 +183,19 @@ impl Snapshot {
         LockState::new(now, token, group, waiters.collect(), 0, self.limit)
     }
 
-    /// What a claim has to do to get this mode.
+    /// Returns the next step toward a grant in this mode.
     pub(crate) fn next(&self, claim: &Claim, mode: Mode) -> Step {
         let ticket = self.ticket();
         if let Some(entry) = self.members().find(|entry| entry.has(claim)) {
             let mut entry = entry.clone();
             let had = entry.value.mode_of(claim.hold);
-            // It must record its group, or its ticket would change when the others leave.
+            // The key must name its group, or its ticket would change when the others release.
             let must_join =
                 entry.is_shared() && entry.value.group.is_none() && own_ticket(&entry) != ticket;
             if had != mode && had.covers(mode) {
                 entry.value.set_mode(claim.hold, mode);
             } else if !must_join {
-                return Step::Entered(entry);
+                return Step::Granted(entry);
             }
             entry.value.group = ticket;
             return Step::Write(entry);
@@ -219,7 +219,7 @@ impl Snapshot {
             entry.value.holds.push(claim.hold);
             entry.value.set_mode(claim.hold, mode);
             if !mode.is_exclusive() {
-                // The key stays a member when its exclusive holds end.
+                // The key stays a member when its exclusive holds are released.
                 entry.value.group = ticket;
             }
             return Step::Write(entry);
@@ -239,8 +239,8 @@ impl Snapshot {
         }
     }
 
-    /// The conditions that no key was put or written since, nor another limit set, and that the youngest member
-    /// is still there: then the lock was never free. Other keys may be gone.
+    /// The conditions that no key was put or written since, nor another limit set, and that the newest member
+    /// still exists, so the lock was never free. Other keys may be gone.
     pub(crate) fn is_unchanged(&self, names: &Names, key: &LockKey) -> Vec<Compare> {
         let lock = names.lock(key);
         let Some(member) = self.members().last() else {
@@ -255,7 +255,7 @@ impl Snapshot {
         ]
     }
 
-    /// Updates it after a key was written.
+    /// Updates the snapshot after a key was written.
     pub(crate) fn update(&mut self, entry: &Entry) {
         let is_match = |other: &&mut Entry| other.key == entry.key;
         match self.entries.iter_mut().find(is_match) {
@@ -264,7 +264,7 @@ impl Snapshot {
         }
     }
 
-    /// The reply for a claim that has entered.
+    /// Describes the grant of a request.
     pub(crate) fn membership(&self, claim: &Claim, ttl: Ttl) -> Result<Membership, StoreError> {
         let (token, founder) = self.ticket().ok_or_else(unexpected_reply)?;
         let own = self.members().filter(|entry| entry.is_of(claim));
@@ -274,7 +274,7 @@ impl Snapshot {
         Ok(membership)
     }
 
-    /// The release request to the owner of a claim.
+    /// The release request to the owner of a request.
     fn revocation(&self, claim: &Claim) -> Option<Arc<str>> {
         let mut own = self.members().filter(|entry| entry.is_of(claim));
         own.find_map(|entry| entry.value.revocation.clone())
@@ -311,7 +311,7 @@ mod tests {
             (vec![(a, read, false), (b, write, false)], vec![0]),
             (vec![(a, read, false), (b, read, true)], vec![0, 1]),
             (vec![(a, read, false), (a, write, false)], vec![0, 1]),
-            // The second claim enters by the key of the first.
+            // The second request is granted through the key of the first.
             (vec![(a, write, false), (a, write, false)], vec![0]),
             (
                 vec![(a, read, false), (b, write, false), (a, write, false)],
@@ -320,7 +320,7 @@ mod tests {
         ];
         for (keys, holders) in cases {
             let entries: Vec<_> = keys.iter().copied().map(entry).collect();
-            let found = (0..keys.len()).filter(|index| is_in(&entries, *index));
+            let found = (0..keys.len()).filter(|index| is_member(&entries, *index));
             assert_eq!(found.collect::<Vec<_>>(), holders, "{keys:?}");
         }
     }

@@ -15,11 +15,11 @@ use crate::{
 /// How often a change is tried while others change the same lock.
 pub(crate) const TRIES: u32 = 32;
 
-/// A lock as a claim sees it.
+/// A lock as a request sees it.
 #[derive(Debug)]
 pub(crate) struct View {
     pub(crate) first: Option<Entry>,
-    /// The key that the claim has put.
+    /// The key that the request has put.
     pub(crate) own: Option<Entry>,
     /// The position of its own key among all keys of the lock, if known; the first has 1.
     pub(crate) position: Option<u32>,
@@ -30,7 +30,7 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// The requests for [`View::read`]: the first key of a lock and the number of keys; and if the claim
+    /// The requests for [`View::read`]: the first key of a lock and the number of keys; and if the request
     /// has put a key, that one and those up to it.
     pub(crate) fn reads(name: &Name, own: Option<&Entry>) -> Vec<TxnOp> {
         let first = in_order().with_limit(1);
@@ -69,7 +69,7 @@ impl View {
         })
     }
 
-    /// The view of a claim whose key is the first.
+    /// The view of a request whose key is the first.
     pub(crate) fn of_first(own: Entry, term: u64) -> Self {
         Self {
             first: Some(own.clone()),
@@ -86,7 +86,7 @@ impl View {
         first.is_some_and(|first| !first.is_of(claim) && !first.is_shared())
     }
 
-    /// Whether the owner of a claim holds the lock exclusively.
+    /// Whether the owner of a request holds the lock exclusively.
     pub(crate) fn is_of(&self, claim: &Claim) -> bool {
         let first = self.first.as_ref();
         first.is_some_and(|first| first.is_of(claim) && !first.is_shared())
@@ -99,8 +99,8 @@ pub(crate) fn in_order() -> GetOptions {
         .with_sort(SortTarget::Create, SortOrder::Ascend)
 }
 
-/// Puts the claim's key if the lock is free. Otherwise reads the lock, and with `queue` puts the key all
-/// the same.
+/// Puts the request's key if the lock is free. Otherwise reads the lock, and with `queue` puts the key
+/// anyway.
 pub(crate) fn attempt(name: &Name, entry: &Entry, queue: bool) -> Txn {
     let mut otherwise = View::reads(name, Some(entry));
     if queue {
@@ -114,7 +114,7 @@ pub(crate) fn attempt(name: &Name, entry: &Entry, queue: bool) -> Txn {
         .or_else(otherwise)
 }
 
-/// Puts the claim's key if it is missing, and then counts the keys of the lock, which loads none of them.
+/// Puts the request's key if it is missing, and then counts the keys of the lock, which loads none of them.
 pub(crate) fn join(name: &Name, entry: &Entry) -> Txn {
     let count = GetOptions::new().with_prefix().with_count_only();
     let join = [
@@ -144,10 +144,10 @@ pub(crate) fn delete(entry: &Entry) -> TxnOp {
 }
 
 /// Changes a key if it has not changed since it was read; reads it otherwise.
-pub(crate) fn change(entry: &Entry, to: impl Into<Vec<TxnOp>>) -> Txn {
+pub(crate) fn change(entry: &Entry, operations: impl Into<Vec<TxnOp>>) -> Txn {
     Txn::new()
         .when([is_unchanged(entry)])
-        .and_then(to)
+        .and_then(operations)
         .or_else([TxnOp::get(entry.key.as_str(), None)])
 }
 
