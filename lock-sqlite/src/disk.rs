@@ -5,19 +5,29 @@
 
 use std::{io, path::Path};
 
-/// A warning if the file is on a network file system.
-pub(crate) fn warning(path: &Path) -> Option<String> {
-    let name = network(path)?;
-    Some(format!(
-        "the file {} is on a network file system ({name}): locks hold between the processes of \
-         one machine at best; put it on a local disk",
-        path.display()
-    ))
+use lock_core::Finding;
+
+/// Reports whether the file is on a local disk.
+pub(crate) fn finding(file: &Path) -> Finding {
+    let path = file.display();
+    match network_fs_name(file) {
+        Some(name) => Finding::warning(
+            "disk",
+            format!("the file {path} is on a network file system ({name})"),
+            "locks hold between the processes of one machine at best; put it on a local disk",
+        ),
+        None if !cfg!(target_os = "linux") => Finding::note(
+            "disk",
+            format!("the file is {path}, on a file system of unknown kind"),
+            "make sure that it is a local disk",
+        ),
+        None => Finding::ok("disk", format!("the file is {path}")),
+    }
 }
 
 /// The name of the network file system that the file is on.
 #[cfg(target_os = "linux")]
-pub(crate) fn network(path: &Path) -> Option<&'static str> {
+fn network_fs_name(path: &Path) -> Option<&'static str> {
     // The kernel's magic numbers, <https://man7.org/linux/man-pages/man2/statfs.2.html>
     const NETWORKS: [(u32, &str); 11] = [
         (0x6969, "NFS"),
@@ -39,7 +49,7 @@ pub(crate) fn network(path: &Path) -> Option<&'static str> {
 
 /// Only Linux reports the kind of a file system.
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn network(_path: &Path) -> Option<&'static str> {
+fn network_fs_name(_path: &Path) -> Option<&'static str> {
     None
 }
 
@@ -82,6 +92,6 @@ mod tests {
     #[test]
     fn a_local_disk_gives_no_warning() {
         let file = tempfile::NamedTempFile::new().expect("a file");
-        assert_eq!(super::warning(file.path()), None);
+        assert_eq!(super::network_fs_name(file.path()), None);
     }
 }

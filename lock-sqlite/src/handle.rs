@@ -107,10 +107,9 @@ pub(crate) async fn open(path: PathBuf, settings: Settings) -> Result<SqliteLock
     let mut capabilities = Capabilities::new("sqlite", TokenSource::ServerClock, Durability::Disk);
     capabilities.sharing = Sharing::Full;
     capabilities.in_order = true;
-    capabilities.warnings.extend(disk::warning(&file.path));
-    if let Some(warning) = version::warning(&version) {
+    capabilities.warn([disk::finding(&file.path), version::finding(&version)]);
+    for warning in &capabilities.warnings {
         tracing::warn!(file = %file.path.display(), "{warning}");
-        capabilities.warnings.push(warning);
     }
     let writer = Connection::open(file.clone(), connection).await?;
     let waiters = waiters_of(&file.path, settings.claim_window);

@@ -17,30 +17,8 @@ use crate::{
 ///
 /// When the file cannot be read.
 pub(crate) async fn findings(file: &File, reader: &Connection) -> Result<Vec<Finding>, StoreError> {
-    let path = file.path.display();
     let version: String = value(reader, "SELECT sqlite_version()").await?;
-    let mut findings = vec![if version::loses_writes(&version) {
-        Finding::warning(
-            "version",
-            format!("SQLite {version} is built in, {}", version::FAULT),
-            version::FIX,
-        )
-    } else {
-        Finding::ok("version", format!("SQLite {version} is built in"))
-    }];
-    findings.push(match disk::network(&file.path) {
-        Some(name) => Finding::warning(
-            "disk",
-            format!("the file {path} is on a network file system ({name})"),
-            "locks hold between the processes of one machine at best; put it on a local disk",
-        ),
-        None if !cfg!(target_os = "linux") => Finding::note(
-            "disk",
-            format!("the file is {path}, on a file system of unknown kind"),
-            "make sure that it is a local disk",
-        ),
-        None => Finding::ok("disk", format!("the file is {path}")),
-    });
+    let mut findings = vec![version::finding(&version), disk::finding(&file.path)];
     let sound: String = value(reader, "PRAGMA quick_check(1)").await?;
     findings.push(match sound.as_str() {
         "ok" => Finding::ok("integrity", "the file is sound"),

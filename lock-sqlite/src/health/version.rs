@@ -1,20 +1,24 @@
 //! Which versions of SQLite are not safe to use.
 
-use lock_core::backend::version_numbers;
+use lock_core::{Finding, backend::version_numbers};
 
-pub(crate) const FAULT: &str = "which can lose committed writes or damage the file when several \
-                                connections write at the same moment";
-
-pub(crate) const FIX: &str = "build with SQLite 3.51.3 or newer: update libsqlite3-sys";
-
-/// A warning if this version of SQLite is not safe to use.
-pub(crate) fn warning(version: &str) -> Option<String> {
-    loses_writes(version).then(|| format!("SQLite {version} is built in, {FAULT}; {FIX}"))
+/// Reports whether this version of SQLite is safe to use.
+pub(crate) fn finding(version: &str) -> Finding {
+    let what = format!("SQLite {version} is built in");
+    if !loses_writes(version) {
+        return Finding::ok("version", what);
+    }
+    Finding::warning(
+        "version",
+        what + ", which can lose committed writes or damage the file when several connections write at the \
+                same moment",
+        "build with SQLite 3.51.3 or newer: update libsqlite3-sys",
+    )
 }
 
 /// Whether it has the bug of <https://www.sqlite.org/wal.html#walresetbug>: 3.7.0 to 3.51.2, except
 /// the fixed releases of two older lines.
-pub(crate) fn loses_writes(version: &str) -> bool {
+fn loses_writes(version: &str) -> bool {
     match version_numbers(version) {
         [3, 44, patch] => patch < 6,
         [3, 50, patch] => patch < 7,
@@ -24,16 +28,19 @@ pub(crate) fn loses_writes(version: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use lock_core::Severity;
+
     use super::*;
 
     #[test]
     fn versions_that_lose_writes_are_known() {
         for affected in ["3.7.0", "3.44.5", "3.46.0", "3.50.6", "3.51.2"] {
-            let warning = warning(affected).expect(affected);
-            assert!(warning.contains(affected), "{warning}");
+            let finding = finding(affected);
+            assert_eq!(finding.severity, Severity::Warning);
+            assert!(finding.what.contains(affected), "{finding}");
         }
         for sound in ["3.6.23", "3.44.6", "3.50.7", "3.51.3", "3.54.0", "4.0.0"] {
-            assert_eq!(warning(sound), None);
+            assert_eq!(finding(sound).severity, Severity::Ok);
         }
     }
 }
