@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use axum::{Router, extract::State, http::StatusCode, routing::post};
-use distlock::{Error, LockClient, Wait};
+use distlock::{Error, LockClient, StoreError, Wait};
 
 struct NotDebug;
 
@@ -60,28 +60,16 @@ async fn a_handler_can_tell_a_busy_lock_by_downcasting() {
     assert_eq!(buy(State(locks)).await, StatusCode::SERVICE_UNAVAILABLE);
 }
 
-#[tokio::test]
-async fn a_chain_names_each_cause_once() {
-    let chain = |error: Error| format!("{:#}", anyhow::Error::from(error));
-    let locks = distlock::connect("memory:").await.unwrap();
-    let empty = chain(locks.acquire("").await.unwrap_err());
-    assert_eq!(empty.matches("empty").count(), 1, "{empty}");
-
-    let directory = tempfile::tempdir().unwrap();
-    let url = format!("sqlite://{}/missing/l.db", directory.path().display());
-    let missing = chain(distlock::connect(&url).await.unwrap_err());
-    let mut parts: Vec<_> = missing.split(": ").collect();
-    let count = parts.len();
-    parts.sort_unstable();
-    parts.dedup();
-    assert_eq!(parts.len(), count, "{missing}");
-
-    let source = distlock::StoreError::transient("no connection").with_source("reset by peer");
-    let (operation, key) = ("connect", None);
-    let hidden = chain(Error::Store {
-        operation,
-        key,
-        source,
-    });
-    assert_eq!(hidden, "cannot connect: no connection: reset by peer");
+#[test]
+fn the_chain_of_sources_does_not_depend_on_the_messages() {
+    for cause in ["reset by peer", "no connection"] {
+        let error = anyhow::Error::from(Error::Store {
+            operation: "connect",
+            key: None,
+            source: StoreError::transient("no connection").with_source(cause),
+        });
+        let chain: Vec<_> = error.chain().collect();
+        assert!(chain[1].is::<StoreError>());
+        assert_eq!((chain.len(), chain[2].to_string()), (3, cause.to_owned()));
+    }
 }

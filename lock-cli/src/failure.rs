@@ -231,10 +231,26 @@ fn holder(busy: Busy) -> Option<Holder> {
     busy.holder
 }
 
-/// The error with its causes, without repetitions.
+/// The error's message, with its root cause unless the message already names it.
 pub(crate) fn with_causes(error: &Error) -> String {
-    let causes = iter::successors(error.source(), |cause| (*cause).source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+    let message = error.to_string();
+    let root = iter::successors(error.source(), |cause| (*cause).source()).last();
+    match root.map(ToString::to_string) {
+        Some(cause) if !is_named(&cause, &message) => format!("{message}: {cause}"),
+        _ => message,
+    }
+}
+
+/// Whether `message` already says what `cause` does. A driver may put an error code before the server's words, and
+/// sqlx puts a line number of the server's source after them.
+fn is_named(cause: &str, message: &str) -> bool {
+    let words = cause.trim_end_matches(|c: char| c.is_ascii_digit());
+    let words = words.strip_suffix(" at line ").unwrap_or(cause);
+    let last = message.rsplit(": ").next().unwrap_or(message);
+    message.contains(words)
+        || words
+            .trim_end_matches(')')
+            .ends_with(last.trim_end_matches(')'))
 }
 
 #[cfg(test)]

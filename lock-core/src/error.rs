@@ -1,13 +1,13 @@
 //! The errors of the client and of the stores.
 
-use std::{convert::Infallible, error::Error as StdError, fmt, iter, sync::Arc, time::Duration};
+use std::{convert::Infallible, error::Error as StdError, fmt, sync::Arc, time::Duration};
 
 use crate::{Busy, Fenced, InvalidKey, InvalidTtl, LockKey, LostReason};
 
 /// An error from a [`LockClient`](crate::LockClient) or a [`LockGuard`](crate::LockGuard).
 ///
-/// Match on the variants, which are stable, rather than on messages. A message is complete, so
-/// [`source`](StdError::source) returns only causes that it does not already name.
+/// Match on the variants, which are stable, rather than on messages. The
+/// [`source`](StdError::source) of an [`Error::Store`] is its [`StoreError`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Error {
@@ -139,30 +139,8 @@ impl fmt::Display for Error {
 
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        let error = self.store_error()?;
-        let causes = || iter::successors(error.source(), |cause| (*cause).source());
-        if is_named(&causes().last()?.to_string(), &error.message) {
-            return None;
-        }
-        // Drivers repeat a cause in each of its wrappers.
-        causes().find(|cause| {
-            let text = cause.to_string();
-            let repeats = |inner: &dyn StdError| text.contains(&inner.to_string());
-            !is_named(&text, &error.message) && !cause.source().is_some_and(repeats)
-        })
+        self.store_error().map(|error| error as _)
     }
-}
-
-/// Whether `message` already says what `cause` does. A driver may put an error code before the server's words, and
-/// sqlx puts a line number of the server's source after them.
-fn is_named(cause: &str, message: &str) -> bool {
-    let words = cause.trim_end_matches(|c: char| c.is_ascii_digit());
-    let words = words.strip_suffix(" at line ").unwrap_or(cause);
-    let last = message.rsplit(": ").next().unwrap_or(message);
-    message.contains(words)
-        || words
-            .trim_end_matches(')')
-            .ends_with(last.trim_end_matches(')'))
 }
 
 /// `, held by NAME for 3s; its lease ends in 27s unless it is renewed`.
