@@ -193,7 +193,10 @@ impl Hold {
                     if supervision == Supervision::None && now() < hold.valid_until => {}
                 Some(LostReason::Expired | LostReason::Unreachable) => {
                     let since = hold.valid_until.saturating_sub(guard.ttl() / 2);
-                    history.check_renewals(self, since);
+                    // The watchdog learns of a grant only when its future is polled.
+                    if hold.since <= since {
+                        history.check_renewals(self, since);
+                    }
                     return false;
                 }
                 Some(_) => return false,
