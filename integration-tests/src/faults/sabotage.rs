@@ -1,11 +1,10 @@
-//! Planted bugs: a store with a mistake that real lock libraries have made.
+//! Seeded bugs: a store with a mistake that real lock libraries have made.
 //!
-//! The suite and the campaign are run on them to show that they find each: `tests/slow/planted.rs`.
+//! `tests/slow/planted.rs` shows that the conformance suite or fault injection finds each.
 
 use std::{
     collections::{HashMap, HashSet},
     fmt,
-    num::NonZeroU32,
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
@@ -13,9 +12,9 @@ use std::{
 use async_trait::async_trait;
 use clap::ValueEnum;
 use lock_core::{
-    Attempt, Busy, Capabilities, Claim, Clock, DistributedLock, FencingToken, Grant, GroupInfo,
-    HoldId, LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
-    SharedRenewal, StoreError, SystemClock, Ttl,
+    Attempt, Busy, Claim, Clock, DistributedLock, FencingToken, Grant, HoldId, LockKey, Mode,
+    OwnerId, Release, Renewal, SharedAttempt, SharedRenewal, StoreError, SystemClock, Ttl,
+    store::{Decorated, Decorator},
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -89,7 +88,6 @@ impl fmt::Display for Bug {
 /// A store with a bug.
 #[derive(Debug)]
 pub struct Sabotaged {
-    store: Arc<dyn DistributedLock>,
     bug: Bug,
     shared: Arc<Shared>,
     /// The tokens of this handle since it was opened.
@@ -129,14 +127,17 @@ impl Default for Shared {
 }
 
 impl Sabotaged {
-    /// Plants `bug` into a handle; handles of one store get the same `shared`.
-    pub fn new(store: Arc<dyn DistributedLock>, bug: Bug, shared: Arc<Shared>) -> Self {
-        Self {
+    /// Seeds `bug` into a handle; handles of one store get the same `shared`.
+    pub fn new(store: Arc<dyn DistributedLock>, bug: Bug, shared: Arc<Shared>) -> Decorated<Self> {
+        let granted = Mutex::default();
+        Decorated::new(
             store,
-            bug,
-            shared,
-            granted: Mutex::default(),
-        }
+            Self {
+                bug,
+                shared,
+                granted,
+            },
+        )
     }
 
     /// The claim as the store gets to see it.
@@ -166,7 +167,11 @@ impl Sabotaged {
         claim
     }
 
-    async fn attempt(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+    async fn attempt(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Attempt, StoreError> {
         let memory = &self.shared.memory;
         match self.bug {
             Bug::WakeUpIsGrant if memory.lock().woken.remove(&claim.hold) => {
@@ -178,17 +183,17 @@ impl Sabotaged {
                 for other in dead.iter().filter(|other| other.key == claim.key) {
                     let mut other = other.clone();
                     other.ttl = Ttl::MAX;
-                    self.store.try_acquire(&other).await?;
+                    store.try_acquire(&other).await?;
                 }
             }
             _ => {}
         }
-        let answer = self.store.try_acquire(&self.distort(claim)).await;
+        let answer = store.try_acquire(&self.distort(claim)).await;
         match (self.bug, answer) {
             (Bug::ErrorIsBusy, Err(_)) => Ok(Attempt::Busy(Busy::default())),
             (Bug::QueueForgetsOrder, Ok(Attempt::Busy(_))) if claim.queue => {
-                self.store.release(claim).await?;
-                self.store.try_acquire(claim).await
+                store.release(claim).await?;
+                store.try_acquire(claim).await
             }
             (_, answer) => answer,
         }
@@ -220,6 +225,54 @@ impl Sabotaged {
         granted(token, ttl, grant.holds)
     }
 
+    async fn renew(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Renewal, StoreError> {
+        let failed_before = self.shared.memory.lock().failed.contains(&claim.hold);
+        match self.bug {
+            Bug::RenewalNotSent => {
+                let ttl = claim.ttl.max(store.capabilities().min_ttl);
+                return Ok(Renewal::Renewed {
+                    ttl,
+                    revocation: None,
+                });
+            }
+            Bug::OneFailureEndsWatchdog if failed_before => {
+                return Err(StoreError::transient("the watchdog has ended"));
+            }
+            _ => {}
+        }
+        let begin = SystemClock.now();
+        let answer = store.renew(&self.distort(claim)).await;
+        match (self.bug, answer) {
+            (_, Ok(Renewal::Renewed { ttl, revocation })) => Ok(Renewal::Renewed {
+                ttl: self.renewed(claim, ttl, SystemClock.now().since(begin)),
+                revocation,
+            }),
+            (Bug::RenewalRecreates, Ok(Renewal::Gone { taken_over: false })) => {
+                let claim = Claim {
+                    queue: false,
+                    ..claim.clone()
+                };
+                match store.try_acquire(&claim).await? {
+                    Attempt::Granted(grant) => Ok(Renewal::Renewed {
+                        ttl: grant.ttl,
+                        revocation: None,
+                    }),
+                    Attempt::Busy(_) => Ok(Renewal::Gone { taken_over: true }),
+                }
+            }
+            (Bug::LossNotTold, Ok(Renewal::Gone { .. })) => Err(StoreError::transient("no answer")),
+            (Bug::OneFailureEndsWatchdog, Err(error)) if error.is_transient() => {
+                self.shared.memory.lock().failed.insert(claim.hold);
+                Err(error)
+            }
+            (_, answer) => answer,
+        }
+    }
+
     fn renewed(&self, claim: &Claim, granted: Ttl, took: Duration) -> Ttl {
         match self.bug {
             Bug::DeadlineFromReply => later(granted, took),
@@ -243,14 +296,14 @@ fn later(ttl: Ttl, by: Duration) -> Ttl {
 }
 
 #[async_trait]
-impl DistributedLock for Sabotaged {
-    fn capabilities(&self) -> Capabilities {
-        self.store.capabilities()
-    }
-
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+impl Decorator for Sabotaged {
+    async fn try_acquire(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Attempt, StoreError> {
         let begin = SystemClock.now();
-        let answer = self.attempt(claim).await?;
+        let answer = self.attempt(store, claim).await?;
         let mut memory = self.shared.memory.lock();
         memory.answered.insert(claim.hold);
         Ok(match answer {
@@ -270,51 +323,23 @@ impl DistributedLock for Sabotaged {
         })
     }
 
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        let failed_before = self.shared.memory.lock().failed.contains(&claim.hold);
-        match self.bug {
-            Bug::RenewalNotSent => {
-                let ttl = claim.ttl.max(self.capabilities().min_ttl);
-                return Ok(Renewal::Renewed {
-                    ttl,
-                    revocation: None,
-                });
-            }
-            Bug::OneFailureEndsWatchdog if failed_before => {
-                return Err(StoreError::transient("the watchdog has ended"));
-            }
-            _ => {}
+    async fn renew_all(
+        &self,
+        store: &dyn DistributedLock,
+        claims: &[Claim],
+    ) -> Vec<Result<Renewal, StoreError>> {
+        let mut answers = Vec::with_capacity(claims.len());
+        for claim in claims {
+            answers.push(self.renew(store, claim).await);
         }
-        let begin = SystemClock.now();
-        let answer = self.store.renew(&self.distort(claim)).await;
-        match (self.bug, answer) {
-            (_, Ok(Renewal::Renewed { ttl, revocation })) => Ok(Renewal::Renewed {
-                ttl: self.renewed(claim, ttl, SystemClock.now().since(begin)),
-                revocation,
-            }),
-            (Bug::RenewalRecreates, Ok(Renewal::Gone { taken_over: false })) => {
-                let claim = Claim {
-                    queue: false,
-                    ..claim.clone()
-                };
-                match self.store.try_acquire(&claim).await? {
-                    Attempt::Granted(grant) => Ok(Renewal::Renewed {
-                        ttl: grant.ttl,
-                        revocation: None,
-                    }),
-                    Attempt::Busy(_) => Ok(Renewal::Gone { taken_over: true }),
-                }
-            }
-            (Bug::LossNotTold, Ok(Renewal::Gone { .. })) => Err(StoreError::transient("no answer")),
-            (Bug::OneFailureEndsWatchdog, Err(error)) if error.is_transient() => {
-                self.shared.memory.lock().failed.insert(claim.hold);
-                Err(error)
-            }
-            (_, answer) => answer,
-        }
+        answers
     }
 
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+    async fn release(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Release, StoreError> {
         {
             let mut memory = self.shared.memory.lock();
             if self.bug == Bug::LateGrantStays && !memory.answered.contains(&claim.hold) {
@@ -326,49 +351,25 @@ impl DistributedLock for Sabotaged {
             Bug::NamesFolded => &self.distort(claim),
             _ => claim,
         };
-        let answer = self.store.release(claim).await?;
+        let answer = store.release(claim).await?;
         match (self.bug, answer) {
             (Bug::ReleaseWithoutOwner, Release::NotHeld)
             | (Bug::ReleaseEndsAllHolds, Release::Released { .. }) => {
-                self.store.force_release(&claim.key, None).await?;
+                store.force_release(&claim.key, None).await?;
                 Ok(Release::Released { holds: 0 })
             }
             (_, answer) => Ok(answer),
         }
     }
 
-    async fn wait(&self, claim: &Claim, busy: &Busy) {
-        self.store.wait(claim, busy).await;
+    async fn wait(&self, store: &dyn DistributedLock, claim: &Claim, busy: &Busy) {
+        store.wait(claim, busy).await;
         self.shared.memory.lock().woken.insert(claim.hold);
-    }
-
-    async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
-        self.store.inspect(key).await
-    }
-
-    async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
-        self.store.list(prefix, page).await
-    }
-
-    async fn force_release(
-        &self,
-        key: &LockKey,
-        token: Option<FencingToken>,
-    ) -> Result<bool, StoreError> {
-        self.store.force_release(key, token).await
-    }
-
-    async fn request_release(
-        &self,
-        key: &LockKey,
-        token: Option<FencingToken>,
-        reason: &str,
-    ) -> Result<bool, StoreError> {
-        self.store.request_release(key, token, reason).await
     }
 
     async fn try_acquire_shared(
         &self,
+        store: &dyn DistributedLock,
         claim: &Claim,
         mode: Mode,
     ) -> Result<SharedAttempt, StoreError> {
@@ -378,7 +379,7 @@ impl DistributedLock for Sabotaged {
             }
             (_, mode) => mode,
         };
-        let answer = self.store.try_acquire_shared(claim, mode).await?;
+        let answer = store.try_acquire_shared(claim, mode).await?;
         let members = self.shared.memory.lock().members.clone();
         match answer {
             SharedAttempt::Admitted(member) => {
@@ -394,7 +395,7 @@ impl DistributedLock for Sabotaged {
                     owner: members[0].0.owner,
                     ..claim.clone()
                 };
-                self.store.try_acquire_shared(&claim, mode).await
+                store.try_acquire_shared(&claim, mode).await
             }
             busy => Ok(busy),
         }
@@ -402,37 +403,13 @@ impl DistributedLock for Sabotaged {
 
     async fn renew_shared(
         &self,
+        store: &dyn DistributedLock,
         claims: &[(Claim, Mode)],
     ) -> Vec<Result<SharedRenewal, StoreError>> {
         if self.bug == Bug::RenewalKeepsAll {
             let members = self.shared.memory.lock().members.clone();
-            self.store.renew_shared(&members).await;
+            store.renew_shared(&members).await;
         }
-        self.store.renew_shared(claims).await
-    }
-
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.store.release_shared(claim).await
-    }
-
-    async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
-        self.store.inspect_group(key).await
-    }
-
-    async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
-        self.store.remove_member(key, owner).await
-    }
-
-    async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
-        self.store.set_limit(key, limit).await
-    }
-
-    async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
-        let store = self.store.dedicated().await?;
-        Ok(Arc::new(Self::new(store, self.bug, self.shared.clone())))
-    }
-
-    async fn close(&self) -> Result<(), StoreError> {
-        self.store.close().await
+        store.renew_shared(claims).await
     }
 }

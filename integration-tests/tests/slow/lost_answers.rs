@@ -53,12 +53,12 @@ async fn a_lost_answer_ends_nothing_else_of_a_shared_lock(deployment: Deployment
 async fn a_resent_override_spares_the_next_holder(deployment: Deployment) {
     let servers = &deployment.shared();
     let others = distlock::open(&servers.url()).await.unwrap();
-    let cases: [(Verb, &[Who], &[Who]); 3] = [
-        (Verb::ForceRelease(Token::Any), &[Twin], &[]),
-        (Verb::RequestRelease(Token::Any), &[Twin], &[]),
-        (Verb::Remove(Twin), &[First, Twin], &[First, Twin]),
+    let cases: [(Operation, &[Who], &[Who]); 3] = [
+        (Operation::ForceRelease(Token::Any), &[Twin], &[]),
+        (Operation::RequestRelease(Token::Any), &[Twin], &[]),
+        (Operation::Remove(Twin), &[First, Twin], &[First, Twin]),
     ];
-    let check = async |(verb, scene, readers)| {
+    let check = async |(operation, scene, readers)| {
         // The first round is undisturbed, and has the server cache what it needs for the call.
         for reply in 0.. {
             let (network, store) = open(servers).await;
@@ -69,15 +69,18 @@ async fn a_resent_override_spares_the_next_holder(deployment: Deployment) {
             }
             let is_over = Cell::new(false);
             let call = async {
-                stage.call(verb, None).await;
+                stage.call(operation, None).await;
                 is_over.set(true);
             };
             let ((), next) = tokio::join!(call, stage.acquire_again(&is_over));
             if let Some(next) = next {
-                assert!(stage.is_untouched(&next).await, "{verb:?}, reply {reply}");
+                assert!(
+                    stage.is_untouched(&next).await,
+                    "{operation:?}, reply {reply}"
+                );
             }
             if reply > 0 && network.faults().cuts() == 0 {
-                assert!(reply > 1, "{verb:?} was never disturbed");
+                assert!(reply > 1, "{operation:?} was never disturbed");
                 break;
             }
         }
@@ -101,7 +104,7 @@ use Who::{Caller, First, Second, Twin};
 /// Those who have come before an operation is called, in this order, and the operations.
 struct Cases {
     scenes: &'static [&'static [Who]],
-    verbs: &'static [Verb],
+    operations: &'static [Operation],
     /// Who shares the lock with others.
     readers: &'static [Who],
 }
@@ -119,18 +122,18 @@ const ALONE: Cases = Cases {
         &[First, Caller, Second],
         &[First, Second],
     ],
-    verbs: &[
-        Verb::Acquire { queue: false },
-        Verb::Acquire { queue: true },
-        Verb::Renew(TTL),
-        Verb::Renew(LONGER),
-        Verb::Release,
-        Verb::ForceRelease(Token::Any),
-        Verb::ForceRelease(Token::Current),
-        Verb::ForceRelease(Token::Other),
-        Verb::RequestRelease(Token::Any),
-        Verb::RequestRelease(Token::Current),
-        Verb::RequestRelease(Token::Other),
+    operations: &[
+        Operation::Acquire { queue: false },
+        Operation::Acquire { queue: true },
+        Operation::Renew(TTL),
+        Operation::Renew(LONGER),
+        Operation::Release,
+        Operation::ForceRelease(Token::Any),
+        Operation::ForceRelease(Token::Current),
+        Operation::ForceRelease(Token::Other),
+        Operation::RequestRelease(Token::Any),
+        Operation::RequestRelease(Token::Current),
+        Operation::RequestRelease(Token::Other),
     ],
     readers: &[],
 };
@@ -143,13 +146,13 @@ const TOGETHER: Cases = Cases {
         &[Caller, First, Second],
         &[Twin, First, Second],
     ],
-    verbs: &[
-        Verb::Acquire { queue: true },
-        Verb::Renew(LONGER),
-        Verb::Release,
-        Verb::Remove(Caller),
-        Verb::Remove(First),
-        Verb::ForceRelease(Token::Any),
+    operations: &[
+        Operation::Acquire { queue: true },
+        Operation::Renew(LONGER),
+        Operation::Release,
+        Operation::Remove(Caller),
+        Operation::Remove(First),
+        Operation::ForceRelease(Token::Any),
     ],
     readers: &[Caller, Twin, First],
 };
@@ -157,12 +160,12 @@ const TOGETHER: Cases = Cases {
 /// A writer that becomes a reader, while others wait.
 const DOWNGRADE: Cases = Cases {
     scenes: &[&[Caller], &[Caller, First], &[Caller, First, Second]],
-    verbs: &[Verb::Share],
+    operations: &[Operation::Share],
     readers: &[First],
 };
 
 #[derive(Clone, Copy, Debug)]
-enum Verb {
+enum Operation {
     Acquire {
         queue: bool,
     },
@@ -227,13 +230,15 @@ async fn check(servers: &Servers, cases: &Cases) {
         Servers::Etcd(_) | Servers::Zookeeper(_) | Servers::Redlock(_)
     );
     let others = distlock::open(&servers.url()).await.unwrap();
-    let count = cases.scenes.len() * cases.verbs.len();
+    let count = cases.scenes.len() * cases.operations.len();
     let readers = cases.readers;
-    let cases = cases
-        .scenes
-        .iter()
-        .flat_map(|scene| cases.verbs.iter().map(|verb| (*scene, *verb)));
-    let checked = stream::iter(cases).map(async |(scene, verb)| {
+    let cases = cases.scenes.iter().flat_map(|scene| {
+        cases
+            .operations
+            .iter()
+            .map(|operation| (*scene, *operation))
+    });
+    let checked = stream::iter(cases).map(async |(scene, operation)| {
         let idle = Cell::new(None);
         let run = async |fault| {
             let (network, store) = match idle.take() {
@@ -245,7 +250,7 @@ async fn check(servers: &Servers, cases: &Cases) {
             let closes = !is_stateless || matches!(fault, Fault::ReplyLate);
             let begin = Instant::now();
             let stage = Stage::set(scene, readers, store.clone(), others.clone()).await;
-            let (mut seen, was_disturbed) = stage.play(verb, &network, fault, closes).await;
+            let (mut seen, was_disturbed) = stage.play(operation, &network, fault, closes).await;
             // Only one server has the queue. If its reply is lost, the majority still knows that nothing was held.
             if matches!(servers, Servers::Redlock(_)) {
                 seen.answer = seen.answer.map(|it| it.replace("Withdrawn", "NotHeld"));
@@ -272,7 +277,7 @@ async fn check(servers: &Servers, cases: &Cases) {
             let (seen, was_disturbed) = run(fault, &|seen| seen.agrees(&expected)).await;
             if !seen.agrees(&expected) {
                 wrong.push(format!(
-                    "{verb:?} by {Caller:?} after {scene:?}, {fault:?}:\n  {seen:?}\nnot\n  {expected:?}"
+                    "{operation:?} by {Caller:?} after {scene:?}, {fault:?}:\n  {seen:?}\nnot\n  {expected:?}"
                 ));
             }
             disturbed += u64::from(was_disturbed);
@@ -402,7 +407,13 @@ impl Stage {
     }
 
     /// Calls an operation while something goes wrong; whether it did.
-    async fn play(self, verb: Verb, network: &Network, fault: Fault, closes: bool) -> (Seen, bool) {
+    async fn play(
+        self,
+        operation: Operation,
+        network: &Network,
+        fault: Fault,
+        closes: bool,
+    ) -> (Seen, bool) {
         let holder = self.look().await.and_then(|info| info.holder);
         let current = holder.map(|holder| holder.token);
         let before = self.settled(current).await;
@@ -417,21 +428,21 @@ impl Stage {
                 patience = Duration::from_millis(30);
             }
         }
-        let answer = timeout(patience, self.call(verb, current)).await;
+        let answer = timeout(patience, self.call(operation, current)).await;
         let was_late = answer.is_err();
         network.faults().hold_replies(false);
         let mut answer = answer.ok().flatten();
         let is_repeatable = !matches!(
-            verb,
-            Verb::ForceRelease(_) | Verb::RequestRelease(_) | Verb::Remove(_)
+            operation,
+            Operation::ForceRelease(_) | Operation::RequestRelease(_) | Operation::Remove(_)
         );
         if is_repeatable {
             let is_known = answer.is_some();
             while answer.is_none() {
-                answer = self.call(verb, current).await;
+                answer = self.call(operation, current).await;
             }
             // Of a release that was applied there is nothing left to tell.
-            answer = answer.filter(|_| is_known || !matches!(verb, Verb::Release));
+            answer = answer.filter(|_| is_known || !matches!(operation, Operation::Release));
         }
         let was_disturbed = was_late || network.faults().cuts() > cuts;
         network.faults().heal();
@@ -450,7 +461,7 @@ impl Stage {
     }
 
     /// What an operation says; nothing if it may or may not have been applied.
-    async fn call(&self, verb: Verb, current: Option<FencingToken>) -> Option<String> {
+    async fn call(&self, operation: Operation, current: Option<FencingToken>) -> Option<String> {
         let (store, mut claim) = (&self.store, self.claim(Caller).clone());
         let key = claim.key.clone();
         let token = |which| match which {
@@ -458,8 +469,8 @@ impl Stage {
             Token::Current => current,
             Token::Other => FencingToken::new(current.map_or(1, |token| token.as_u64() + 1)),
         };
-        let answer = match verb {
-            Verb::Acquire { queue } => {
+        let answer = match operation {
+            Operation::Acquire { queue } => {
                 claim.queue = queue;
                 self.attempt(Caller, &claim)
                     .await
@@ -472,19 +483,19 @@ impl Stage {
                         }
                     })
             }
-            Verb::Renew(ttl) if self.readers.contains(&Caller) => {
+            Operation::Renew(ttl) if self.readers.contains(&Caller) => {
                 claim.ttl = ttl;
                 self.share(claim).await
             }
-            Verb::Share => self.share(claim).await,
-            Verb::Renew(ttl) => {
+            Operation::Share => self.share(claim).await,
+            Operation::Renew(ttl) => {
                 claim.ttl = ttl;
                 store.renew(&claim).await.map(|renewal| match renewal {
                     Renewal::Renewed { ttl: granted, .. } => format!("whole: {}", granted >= ttl),
                     gone => format!("{gone:?}"),
                 })
             }
-            Verb::Release => {
+            Operation::Release => {
                 let release = if self.readers.contains(&Caller) {
                     store.release_shared(&claim).await
                 } else {
@@ -492,15 +503,15 @@ impl Stage {
                 };
                 release.map(|release| format!("{release:?}"))
             }
-            Verb::Remove(who) => {
+            Operation::Remove(who) => {
                 let removed = store.remove_member(&key, self.claim(who).owner).await;
                 removed.map(|removed| removed.to_string())
             }
-            Verb::ForceRelease(which) => {
+            Operation::ForceRelease(which) => {
                 let ended = store.force_release(&key, token(which)).await;
                 ended.map(|ended| ended.to_string())
             }
-            Verb::RequestRelease(which) => {
+            Operation::RequestRelease(which) => {
                 let asked = store.request_release(&key, token(which), "a reason").await;
                 asked.map(|asked| asked.to_string())
             }
@@ -508,7 +519,7 @@ impl Stage {
         match answer {
             Ok(answer) => Some(answer),
             Err(error) if error.is_transient() => None,
-            Err(error) => panic!("{verb:?}: {error}"),
+            Err(error) => panic!("{operation:?}: {error}"),
         }
     }
 

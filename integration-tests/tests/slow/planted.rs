@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeSet,
     fs,
-    num::NonZeroU32,
     panic::{AssertUnwindSafe, catch_unwind},
     process::Command,
     sync::{
@@ -15,15 +14,15 @@ use std::{
 
 use async_trait::async_trait;
 use clap::ValueEnum;
+use futures_util::future::join_all;
 use integration_tests::{
     campaign::{Report, Verdict},
     sabotage::{Bug, Sabotaged, Shared},
 };
 use lock_core::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, GroupInfo, HoldId, LockInfo,
-    LockKey, LockPage, MemoryLock, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
-    SharedRenewal, StoreError,
+    Attempt, Busy, Claim, DistributedLock, HoldId, MemoryLock, Release, Renewal, StoreError,
     conformance::{self, Behaviour, Subject},
+    store::{Decorated, Decorator},
 };
 
 /// A fault of the store below the bug.
@@ -195,14 +194,14 @@ struct Planted {
 impl Subject for Planted {
     async fn open(&self) -> Arc<dyn DistributedLock> {
         let is_first = !self.opened.swap(true, Ordering::SeqCst);
-        let store: Arc<dyn DistributedLock> = Arc::new(FaultyStore {
-            store: Arc::new(self.memory.handle()),
+        let faults = FaultyStore {
             fault: match self.fault {
                 LateAnswers if !is_first => NoFault,
                 fault => fault,
             },
             renewed: self.renewed.clone(),
-        });
+        };
+        let store = Arc::new(Decorated::new(Arc::new(self.memory.handle()), faults));
         match self.bug {
             Some(bug) => Arc::new(Sabotaged::new(store, bug, self.shared.clone())),
             None => store,
@@ -213,7 +212,6 @@ impl Subject for Planted {
 /// A store with a fault.
 #[derive(Debug)]
 struct FaultyStore {
-    store: Arc<dyn DistributedLock>,
     fault: StoreFault,
     /// The holds that were already renewed.
     renewed: Arc<Mutex<BTreeSet<String>>>,
@@ -232,106 +230,49 @@ impl FaultyStore {
 }
 
 #[async_trait]
-impl DistributedLock for FaultyStore {
-    fn capabilities(&self) -> Capabilities {
-        self.store.capabilities()
-    }
-
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        let answer = self.store.try_acquire(claim).await;
+impl Decorator for FaultyStore {
+    async fn try_acquire(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Attempt, StoreError> {
+        let answer = store.try_acquire(claim).await;
         self.late().await;
         answer
     }
 
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        if self.fault == FirstRenewalFails && self.is_first_renewal(claim.hold) {
-            return Err(StoreError::transient("the connection was reset"));
-        }
-        let answer = self.store.renew(claim).await;
+    async fn renew_all(
+        &self,
+        store: &dyn DistributedLock,
+        claims: &[Claim],
+    ) -> Vec<Result<Renewal, StoreError>> {
+        let renew = async |claim: &Claim| {
+            if self.fault == FirstRenewalFails && self.is_first_renewal(claim.hold) {
+                return Err(StoreError::transient("the connection was reset"));
+            }
+            store.renew(claim).await
+        };
+        let answers = join_all(claims.iter().map(renew)).await;
+        self.late().await;
+        answers
+    }
+
+    async fn release(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Release, StoreError> {
+        let answer = store.release(claim).await;
         self.late().await;
         answer
     }
 
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        let answer = self.store.release(claim).await;
-        self.late().await;
-        answer
-    }
-
-    async fn wait(&self, claim: &Claim, busy: &Busy) {
+    async fn wait(&self, store: &dyn DistributedLock, claim: &Claim, busy: &Busy) {
         if self.fault == SpuriousWakeups {
             let nap = Duration::from_millis(1);
-            let _ = tokio::time::timeout(nap, self.store.wait(claim, busy)).await;
+            let _ = tokio::time::timeout(nap, store.wait(claim, busy)).await;
         } else {
-            self.store.wait(claim, busy).await;
+            store.wait(claim, busy).await;
         }
-    }
-
-    async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
-        self.store.inspect(key).await
-    }
-
-    async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
-        self.store.list(prefix, page).await
-    }
-
-    async fn force_release(
-        &self,
-        key: &LockKey,
-        token: Option<FencingToken>,
-    ) -> Result<bool, StoreError> {
-        self.store.force_release(key, token).await
-    }
-
-    async fn request_release(
-        &self,
-        key: &LockKey,
-        token: Option<FencingToken>,
-        reason: &str,
-    ) -> Result<bool, StoreError> {
-        self.store.request_release(key, token, reason).await
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.store.try_acquire_shared(claim, mode).await
-    }
-
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        self.store.renew_shared(claims).await
-    }
-
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.store.release_shared(claim).await
-    }
-
-    async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
-        self.store.inspect_group(key).await
-    }
-
-    async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
-        self.store.remove_member(key, owner).await
-    }
-
-    async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
-        self.store.set_limit(key, limit).await
-    }
-
-    async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
-        Ok(Arc::new(Self {
-            store: self.store.dedicated().await?,
-            fault: self.fault,
-            renewed: self.renewed.clone(),
-        }))
-    }
-
-    async fn close(&self) -> Result<(), StoreError> {
-        self.store.close().await
     }
 }

@@ -14,7 +14,7 @@ mod run;
 mod serve;
 mod settings;
 mod sharing;
+mod subcommands;
 #[path = "../support/mod.rs"]
 mod support;
-mod verbs;
 mod waiting;

@@ -1,4 +1,4 @@
-//! The actors of a behavior: each is a claim, and the handle through which it goes.
+//! Test helpers. An actor is a lock request and the store handle that sends it.
 
 use std::{
     future::Future,
@@ -23,7 +23,7 @@ use crate::{
 /// Longer than any behavior takes, so that nothing expires by accident.
 pub(super) const LONG: Duration = Duration::from_secs(900);
 
-/// Short enough to wait for its end; the store may grant more.
+/// Short enough to wait for its expiry; the store may grant more.
 pub(super) const SHORT: Duration = Duration::from_millis(300);
 
 /// Long enough to be renewed in time while many behaviors share a busy machine.
@@ -52,7 +52,7 @@ pub(super) struct Actor {
 }
 
 impl Actor {
-    /// A new owner with its own handle, which asks for a long lease and does not queue.
+    /// A new owner with its own handle, which requests a long lease and does not queue.
     pub(super) async fn open(subject: &dyn Subject, key: &LockKey, name: &'static str) -> Self {
         Self::on(&subject.open().await, key, name)
     }
@@ -87,8 +87,8 @@ impl Actor {
         other
     }
 
-    /// The same claim through another handle.
-    pub(super) async fn elsewhere(&self, subject: &dyn Subject) -> Self {
+    /// The same request through another handle.
+    pub(super) async fn on_new_handle(&self, subject: &dyn Subject) -> Self {
         Self {
             store: subject.open().await,
             ..self.clone()
@@ -105,7 +105,7 @@ impl Actor {
         self
     }
 
-    /// It shares the lock with others.
+    /// Requests the lock in `mode`.
     pub(super) fn sharing(mut self, mode: Mode) -> Self {
         self.mode = mode;
         self
@@ -116,7 +116,7 @@ impl Actor {
     }
 
     /// One attempt, which must not fail.
-    pub(super) async fn tries(&self) -> Attempt {
+    pub(super) async fn attempt(&self) -> Attempt {
         let attempt = dispatch::acquire(&*self.store, &self.claim, self.mode).await;
         attempt
             .unwrap_or_else(|error| panic!("{}: the attempt failed: {error}", self.name))
@@ -124,24 +124,24 @@ impl Actor {
     }
 
     /// One attempt, which must be granted.
-    pub(super) async fn enters(&self) -> Grant {
-        match self.tries().await {
+    pub(super) async fn expect_grant(&self) -> Grant {
+        match self.attempt().await {
             Attempt::Granted(grant) => grant,
             Attempt::Busy(busy) => panic!("{} should get the lock: {busy:?}", self.name),
         }
     }
 
     /// One attempt, which must not be granted.
-    pub(super) async fn is_refused(&self) -> Busy {
-        match self.tries().await {
+    pub(super) async fn expect_busy(&self) -> Busy {
+        match self.attempt().await {
             Attempt::Busy(busy) => busy,
             Attempt::Granted(grant) => panic!("{} must not get the lock: {grant:?}", self.name),
         }
     }
 
     /// Joins the queue, at `position`.
-    pub(super) async fn queues_at(&self, position: u32) {
-        let busy = self.is_refused().await;
+    pub(super) async fn expect_position(&self, position: u32) {
+        let busy = self.expect_busy().await;
         assert_eq!(
             busy.position,
             Some(position),
@@ -151,43 +151,43 @@ impl Actor {
     }
 
     /// Waits as the client does: for a notification, with a timer in case it is lost.
-    pub(super) async fn waits(&self) -> Grant {
-        self.waits_with(Duration::from_secs(1)).await
+    pub(super) async fn wait_for_grant(&self) -> Grant {
+        self.wait_for_grant_with(Duration::from_secs(1)).await
     }
 
     /// Waits with a timer of `retry`.
-    pub(super) async fn waits_with(&self, retry: Duration) -> Grant {
+    pub(super) async fn wait_for_grant_with(&self, retry: Duration) -> Grant {
         assert!(self.claim.queue, "{} has to queue", self.name);
         let start = Instant::now();
         loop {
-            let busy = match self.tries().await {
+            let busy = match self.attempt().await {
                 Attempt::Granted(grant) => return grant,
                 Attempt::Busy(busy) => busy,
             };
             let waited = start.elapsed();
             assert!(waited < PATIENCE, "{} waits in vain: {busy:?}", self.name);
-            let nap = busy.remaining.clamp(Duration::from_millis(10), retry);
-            let _ = timeout(nap, self.store.wait(&self.claim, &busy)).await;
+            let pause = busy.remaining.clamp(Duration::from_millis(10), retry);
+            let _ = timeout(pause, self.store.wait(&self.claim, &busy)).await;
         }
     }
 
-    pub(super) async fn waits_and_leaves(&self) -> Grant {
-        let grant = self.waits().await;
-        self.leaves().await;
+    pub(super) async fn wait_and_release(&self) -> Grant {
+        let grant = self.wait_for_grant().await;
+        self.expect_release().await;
         grant
     }
 
-    /// Joins the queue, and then its process is gone.
-    pub(super) async fn queues_and_dies(self) {
-        self.is_refused().await;
+    /// Joins the queue, and closes the handle without canceling the request.
+    pub(super) async fn queue_and_crash(self) {
+        self.expect_busy().await;
         self.store.close().await.expect("the handle closes");
     }
 
-    /// Tries without queueing until it gets the lock.
-    pub(super) async fn keeps_trying(&self) -> Grant {
+    /// Makes attempts without queueing until one is granted.
+    pub(super) async fn poll_for_grant(&self) -> Grant {
         let start = Instant::now();
         loop {
-            let busy = match self.tries().await {
+            let busy = match self.attempt().await {
                 Attempt::Granted(grant) => return grant,
                 Attempt::Busy(busy) => busy,
             };
@@ -216,16 +216,16 @@ impl Actor {
         self.store.renew_shared(&claims).await.remove(0)
     }
 
-    /// One renewal in a shared mode, which must succeed; the membership.
-    pub(super) async fn is_member(&self) -> Membership {
+    /// One renewal in a shared mode, which must succeed.
+    pub(super) async fn expect_member(&self) -> Membership {
         match self.renew_shared().await {
             Ok(SharedRenewal::Renewed(membership)) => membership,
             other => panic!("{} should be a member: {other:?}", self.name),
         }
     }
 
-    /// One renewal, which must succeed; the granted TTL.
-    pub(super) async fn renews(&self) -> Ttl {
+    /// One renewal, which must succeed. Returns the granted TTL.
+    pub(super) async fn expect_renewal(&self) -> Ttl {
         match self.renew().await {
             Renewal::Renewed { ttl, .. } => ttl,
             gone => panic!("{} should still hold the lock: {gone:?}", self.name),
@@ -237,8 +237,8 @@ impl Actor {
         release.unwrap_or_else(|error| panic!("{}: the release failed: {error}", self.name))
     }
 
-    /// One release, which must end a hold; how many the owner has left.
-    pub(super) async fn leaves(&self) -> u32 {
+    /// One release, which must release a hold. Returns the remaining hold count.
+    pub(super) async fn expect_release(&self) -> u32 {
         match self.release().await {
             Release::Released { holds } => holds,
             other => panic!("{} should hold the lock until now: {other:?}", self.name),
@@ -246,20 +246,20 @@ impl Actor {
     }
 
     /// An operator's forced release, of the grant with `token` when there is one.
-    pub(super) async fn force(&self, token: Option<FencingToken>) -> bool {
+    pub(super) async fn force_release(&self, token: Option<FencingToken>) -> bool {
         let ended = self.store.force_release(&self.claim.key, token).await;
         ended.unwrap_or_else(|error| panic!("{}: cannot force: {error}", self.name))
     }
 
     /// A release request to the holder, of the grant with `token` when there is one.
-    pub(super) async fn asks(&self, token: Option<FencingToken>, reason: &str) -> bool {
+    pub(super) async fn request_release(&self, token: Option<FencingToken>, reason: &str) -> bool {
         let key = &self.claim.key;
         let asked = self.store.request_release(key, token, reason).await;
         asked.unwrap_or_else(|error| panic!("{}: cannot ask: {error}", self.name))
     }
 
     /// The release request that a renewal reports; the renewal must succeed.
-    pub(super) async fn is_asked(&self) -> Option<String> {
+    pub(super) async fn release_request(&self) -> Option<String> {
         match self.renew().await {
             Renewal::Renewed { revocation, .. } => revocation.map(|reason| reason.to_string()),
             gone => panic!("{} should still hold the lock: {gone:?}", self.name),
@@ -267,34 +267,34 @@ impl Actor {
     }
 
     /// The result of inspecting the lock; `None` if it is not in use.
-    pub(super) async fn looks(&self) -> Option<LockInfo> {
+    pub(super) async fn inspect(&self) -> Option<LockInfo> {
         let info = self.store.inspect(&self.claim.key).await;
         info.unwrap_or_else(|error| panic!("{}: cannot inspect: {error}", self.name))
     }
 
     /// The result of inspecting the lock, which must be in use.
-    pub(super) async fn sees(&self) -> LockInfo {
-        let info = self.looks().await;
+    pub(super) async fn expect_in_use(&self) -> LockInfo {
+        let info = self.inspect().await;
         info.unwrap_or_else(|| panic!("{} should see a lock in use", self.name))
     }
 
     /// All holders and waiters of the lock.
-    pub(super) async fn sees_group(&self) -> GroupInfo {
+    pub(super) async fn inspect_group(&self) -> GroupInfo {
         let group = self.store.inspect_group(&self.claim.key).await;
         group.unwrap_or_else(|error| panic!("{}: cannot inspect: {error}", self.name))
     }
 }
 
-/// Waits until `is_so`; `what` describes that.
-pub(super) async fn until<F: Future<Output = bool>>(what: &str, is_so: impl Fn() -> F) {
+/// Waits until `condition` holds; `what` describes it.
+pub(super) async fn until<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> F) {
     let start = Instant::now();
-    while !is_so().await {
+    while !condition().await {
         assert!(start.elapsed() < PATIENCE, "this never happened: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// Asserts that a lease of `ttl`, asked for at `sent`, has not ended before its time.
+/// Asserts that a lease of `ttl`, requested at `sent`, has not expired early.
 ///
 /// One thousandth and a millisecond allow for clocks of different speed.
 pub(super) fn assert_not_early(sent: Instant, ttl: Ttl) {
@@ -303,7 +303,7 @@ pub(super) fn assert_not_early(sent: Instant, ttl: Ttl) {
     assert!(ran >= least, "a lease of {ttl:?} ended after {ran:?}");
 }
 
-/// Measures the longest time for which the machine stood still.
+/// Measures the longest time for which the machine stalled.
 ///
 /// A watchdog that cannot run must lose its locks; that is no fault of the store.
 pub(super) struct Stalls {

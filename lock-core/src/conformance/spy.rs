@@ -1,7 +1,6 @@
-//! A store between the client and the store under test, which counts, delays and distorts.
+//! A decorator for the store under test, which counts requests, delays replies and distorts notifications.
 
 use std::{
-    num::NonZeroU32,
     sync::{
         Arc,
         atomic::{AtomicU8, AtomicUsize, Ordering},
@@ -13,9 +12,9 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 
 use crate::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, GroupInfo, LockInfo,
-    LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, SharedAttempt, SharedRenewal,
+    Attempt, Busy, Claim, DistributedLock, Mode, Release, Renewal, SharedAttempt, SharedRenewal,
     StoreError,
+    store::{Decorated, Decorator},
 };
 
 /// Which notifications waiters get.
@@ -58,7 +57,7 @@ impl Seen {
         self.renewals.load(Ordering::SeqCst)
     }
 
-    pub(super) fn answers_later(&self, by: Duration) {
+    pub(super) fn delay_replies(&self, by: Duration) {
         self.delay.store(by.as_millis() as usize, Ordering::SeqCst);
     }
 
@@ -115,118 +114,76 @@ impl Spy {
     }
 
     pub(super) fn store(&self) -> Arc<dyn DistributedLock> {
-        Arc::new(self.clone())
+        Arc::new(Decorated::new(self.store.clone(), self.seen.clone()))
     }
 }
 
 #[async_trait]
-impl DistributedLock for Spy {
-    fn capabilities(&self) -> Capabilities {
-        self.store.capabilities()
+impl Decorator for Arc<Seen> {
+    async fn try_acquire(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Attempt, StoreError> {
+        let answer = store.try_acquire(claim);
+        self.pass(&self.attempts, 1, answer).await
     }
 
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        let answer = self.store.try_acquire(claim);
-        self.seen.pass(&self.seen.attempts, 1, answer).await
+    async fn renew_all(
+        &self,
+        store: &dyn DistributedLock,
+        claims: &[Claim],
+    ) -> Vec<Result<Renewal, StoreError>> {
+        let answers = store.renew_all(claims);
+        self.pass(&self.renewals, claims.len(), answers).await
     }
 
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        let answer = self.store.renew(claim);
-        self.seen.pass(&self.seen.renewals, 1, answer).await
+    async fn release(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Release, StoreError> {
+        self.releases.fetch_add(1, Ordering::SeqCst);
+        store.release(claim).await
     }
 
-    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
-        let answers = self.store.renew_all(claims);
-        self.seen
-            .pass(&self.seen.renewals, claims.len(), answers)
-            .await
-    }
-
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.seen.releases.fetch_add(1, Ordering::SeqCst);
-        self.store.release(claim).await
-    }
-
-    async fn wait(&self, claim: &Claim, busy: &Busy) {
-        let notifications = self.seen.notifications.load(Ordering::SeqCst);
+    async fn wait(&self, store: &dyn DistributedLock, claim: &Claim, busy: &Busy) {
+        let notifications = self.notifications.load(Ordering::SeqCst);
         if notifications == Notifications::Lost as u8 {
             std::future::pending().await
         } else if notifications == Notifications::Constant as u8 {
-            let nap = Duration::from_micros(fastrand::u64(..3000));
-            let _ = tokio::time::timeout(nap, self.store.wait(claim, busy)).await;
+            let pause = Duration::from_micros(fastrand::u64(..3000));
+            let _ = tokio::time::timeout(pause, store.wait(claim, busy)).await;
         } else {
-            self.store.wait(claim, busy).await;
+            store.wait(claim, busy).await;
         }
-    }
-
-    async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
-        self.store.inspect(key).await
-    }
-
-    async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
-        self.store.list(prefix, page).await
-    }
-
-    async fn force_release(
-        &self,
-        key: &LockKey,
-        token: Option<FencingToken>,
-    ) -> Result<bool, StoreError> {
-        self.store.force_release(key, token).await
-    }
-
-    async fn request_release(
-        &self,
-        key: &LockKey,
-        token: Option<FencingToken>,
-        reason: &str,
-    ) -> Result<bool, StoreError> {
-        self.store.request_release(key, token, reason).await
     }
 
     async fn try_acquire_shared(
         &self,
+        store: &dyn DistributedLock,
         claim: &Claim,
         mode: Mode,
     ) -> Result<SharedAttempt, StoreError> {
-        let answer = self.store.try_acquire_shared(claim, mode);
-        self.seen.pass(&self.seen.attempts, 1, answer).await
+        let answer = store.try_acquire_shared(claim, mode);
+        self.pass(&self.attempts, 1, answer).await
     }
 
     async fn renew_shared(
         &self,
+        store: &dyn DistributedLock,
         claims: &[(Claim, Mode)],
     ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let answers = self.store.renew_shared(claims);
-        self.seen
-            .pass(&self.seen.renewals, claims.len(), answers)
-            .await
+        let answers = store.renew_shared(claims);
+        self.pass(&self.renewals, claims.len(), answers).await
     }
 
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.seen.releases.fetch_add(1, Ordering::SeqCst);
-        self.store.release_shared(claim).await
-    }
-
-    async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
-        self.store.inspect_group(key).await
-    }
-
-    async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
-        self.store.remove_member(key, owner).await
-    }
-
-    async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
-        self.store.set_limit(key, limit).await
-    }
-
-    async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
-        let store = self.store.dedicated().await?;
-        let seen = self.seen.clone();
-        Ok(Arc::new(Self { store, seen }))
-    }
-
-    async fn close(&self) -> Result<(), StoreError> {
-        self.store.close().await
+    async fn release_shared(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Release, StoreError> {
+        self.releases.fetch_add(1, Ordering::SeqCst);
+        store.release_shared(claim).await
     }
 }

@@ -46,14 +46,14 @@ pub enum Fault {
 
 /// One kind of request.
 #[derive(Debug, Default)]
-pub struct Verb {
+pub struct Operation {
     fault: Mutex<Fault>,
     /// How many requests the fault is for; then it is over.
     left: AtomicUsize,
     pub calls: AtomicUsize,
 }
 
-impl Verb {
+impl Operation {
     pub fn set(&self, fault: Fault) {
         self.set_for(usize::MAX, fault);
     }
@@ -111,10 +111,10 @@ impl Verb {
 /// The faults and counts of every handle of one [`Faulty`] store.
 #[derive(Debug, Default)]
 pub struct Faults {
-    pub acquire: Verb,
-    pub renew: Verb,
-    pub release: Verb,
-    pub dedicated: Verb,
+    pub acquire: Operation,
+    pub renew: Operation,
+    pub release: Operation,
+    pub dedicated: Operation,
     /// Panics in the renewal of this key.
     pub poisoned: Mutex<Option<LockKey>>,
     /// Wakes every waiter at once, again and again.

@@ -58,7 +58,7 @@ impl Statement for Acquire {
     }
 
     fn describe(&self, attempt: &SharedAttempt) -> String {
-        let verb = if self.1.is_exclusive() {
+        let operation = if self.1.is_exclusive() {
             "lock"
         } else {
             "share"
@@ -68,7 +68,7 @@ impl Statement for Acquire {
             SharedAttempt::Busy(it) => format!("busy, position {:?} of {}", it.position, it.queued),
             other => format!("{other:?}"),
         };
-        format!("{verb} {} = {result}", name(&self.0))
+        format!("{operation} {} = {result}", name(&self.0))
     }
 }
 

@@ -16,7 +16,7 @@ pub async fn a_closed_handle_says_so(subject: &dyn Subject) {
     let actor = Actor::open(subject, &key("closed"), "actor")
         .await
         .queueing();
-    actor.enters().await;
+    actor.expect_grant().await;
     let store = &actor.store;
     store.close().await.expect("the handle closes");
     let claim = &actor.claim;
@@ -41,9 +41,13 @@ pub async fn a_closed_handle_says_so(subject: &dyn Subject) {
             .map(|r| r.map(drop)),
     );
     assert_eq!(errors.len(), 9);
-    for (verb, error) in errors.into_iter().enumerate() {
+    for (operation, error) in errors.into_iter().enumerate() {
         let error = error.expect_err("the handle is closed");
-        assert_eq!(error.kind(), StoreErrorKind::Closed, "verb {verb}: {error}");
+        assert_eq!(
+            error.kind(),
+            StoreErrorKind::Closed,
+            "operation {operation}: {error}"
+        );
     }
     // The wait may return or not, but must not panic.
     let busy = crate::Busy::default();
@@ -52,7 +56,7 @@ pub async fn a_closed_handle_says_so(subject: &dyn Subject) {
         .ok();
     store.close().await.expect("closing again is fine");
     let next = Actor::open(subject, &claim.key, "next").await;
-    next.is_refused().await;
+    next.expect_busy().await;
 }
 
 /// Impossible requests are refused before anything is sent. Clause 13.
@@ -138,7 +142,7 @@ pub async fn every_outcome_has_its_own_error(subject: &dyn Subject) {
     let key = key("outcomes");
     let actor = Actor::open(subject, &key, "somebody else").await;
     let client = client(subject).await;
-    actor.enters().await;
+    actor.expect_grant().await;
 
     let busy = client.try_acquire(&key).await.expect_err("it is held");
     assert!(matches!(busy, Error::Busy { .. }) && busy.is_retryable());
@@ -151,7 +155,7 @@ pub async fn every_outcome_has_its_own_error(subject: &dyn Subject) {
         .await
         .expect_err("it is held");
     assert!(matches!(timeout, Error::Timeout { .. }) && timeout.is_retryable());
-    assert!(actor.force(None).await);
+    assert!(actor.force_release(None).await);
 
     let guard = client
         .lock(&key)
@@ -160,7 +164,7 @@ pub async fn every_outcome_has_its_own_error(subject: &dyn Subject) {
         .acquire()
         .await
         .expect("the lock");
-    assert!(actor.force(None).await);
+    assert!(actor.force_release(None).await);
     let lost = guard.renew(LONG).await.expect_err("it was ended");
     assert!(
         matches!(
@@ -181,7 +185,7 @@ pub async fn every_outcome_has_its_own_error(subject: &dyn Subject) {
         .acquire()
         .await
         .expect("the lock");
-    assert!(actor.force(None).await);
+    assert!(actor.force_release(None).await);
     let released = guard
         .release()
         .await

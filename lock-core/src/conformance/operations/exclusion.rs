@@ -25,9 +25,9 @@ pub async fn a_held_lock_is_refused_to_others(subject: &dyn Subject) {
     let key = key("held");
     let holder = Actor::open(subject, &key, "holder").await;
     let rival = Actor::open(subject, &key, "rival").await;
-    let grant = holder.enters().await;
+    let grant = holder.expect_grant().await;
     for actor in [&rival, &holder.rival("neighbour")] {
-        let busy = actor.is_refused().await;
+        let busy = actor.expect_busy().await;
         let told = busy.holder.expect("the holder is known");
         assert_eq!(told.owner, holder.claim.owner);
         assert_eq!(told.asker.label(), Some("holder"));
@@ -43,12 +43,12 @@ pub async fn a_released_lock_is_free_at_once(subject: &dyn Subject) {
     let holder = Actor::open(subject, &key, "holder").await;
     let rival = Actor::open(subject, &key, "rival").await;
     for _ in 0..10 {
-        holder.enters().await;
-        rival.is_refused().await;
-        assert_eq!(holder.leaves().await, 0);
-        rival.enters().await;
-        holder.is_refused().await;
-        assert_eq!(rival.leaves().await, 0);
+        holder.expect_grant().await;
+        rival.expect_busy().await;
+        assert_eq!(holder.expect_release().await, 0);
+        rival.expect_grant().await;
+        holder.expect_busy().await;
+        assert_eq!(rival.expect_release().await, 0);
     }
 }
 
@@ -60,7 +60,7 @@ pub async fn of_many_rivals_one_wins(subject: &dyn Subject) {
         let mut rivals = JoinSet::new();
         for place in 0..16 {
             let rival = Actor::on(&handles[place % handles.len()], &key, "rival");
-            rivals.spawn(async move { (rival.claim.owner, rival.tries().await) });
+            rivals.spawn(async move { (rival.claim.owner, rival.attempt().await) });
         }
         let attempts = rivals.join_all().await;
         let winners: Vec<_> = attempts
@@ -68,7 +68,9 @@ pub async fn of_many_rivals_one_wins(subject: &dyn Subject) {
             .filter(|(_, attempt)| matches!(attempt, Attempt::Granted(_)))
             .collect();
         assert_eq!(winners.len(), 1, "{attempts:?}");
-        let seen = Actor::on(&handles[0], &key, "witness").sees().await;
+        let seen = Actor::on(&handles[0], &key, "witness")
+            .expect_in_use()
+            .await;
         assert_eq!(seen.holder.expect("a holder").owner, winners[0].0);
     }
 }
@@ -89,12 +91,12 @@ pub async fn a_counter_under_the_lock_is_exact(subject: &dyn Subject) {
         tasks.spawn(async move {
             for _ in 0..ROUNDS {
                 let actor = Actor::on(&handle, &key, "worker").queueing();
-                let grant = actor.waits().await;
+                let grant = actor.wait_for_grant().await;
                 let read = counter.load(Ordering::SeqCst);
                 tokens.lock().push(grant.token);
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 counter.store(read + 1, Ordering::SeqCst);
-                assert_eq!(actor.leaves().await, 0);
+                assert_eq!(actor.expect_release().await, 0);
             }
         });
     }
@@ -114,7 +116,7 @@ pub async fn renewing_never_lets_a_rival_in(subject: &dyn Subject) {
         .await
         .with_ttl(Duration::from_secs(1));
     let mut last = Instant::now();
-    let ttl = holder.enters().await.ttl.as_duration();
+    let ttl = holder.expect_grant().await.ttl.as_duration();
     let mut held_until = last + ttl;
     let over = Arc::new(AtomicBool::new(false));
     let mut rivals = JoinSet::new();
@@ -124,7 +126,7 @@ pub async fn renewing_never_lets_a_rival_in(subject: &dyn Subject) {
         rivals.spawn(async move {
             while !over.load(Ordering::SeqCst) {
                 let rival = Actor::on(&handle, &key, "rival").with_ttl(SHORT);
-                if let Attempt::Granted(grant) = rival.tries().await {
+                if let Attempt::Granted(grant) = rival.attempt().await {
                     return Some((Instant::now(), grant));
                 }
                 tokio::time::sleep(Duration::from_millis(2)).await;
@@ -157,12 +159,15 @@ pub async fn an_attempt_that_does_not_queue_leaves_nothing_behind(subject: &dyn 
     let key = key("no-queue");
     let holder = Actor::open(subject, &key, "holder").await;
     let rival = Actor::open(subject, &key, "rival").await;
-    holder.enters().await;
+    holder.expect_grant().await;
     for _ in 0..3 {
-        rival.is_refused().await;
+        rival.expect_busy().await;
     }
-    assert_eq!(holder.sees().await.waiters, []);
-    holder.leaves().await;
-    assert_eq!(rival.looks().await, None);
-    Actor::open(subject, &key, "third").await.enters().await;
+    assert_eq!(holder.expect_in_use().await.waiters, []);
+    holder.expect_release().await;
+    assert_eq!(rival.inspect().await, None);
+    Actor::open(subject, &key, "third")
+        .await
+        .expect_grant()
+        .await;
 }

@@ -23,8 +23,8 @@ pub async fn a_lease_ends_by_itself_and_never_early(subject: &dyn Subject) {
         let length = Duration::from_millis(millis);
         let holder = Actor::on(&handle, &key, "holder").with_ttl(length);
         let sent = Instant::now();
-        let granted = holder.enters().await.ttl;
-        Actor::on(&rivals, &key, "rival").keeps_trying().await;
+        let granted = holder.expect_grant().await.ttl;
+        Actor::on(&rivals, &key, "rival").poll_for_grant().await;
         assert_not_early(sent, granted.max(ttl(length)));
     }
 }
@@ -50,7 +50,7 @@ pub async fn a_granted_ttl_is_never_shorter_than_asked(subject: &dyn Subject) {
         let key = key("ttl");
         let holder = Actor::on(&handle, &key, "holder").with_ttl(length);
         let asked = holder.claim.ttl;
-        let granted = holder.enters().await.ttl;
+        let granted = holder.expect_grant().await.ttl;
         assert!(granted >= asked.max(least), "{granted} for {asked}");
         if let Renewal::Renewed { ttl, .. } = holder.renew().await {
             assert!(ttl >= asked.max(least), "{ttl} for {asked}");
@@ -63,12 +63,12 @@ pub async fn a_granted_ttl_is_never_shorter_than_asked(subject: &dyn Subject) {
         if asked < self::ttl(LONG) {
             continue;
         }
-        let held = holder.sees().await.holder.expect("a holder");
+        let held = holder.expect_in_use().await.holder.expect("a holder");
         let (shown, granted) = (held.remaining, granted.as_duration());
         assert!(shown <= granted, "{shown:?} of {granted:?}");
         assert!(shown + LONG >= granted, "{shown:?} of {granted:?}");
-        holder.rival("rival").is_refused().await;
-        assert_eq!(holder.leaves().await, 0);
+        holder.rival("rival").expect_busy().await;
+        assert_eq!(holder.expect_release().await, 0);
     }
 }
 
@@ -81,7 +81,7 @@ pub async fn a_renewal_starts_the_lease_anew(subject: &dyn Subject) {
         .with_ttl(Duration::from_secs(1));
     let rival = Actor::open(subject, &key, "rival").await;
     let mut sent = Instant::now();
-    let mut ttl = holder.enters().await.ttl;
+    let mut ttl = holder.expect_grant().await.ttl;
     let start = sent;
     while start.elapsed() < ttl.as_duration() * 5 / 2 {
         tokio::time::sleep(ttl.as_duration() / 10).await;
@@ -91,7 +91,7 @@ pub async fn a_renewal_starts_the_lease_anew(subject: &dyn Subject) {
             Renewal::Gone { .. } => assert_not_early(sent, ttl),
         }
     }
-    rival.keeps_trying().await;
+    rival.poll_for_grant().await;
     assert_not_early(sent, ttl);
 }
 
@@ -99,19 +99,19 @@ pub async fn a_renewal_starts_the_lease_anew(subject: &dyn Subject) {
 pub async fn a_renewal_never_shortens_the_lease(subject: &dyn Subject) {
     let key = key("not-shortened");
     let holder = Actor::open(subject, &key, "holder").await;
-    holder.enters().await;
+    holder.expect_grant().await;
     let brief = holder.clone().with_ttl(SHORT);
     let batch = [brief.claim.clone()];
-    let ttl = brief.renews().await;
+    let ttl = brief.expect_renewal().await;
     let renewals = brief.store.renew_all(&batch).await;
     assert!(
         matches!(renewals[..], [Ok(Renewal::Renewed { .. })]),
         "{renewals:?}"
     );
     tokio::time::sleep(ttl.as_duration() * 3 / 2).await;
-    holder.rival("rival").is_refused().await;
-    holder.renews().await;
-    holder.leaves().await;
+    holder.rival("rival").expect_busy().await;
+    holder.expect_renewal().await;
+    holder.expect_release().await;
 }
 
 /// A renewal grants the TTL it asks for, also when the first grant was shorter. Clause 5.
@@ -122,18 +122,18 @@ pub async fn a_renewal_takes_its_own_ttl(subject: &dyn Subject) {
         .with_ttl(Duration::from_secs(3));
     let longer = holder.clone().with_ttl(LONG);
     let start = Instant::now();
-    let first = holder.enters().await.ttl;
+    let first = holder.expect_grant().await.ttl;
     match longer.renew().await {
         Renewal::Renewed { ttl, .. } => assert!(ttl >= longer.claim.ttl),
         Renewal::Gone { .. } => {
             // The machine stood still.
             assert_not_early(start, first);
-            longer.enters().await;
+            longer.expect_grant().await;
         }
     }
     tokio::time::sleep(first.as_duration() * 5 / 4).await;
-    holder.rival("rival").is_refused().await;
-    longer.renews().await;
+    holder.rival("rival").expect_busy().await;
+    longer.expect_renewal().await;
 }
 
 /// A renewal after the end is always `Gone`: it creates nothing, and extends no lease of another owner.
@@ -142,25 +142,28 @@ pub async fn a_renewal_after_the_end_is_gone(subject: &dyn Subject) {
     let key = key("after-the-end");
     let late = Actor::open(subject, &key, "late").await.with_ttl(SHORT);
     let next = Actor::open(subject, &key, "next").await;
-    late.enters().await;
-    until("the lease ends", || async { late.looks().await.is_none() }).await;
+    late.expect_grant().await;
+    until("the lease ends", || async {
+        late.inspect().await.is_none()
+    })
+    .await;
     for _ in 0..2 {
         assert_eq!(late.renew().await, Renewal::Gone { taken_over: false });
-        assert_eq!(late.looks().await, None);
+        assert_eq!(late.inspect().await, None);
     }
-    let grant = next.enters().await;
+    let grant = next.expect_grant().await;
     let longest = late.clone().with_ttl(Ttl::MAX.as_duration());
     assert_eq!(longest.renew().await, Renewal::Gone { taken_over: true });
-    let held = next.sees().await.holder.expect("a holder");
+    let held = next.expect_in_use().await.holder.expect("a holder");
     assert_eq!((held.owner, held.token), (next.claim.owner, grant.token));
     assert!(
         held.remaining <= grant.ttl.as_duration(),
         "{:?}",
         held.remaining
     );
-    next.leaves().await;
+    next.expect_release().await;
     assert_eq!(late.renew().await, Renewal::Gone { taken_over: false });
-    assert_eq!(late.looks().await, None);
+    assert_eq!(late.inspect().await, None);
 }
 
 /// A lease expires even without requests: the next one finds it gone. Clauses 4, 5 and 7.
@@ -168,14 +171,14 @@ pub async fn an_unwatched_lease_ends_as_well(subject: &dyn Subject) {
     let handle = subject.open().await;
     let abandon = || async {
         let actor = Actor::on(&handle, &key("unwatched"), "actor").with_ttl(SHORT);
-        let grant = actor.enters().await;
+        let grant = actor.expect_grant().await;
         (actor, grant)
     };
     let abandoned = join_all((0..9).map(|_| abandon())).await;
     let ttl = abandoned[0].1.ttl.as_duration();
     tokio::time::sleep(ttl * 3 / 2).await;
     let mut abandoned = abandoned.into_iter();
-    let mut next = || abandoned.next().expect("one for each verb");
+    let mut next = || abandoned.next().expect("one for each operation");
 
     let (late, _) = next();
     assert_eq!(late.renew().await, Renewal::Gone { taken_over: false });
@@ -188,23 +191,23 @@ pub async fn an_unwatched_lease_ends_as_well(subject: &dyn Subject) {
     let (late, _) = next();
     assert_eq!(late.release().await, Release::NotHeld);
     let (late, _) = next();
-    assert_eq!(late.looks().await, None);
+    assert_eq!(late.inspect().await, None);
     let (late, _) = next();
     let listed = handle.list(late.claim.key.as_str(), Page::default()).await;
     assert_eq!(listed.expect("a list").locks, []);
     let (late, _) = next();
-    assert!(!late.force(None).await, "there is no grant to end");
+    assert!(!late.force_release(None).await, "there is no grant to end");
     let (late, old) = next();
-    assert!(late.rival("rival").enters().await.token > old.token);
+    assert!(late.rival("rival").expect_grant().await.token > old.token);
     // The same hold, or another one of the owner, gets a new grant instead of reentering.
     let (late, old) = next();
-    let new = late.clone().with_ttl(LONG).enters().await;
+    let new = late.clone().with_ttl(LONG).expect_grant().await;
     assert!(
         new.token > old.token && new.holds == 1,
         "{new:?} after {old:?}"
     );
     let (late, old) = next();
-    let new = late.second_hold("second").enters().await;
+    let new = late.second_hold("second").expect_grant().await;
     assert!(
         new.token > old.token && new.holds == 1,
         "{new:?} after {old:?}"
@@ -224,7 +227,7 @@ pub async fn a_renewal_that_races_the_end_is_decided_once(subject: &dyn Subject)
             let holder = Actor::on(&handles[0], &key, "holder").with_ttl(SHORT);
             let rival = Actor::on(&handles[1], &key, "rival");
             let sent = Instant::now();
-            let ttl = holder.enters().await.ttl;
+            let ttl = holder.expect_grant().await.ttl;
             let racing = async {
                 // From a little before the end to a little after it.
                 let at =
@@ -232,13 +235,15 @@ pub async fn a_renewal_that_races_the_end_is_decided_once(subject: &dyn Subject)
                 tokio::time::sleep(at.saturating_sub(sent.elapsed())).await;
                 (Instant::now(), holder.renew().await)
             };
-            let entering = async { rival.keeps_trying().await };
+            let entering = async { rival.poll_for_grant().await };
             let ((renewed, renewal), grant) = tokio::join!(racing, entering);
             match renewal {
                 Renewal::Renewed { ttl, .. } => assert_not_early(renewed, ttl),
                 Renewal::Gone { .. } => assert_not_early(sent, ttl),
             }
-            let seen = Actor::on(&handles[2], &key, "witness").sees().await;
+            let seen = Actor::on(&handles[2], &key, "witness")
+                .expect_in_use()
+                .await;
             let held = seen.holder.expect("a holder");
             assert_eq!((held.owner, held.token), (rival.claim.owner, grant.token));
             assert_eq!(holder.renew().await, Renewal::Gone { taken_over: true });
@@ -259,19 +264,19 @@ pub async fn renewals_in_a_batch_are_answered_in_order(subject: &dyn Subject) {
             // Held, and a second hold of it in the same batch.
             0 => {
                 let second = actor.second_hold("second");
-                actor.enters().await;
-                second.enters().await;
+                actor.expect_grant().await;
+                second.expect_grant().await;
                 actors.push(second);
                 expected.push(None);
                 expected.push(None);
             }
             1 => expected.push(Some(false)),
             2 => {
-                actor.rival("rival").enters().await;
+                actor.rival("rival").expect_grant().await;
                 expected.push(Some(true));
             }
             _ => {
-                actor.second_hold("first").enters().await;
+                actor.second_hold("first").expect_grant().await;
                 expected.push(Some(false));
             }
         }

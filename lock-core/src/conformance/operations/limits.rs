@@ -43,21 +43,21 @@ pub async fn permits_stay_within_the_limit(subject: &dyn Subject) {
         user(subject, &key, 1, 3).await,
         user(subject, &key, 1, 3).await,
     ];
-    two.enters().await;
-    one.enters().await;
-    another.is_refused().await;
-    assert_eq!(one.leaves().await, 0);
-    another.enters().await;
-    let group = another.sees_group().await;
+    two.expect_grant().await;
+    one.expect_grant().await;
+    another.expect_busy().await;
+    assert_eq!(one.expect_release().await, 0);
+    another.expect_grant().await;
+    let group = another.inspect_group().await;
     let modes: Vec<_> = group.members.iter().map(|member| member.mode).collect();
     assert_eq!(modes, [permits(2, 3), permits(1, 3)]);
-    two.leaves().await;
-    one.enters().await;
+    two.expect_release().await;
+    one.expect_grant().await;
     let writer = Actor::open(subject, &key, "writer").await;
-    writer.is_refused().await;
-    one.leaves().await;
-    another.leaves().await;
-    writer.enters().await;
+    writer.expect_busy().await;
+    one.expect_release().await;
+    another.expect_release().await;
+    writer.expect_grant().await;
 }
 
 /// A waiter for many permits gets them before later waiters for few. Clause 8.
@@ -72,22 +72,22 @@ pub async fn who_asks_for_much_is_not_passed_over(subject: &dyn Subject) {
     ];
     let much = user(subject, &key, 3, 4).await.queueing();
     let few = user(subject, &key, 1, 4).await.queueing();
-    first.enters().await;
-    second.enters().await;
-    much.queues_at(1).await;
-    few.queues_at(2).await;
-    first.leaves().await;
-    few.queues_at(2).await;
+    first.expect_grant().await;
+    second.expect_grant().await;
+    much.expect_position(1).await;
+    few.expect_position(2).await;
+    first.expect_release().await;
+    few.expect_position(2).await;
     let waiting = tokio::spawn({
         let (much, few) = (much.clone(), few.clone());
         async move {
             tokio::join!(
-                much.waits_with(PATIENCE * 10),
-                few.waits_with(PATIENCE * 10)
+                much.wait_for_grant_with(PATIENCE * 10),
+                few.wait_for_grant_with(PATIENCE * 10)
             )
         }
     });
-    second.leaves().await;
+    second.expect_release().await;
     let both = timeout(PATIENCE, waiting).await.expect("they are woken");
     let (much, few) = both.expect("no panic");
     assert_eq!(much.token, few.token, "both fit");
@@ -101,11 +101,11 @@ pub async fn more_than_there_is_means_all(subject: &dyn Subject) {
     let key = key("all-of-them");
     let greedy = user(subject, &key, 20, 3).await;
     let one = user(subject, &key, 1, 3).await;
-    greedy.enters().await;
-    one.is_refused().await;
-    greedy.leaves().await;
-    one.enters().await;
-    greedy.is_refused().await;
+    greedy.expect_grant().await;
+    one.expect_busy().await;
+    greedy.expect_release().await;
+    one.expect_grant().await;
+    greedy.expect_busy().await;
 }
 
 /// While a deployment changes a limit, old claims go by the old one and new ones by the new.
@@ -122,13 +122,13 @@ pub async fn each_claim_is_judged_by_its_own_limit(subject: &dyn Subject) {
         user(subject, &key, 1, 2).await,
         user(subject, &key, 1, 2).await,
     ];
-    old[0].enters().await;
-    old[1].is_refused().await;
-    new[0].enters().await;
-    new[1].is_refused().await;
-    old[0].leaves().await;
-    old[1].is_refused().await;
-    new[1].enters().await;
+    old[0].expect_grant().await;
+    old[1].expect_busy().await;
+    new[0].expect_grant().await;
+    new[1].expect_busy().await;
+    old[0].expect_release().await;
+    old[1].expect_busy().await;
+    new[1].expect_grant().await;
 }
 
 /// A limit that an operator sets applies to all claims: a larger one lets in waiters, a smaller one
@@ -146,28 +146,32 @@ pub async fn a_limit_replaces_those_of_the_claims(subject: &dyn Subject) {
     let set = async |limit| {
         let set = first.store.set_limit(&key, limit);
         set.await.expect("the limit is set");
-        assert_eq!(first.sees_group().await.limit, limit);
+        assert_eq!(first.inspect_group().await.limit, limit);
     };
     set(Some(number(1))).await;
-    assert_eq!(first.looks().await, None, "a limit alone is no lock in use");
-    first.enters().await;
-    second.queues_at(1).await;
+    assert_eq!(
+        first.inspect().await,
+        None,
+        "a limit alone is no lock in use"
+    );
+    first.expect_grant().await;
+    second.expect_position(1).await;
     let waiting = tokio::spawn({
         let second = second.clone();
-        async move { second.waits_with(PATIENCE * 10).await }
+        async move { second.wait_for_grant_with(PATIENCE * 10).await }
     });
     set(Some(number(2))).await;
     let woken = timeout(PATIENCE, waiting).await.expect("it is woken");
     woken.expect("no panic");
     set(Some(number(1))).await;
-    first.renews().await;
-    second.renews().await;
-    second.leaves().await;
-    second.queues_at(1).await;
+    first.expect_renewal().await;
+    second.expect_renewal().await;
+    second.expect_release().await;
+    second.expect_position(1).await;
     second.release().await;
     set(None).await;
     let wide = user(subject, &key, 1, 2).await;
-    wide.enters().await;
+    wide.expect_grant().await;
 }
 
 /// Holders count with their permits only: being over their own limit keeps out no claim with a larger one.
@@ -181,15 +185,18 @@ pub async fn the_limits_of_holders_block_no_claim(subject: &dyn Subject) {
     set(Some(number(2))).await;
     let narrow = [(); 2].map(|()| wide.rival("narrow").sharing(permits(1, 1)));
     for holder in &narrow {
-        holder.enters().await;
+        holder.expect_grant().await;
     }
     set(None).await;
-    wide.rival("full").sharing(permits(1, 2)).is_refused().await;
-    wide.enters().await;
+    wide.rival("full")
+        .sharing(permits(1, 2))
+        .expect_busy()
+        .await;
+    wide.expect_grant().await;
     let next = user(subject, &key, 1, 3).await.queueing();
-    next.queues_at(1).await;
-    let waiting = tokio::spawn(async move { next.waits_with(PATIENCE * 10).await });
-    wide.leaves().await;
+    next.expect_position(1).await;
+    let waiting = tokio::spawn(async move { next.wait_for_grant_with(PATIENCE * 10).await });
+    wide.expect_release().await;
     let woken = timeout(PATIENCE, waiting).await.expect("it is woken");
     woken.expect("no panic");
 }
@@ -219,12 +226,12 @@ pub async fn a_crashed_user_gives_its_permits_back(subject: &dyn Subject) {
     let stays = user(subject, &key, 1, 3).await;
     let crashes = user(subject, &key, 2, 3).await.with_ttl(SHORT);
     let next = user(subject, &key, 2, 3).await.queueing();
-    stays.enters().await;
+    stays.expect_grant().await;
     let sent = Instant::now();
-    let ttl = crashes.enters().await.ttl;
-    next.waits().await;
+    let ttl = crashes.expect_grant().await.ttl;
+    next.wait_for_grant().await;
     assert_not_early(sent, ttl);
-    stays.renews().await;
+    stays.expect_renewal().await;
 }
 
 /// Many users of one semaphore, across several clients, never have more permits than the limit, and all

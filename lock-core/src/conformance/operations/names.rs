@@ -123,16 +123,16 @@ async fn never_meet(subject: &dyn Subject, keys: &[LockKey]) {
         .map(|(place, key)| Actor::on(&handles[place % 2], key, "owner"))
         .collect();
     for some in actors.chunks(64) {
-        join_all(some.iter().map(Actor::enters)).await;
+        join_all(some.iter().map(Actor::expect_grant)).await;
     }
     for some in actors.chunks(64) {
         join_all(some.iter().map(async |actor| {
-            let seen = actor.sees().await;
+            let seen = actor.expect_in_use().await;
             assert_eq!(seen.key, actor.claim.key);
             assert_eq!(seen.holder.expect("a holder").owner, actor.claim.owner);
-            actor.rival("rival").is_refused().await;
-            assert_eq!(actor.leaves().await, 0, "{:?}", actor.claim.key);
-            assert_eq!(actor.looks().await, None);
+            actor.rival("rival").expect_busy().await;
+            assert_eq!(actor.expect_release().await, 0, "{:?}", actor.claim.key);
+            assert_eq!(actor.inspect().await, None);
         }))
         .await;
     }
@@ -229,12 +229,12 @@ pub async fn a_prefix_lists_what_starts_with_it(subject: &dyn Subject) {
     for name in ["ab", "a/b", "abc", "b", "A", "a\u{301}"] {
         held.push(Actor::on(&handle, &at(name), "holder"));
     }
-    join_all(held.iter().map(Actor::enters)).await;
+    join_all(held.iter().map(Actor::expect_grant)).await;
     let elsewhere = LockKey::new(format!("x{unique}a")).expect("a valid key");
     let elsewhere = Actor::on(&handle, &elsewhere, "has the prefix inside");
-    elsewhere.enters().await;
+    elsewhere.expect_grant().await;
     let viewer = Actor::on(&subject.open().await, &at("a"), "viewer");
-    assert_eq!(viewer.looks().await, None);
+    assert_eq!(viewer.inspect().await, None);
     let expect = |prefix: &str| {
         let mut keys: Vec<_> = held.iter().map(|actor| actor.claim.key.clone()).collect();
         keys.retain(|key| key.as_str()[unique.len()..].starts_with(prefix));
@@ -268,7 +268,7 @@ pub async fn a_prefix_is_taken_literally(subject: &dyn Subject) {
         let key = LockKey::new(format!("{unique}{name}tail")).expect("a valid key");
         held.push(Actor::on(&handle, &key, "holder"));
     }
-    join_all(held.iter().map(Actor::enters)).await;
+    join_all(held.iter().map(Actor::expect_grant)).await;
     let viewer = Actor::on(&subject.open().await, &key("viewer"), "viewer");
     for prefix in special {
         let prefix = format!("{unique}{prefix}");
@@ -303,20 +303,20 @@ pub async fn waiters_are_woken_under_any_name(subject: &dyn Subject) {
         let key = LockKey::new(name).expect("a valid key");
         let holder = Actor::on(&holders, &key, "holder");
         let waiter = Actor::on(&waiters, &key, "waiter").queueing();
-        holder.enters().await;
-        waiter.queues_at(1).await;
+        holder.expect_grant().await;
+        waiter.expect_position(1).await;
         let waiting = async {
             // Only the store can wake it in time.
-            waiter.waits_with(PATIENCE * 10).await;
+            waiter.wait_for_grant_with(PATIENCE * 10).await;
         };
         let leaving = async {
             tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-            holder.leaves().await;
+            holder.expect_release().await;
         };
         let both = async { tokio::join!(waiting, leaving) };
         let woken = tokio::time::timeout(PATIENCE, both).await;
         woken.unwrap_or_else(|_| panic!("nobody woke the waiter of {key:?}"));
-        assert_eq!(waiter.leaves().await, 0);
+        assert_eq!(waiter.expect_release().await, 0);
     }))
     .await;
 }

@@ -19,14 +19,14 @@ pub async fn inspect_tells_who_holds_and_who_waits(subject: &dyn Subject) {
     let viewer = Actor::open(subject, &key, "viewer").await;
     let holder = Actor::open(subject, &key, "holder").await;
     let waiter = Actor::open(subject, &key, "waiter").await.queueing();
-    assert_eq!(viewer.looks().await, None);
-    let grant = holder.enters().await;
-    holder.second_hold("second").enters().await;
-    waiter.queues_at(1).await;
+    assert_eq!(viewer.inspect().await, None);
+    let grant = holder.expect_grant().await;
+    holder.second_hold("second").expect_grant().await;
+    waiter.expect_position(1).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     // The store's clock counts in whole milliseconds, and is not this one.
     let seen = Duration::from_millis(45);
-    let info = viewer.sees().await;
+    let info = viewer.expect_in_use().await;
     assert_eq!(info.key, key);
     let held = info.holder.expect("a holder");
     assert_eq!(
@@ -63,36 +63,36 @@ pub async fn inspect_tells_who_holds_and_who_waits(subject: &dyn Subject) {
     );
     assert_eq!(listed.locks[0].waiters.len(), 1);
     waiter.release().await;
-    assert!(holder.force(None).await);
-    assert_eq!(viewer.looks().await, None);
+    assert!(holder.force_release(None).await);
+    assert_eq!(viewer.inspect().await, None);
 }
 
 /// Inspecting a lock neither acquires nor extends nor creates it.
 pub async fn inspect_changes_nothing(subject: &dyn Subject) {
     let viewer = Actor::open(subject, &key("unused"), "viewer").await;
     for _ in 0..3 {
-        assert_eq!(viewer.looks().await, None);
+        assert_eq!(viewer.inspect().await, None);
     }
     let listed = viewer
         .store
         .list(viewer.claim.key.as_str(), Page::default())
         .await;
     assert_eq!(listed.expect("a list").locks, []);
-    viewer.rival("holder").enters().await;
+    viewer.rival("holder").expect_grant().await;
 
     let key = key("watched");
     let holder = Actor::open(subject, &key, "holder").await.with_ttl(SHORT);
-    holder.enters().await;
+    holder.expect_grant().await;
     until("the lease ends under the eyes of all", || async {
         let listed = viewer
             .store
             .list(key.as_str(), Page::default())
             .await
             .expect("a list");
-        holder.looks().await.is_none() && listed.locks.is_empty()
+        holder.inspect().await.is_none() && listed.locks.is_empty()
     })
     .await;
-    holder.rival("next").enters().await;
+    holder.rival("next").expect_grant().await;
 }
 
 /// A list longer than a page is read page by page, with every lock in it once.
@@ -105,7 +105,7 @@ pub async fn a_list_comes_in_pages(subject: &dyn Subject) {
             Actor::on(&handle, &key, "holder")
         })
         .collect();
-    join_all(held.iter().map(Actor::enters)).await;
+    join_all(held.iter().map(Actor::expect_grant)).await;
     let expected: BTreeSet<_> = held.iter().map(|actor| actor.claim.key.clone()).collect();
     for limit in [1, 4, 25, 1000] {
         let mut page = Page {
@@ -135,21 +135,21 @@ pub async fn a_forced_release_ends_the_grant_with_all_its_holds(subject: &dyn Su
     let outer = Actor::open(subject, &key, "outer").await;
     let inner = outer.second_hold("inner");
     let operator = Actor::open(subject, &key, "operator").await;
-    assert!(!operator.force(None).await, "nobody holds it");
-    let grant = outer.enters().await;
-    inner.enters().await;
-    assert!(operator.force(None).await);
-    assert!(!operator.force(None).await, "it is free by now");
-    assert_eq!(operator.looks().await, None);
+    assert!(!operator.force_release(None).await, "nobody holds it");
+    let grant = outer.expect_grant().await;
+    inner.expect_grant().await;
+    assert!(operator.force_release(None).await);
+    assert!(!operator.force_release(None).await, "it is free by now");
+    assert_eq!(operator.inspect().await, None);
     for actor in [&outer, &inner] {
         assert_eq!(actor.renew().await, Renewal::Gone { taken_over: false });
         assert_eq!(actor.release().await, Release::NotHeld);
     }
-    let next = operator.enters().await;
+    let next = operator.expect_grant().await;
     assert!(next.token > grant.token && next.holds == 1);
     assert_eq!(outer.renew().await, Renewal::Gone { taken_over: true });
     assert_eq!(outer.release().await, Release::NotHeld);
-    operator.renews().await;
+    operator.expect_renewal().await;
 }
 
 /// With a token, a forced release ends that grant and no other. Clause 4.
@@ -157,10 +157,10 @@ pub async fn a_forced_release_with_a_token_acts_on_that_grant_only(subject: &dyn
     let key = key("forced-token");
     let holder = Actor::open(subject, &key, "holder").await;
     let operator = Actor::open(subject, &key, "operator").await;
-    let old = holder.enters().await.token;
-    holder.leaves().await;
-    assert!(!operator.force(Some(old)).await, "it is free");
-    let token = holder.enters().await.token;
+    let old = holder.expect_grant().await.token;
+    holder.expect_release().await;
+    assert!(!operator.force_release(Some(old)).await, "it is free");
+    let token = holder.expect_grant().await.token;
     let beside = |by: i64| FencingToken::new(token.as_u64().strict_add_signed(by));
     for wrong in [
         Some(old),
@@ -168,22 +168,25 @@ pub async fn a_forced_release_with_a_token_acts_on_that_grant_only(subject: &dyn
         beside(-1),
         FencingToken::new(u64::MAX),
     ] {
-        assert!(!operator.force(wrong).await, "{wrong:?} is not its token");
-        operator.is_refused().await;
+        assert!(
+            !operator.force_release(wrong).await,
+            "{wrong:?} is not its token"
+        );
+        operator.expect_busy().await;
     }
-    holder.renews().await;
+    holder.expect_renewal().await;
     // Of several concurrent calls, one ends it. A store may resend a slow request, and then cannot tell whether
     // its first copy was that one.
     let sent = Instant::now();
-    let forced = join_all((0..8).map(|_| operator.force(Some(token)))).await;
+    let forced = join_all((0..8).map(|_| operator.force_release(Some(token)))).await;
     let was_slow = sent.elapsed() >= Duration::from_millis(300);
     let ended = forced.iter().filter(|ended| **ended).count();
     assert!(
         ended == 1 || ended > 1 && was_slow,
         "{ended} calls ended it"
     );
-    assert!(!operator.force(Some(token)).await);
-    assert!(operator.enters().await.token > token);
+    assert!(!operator.force_release(Some(token)).await);
+    assert!(operator.expect_grant().await.token > token);
 }
 
 /// The lock goes to the first waiter, as after a release. Clauses 8 and 9.
@@ -191,17 +194,21 @@ pub async fn a_forced_release_serves_the_queue(subject: &dyn Subject) {
     let key = key("forced-queue");
     let holder = Actor::open(subject, &key, "holder").await;
     let waiter = Actor::open(subject, &key, "waiter").await.queueing();
-    holder.enters().await;
-    waiter.queues_at(1).await;
+    holder.expect_grant().await;
+    waiter.expect_position(1).await;
     let waiting = tokio::spawn({
         let waiter = waiter.clone();
-        async move { waiter.waits_with(crate::conformance::PATIENCE * 10).await }
+        async move {
+            waiter
+                .wait_for_grant_with(crate::conformance::PATIENCE * 10)
+                .await
+        }
     });
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(holder.force(None).await);
+    assert!(holder.force_release(None).await);
     let woken = tokio::time::timeout(crate::conformance::PATIENCE, waiting).await;
     woken.expect("the waiter is woken").expect("a grant");
-    holder.is_refused().await;
+    holder.expect_busy().await;
 }
 
 /// A dedicated handle is made and used on another thread and runtime, and outlives the first one.
@@ -209,7 +216,7 @@ pub async fn a_forced_release_serves_the_queue(subject: &dyn Subject) {
 pub async fn a_dedicated_handle_works_on_another_runtime(subject: &dyn Subject) {
     let key = key("dedicated");
     let holder = Actor::open(subject, &key, "holder").await;
-    holder.enters().await;
+    holder.expect_grant().await;
     let there = holder.clone();
     let thread = std::thread::spawn(move || {
         crate::conformance::run(async {
@@ -217,11 +224,11 @@ pub async fn a_dedicated_handle_works_on_another_runtime(subject: &dyn Subject) 
                 store: there.store.dedicated().await.expect("a handle"),
                 ..there.clone()
             };
-            dedicated.renews().await;
-            dedicated.rival("rival").is_refused().await;
+            dedicated.expect_renewal().await;
+            dedicated.rival("rival").expect_busy().await;
             there.store.close().await.expect("the first handle closes");
-            dedicated.renews().await;
-            assert_eq!(dedicated.leaves().await, 0);
+            dedicated.expect_renewal().await;
+            assert_eq!(dedicated.expect_release().await, 0);
             dedicated
                 .store
                 .close()
@@ -235,7 +242,10 @@ pub async fn a_dedicated_handle_works_on_another_runtime(subject: &dyn Subject) 
     })
     .await;
     thread.join().expect("the other thread succeeds");
-    Actor::open(subject, &key, "next").await.enters().await;
+    Actor::open(subject, &key, "next")
+        .await
+        .expect_grant()
+        .await;
 }
 
 /// Closing a handle ends neither locks nor other handles. Clauses 12 and 13.
@@ -243,18 +253,18 @@ pub async fn closing_a_handle_closes_nothing_else(subject: &dyn Subject) {
     let key = key("close");
     let holder = Actor::open(subject, &key, "holder").await;
     let other = Actor::open(subject, &key, "other").await;
-    let elsewhere = holder.elsewhere(subject).await;
-    holder.enters().await;
+    let elsewhere = holder.on_new_handle(subject).await;
+    holder.expect_grant().await;
     holder.store.close().await.expect("the handle closes");
     let refused = holder.store.try_acquire(&holder.claim).await;
     assert_eq!(
         refused.expect_err("it is closed").kind(),
         StoreErrorKind::Closed
     );
-    other.is_refused().await;
-    elsewhere.renews().await;
-    assert_eq!(elsewhere.leaves().await, 0);
-    other.enters().await;
+    other.expect_busy().await;
+    elsewhere.expect_renewal().await;
+    assert_eq!(elsewhere.expect_release().await, 0);
+    other.expect_grant().await;
 }
 
 /// An examination finds nothing that keeps a sound store from locking, and changes nothing.
@@ -262,7 +272,7 @@ pub async fn closing_a_handle_closes_nothing_else(subject: &dyn Subject) {
 pub async fn an_examination_changes_nothing(subject: &dyn Subject) {
     let key = key("examined");
     let holder = Actor::open(subject, &key, "holder").await;
-    let grant = holder.enters().await;
+    let grant = holder.expect_grant().await;
     let viewer = Actor::open(subject, &key, "viewer").await;
     let findings = viewer.store.examine().await.expect("findings");
     assert!(!findings.is_empty());
@@ -270,9 +280,9 @@ pub async fn an_examination_changes_nothing(subject: &dyn Subject) {
         assert!(finding.severity < Severity::Failure, "{finding:?}");
         assert!(!finding.subject.is_empty() && !finding.what.is_empty());
     }
-    let held = viewer.sees().await.holder.expect("a holder");
+    let held = viewer.expect_in_use().await.holder.expect("a holder");
     assert_eq!((held.token, held.holds), (grant.token, 1));
-    holder.renews().await;
+    holder.expect_renewal().await;
 }
 
 /// A store grants what its capabilities say. Clause 5.
@@ -286,7 +296,7 @@ pub async fn capabilities_are_what_is_granted(subject: &dyn Subject) {
         says.min_ttl
     );
     let shortest = actor.clone().with_ttl(Duration::from_millis(1));
-    let granted = shortest.enters().await.ttl;
+    let granted = shortest.expect_grant().await.ttl;
     assert_eq!(
         granted, says.min_ttl,
         "what the shortest ttl is rounded up to"

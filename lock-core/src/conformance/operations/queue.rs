@@ -32,7 +32,7 @@ async fn queue_up(handles: &[Arc<dyn DistributedLock>], key: &LockKey, count: us
     let mut waiters = Vec::new();
     for place in 0..count {
         let waiter = Actor::on(&handles[place % handles.len()], key, "waiter").queueing();
-        waiter.queues_at(place as u32 + 1).await;
+        waiter.expect_position(place as u32 + 1).await;
         waiters.push(waiter);
     }
     waiters
@@ -45,14 +45,14 @@ async fn order_of_grants(waiters: Vec<Actor>, holder: &Actor, retry: Duration) -
     for (place, waiter) in waiters.into_iter().enumerate() {
         let order = order.clone();
         waiting.spawn(async move {
-            waiter.waits_with(retry).await;
+            waiter.wait_for_grant_with(retry).await;
             order.lock().push(place);
-            waiter.leaves().await;
+            waiter.expect_release().await;
         });
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(*order.lock(), [0; 0], "the lock is still held");
-    holder.leaves().await;
+    holder.expect_release().await;
     waiting.join_all().await;
     Arc::into_inner(order).expect("all are done").into_inner()
 }
@@ -62,17 +62,17 @@ pub async fn waiters_see_their_place(subject: &dyn Subject) {
     let key = key("places");
     let handles = [subject.open().await, subject.open().await];
     let holder = Actor::on(&handles[0], &key, "holder");
-    holder.enters().await;
+    holder.expect_grant().await;
     let waiters = queue_up(&handles, &key, 5).await;
     for (place, waiter) in waiters.iter().enumerate() {
-        let busy = waiter.is_refused().await;
+        let busy = waiter.expect_busy().await;
         assert_eq!(busy.position, Some(place as u32 + 1));
         assert_eq!(busy.queued, 5);
     }
-    let passer_by = holder.rival("passer-by").is_refused().await;
+    let passer_by = holder.rival("passer-by").expect_busy().await;
     assert_eq!((passer_by.position, passer_by.queued), (None, 5));
     let seen: Vec<_> = holder
-        .sees()
+        .expect_in_use()
         .await
         .waiters
         .iter()
@@ -87,14 +87,14 @@ pub async fn waiters_are_served_in_the_order_of_arrival(subject: &dyn Subject) {
     let key = key("fifo");
     let handles = join_all((0..4).map(|_| subject.open())).await;
     let holder = Actor::on(&handles[0], &key, "holder");
-    holder.enters().await;
+    holder.expect_grant().await;
     let waiters = queue_up(&handles, &key, 12).await;
     let mut order = order_of_grants(waiters, &holder, Duration::from_secs(1)).await;
     if !is_fifo(&holder) {
         order.sort_unstable();
     }
     assert_eq!(order, (0..12).collect::<Vec<_>>());
-    assert_eq!(holder.looks().await, None);
+    assert_eq!(holder.inspect().await, None);
 }
 
 /// Attempts that do not queue never get in before those that wait, nor do later ones that queue.
@@ -103,7 +103,7 @@ pub async fn nobody_overtakes_a_waiter(subject: &dyn Subject) {
     let key = key("overtake");
     let handles = join_all((0..4).map(|_| subject.open())).await;
     let holder = Actor::on(&handles[0], &key, "holder");
-    holder.enters().await;
+    holder.expect_grant().await;
     let waiters = queue_up(&handles[..2], &key, 4).await;
     let served = Arc::new(AtomicBool::new(false));
     let mut pushers = JoinSet::new();
@@ -115,7 +115,7 @@ pub async fn nobody_overtakes_a_waiter(subject: &dyn Subject) {
                 while !served.load(Ordering::SeqCst) {
                     let mut pusher = Actor::on(&handle, &key, "pusher");
                     pusher.claim.queue = queue;
-                    let attempt = pusher.tries().await;
+                    let attempt = pusher.attempt().await;
                     // Checked after the reply: it counts only if some are still waiting now.
                     if matches!(attempt, Attempt::Granted(_)) && !served.load(Ordering::SeqCst) {
                         overtook += 1;
@@ -132,16 +132,16 @@ pub async fn nobody_overtakes_a_waiter(subject: &dyn Subject) {
     for waiter in waiters {
         let (last, served) = (last.clone(), served.clone());
         waiting.spawn(async move {
-            waiter.waits().await;
+            waiter.wait_for_grant().await;
             tokio::time::sleep(Duration::from_millis(20)).await;
             if last.fetch_add(1, Ordering::SeqCst) == 3 {
                 served.store(true, Ordering::SeqCst);
             }
-            waiter.leaves().await;
+            waiter.expect_release().await;
         });
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
-    holder.leaves().await;
+    holder.expect_release().await;
     waiting.join_all().await;
     let overtook: u32 = pushers.join_all().await.into_iter().sum();
     if is_fifo(&holder) {
@@ -155,7 +155,7 @@ pub async fn waiters_that_wake_up_for_nothing_keep_their_order(subject: &dyn Sub
     let key = key("restless");
     let handles = join_all((0..4).map(|_| subject.open())).await;
     let holder = Actor::on(&handles[0], &key, "holder");
-    holder.enters().await;
+    holder.expect_grant().await;
     let waiters = queue_up(&handles, &key, 8).await;
     let mut order = order_of_grants(waiters, &holder, Duration::from_millis(10)).await;
     if !is_fifo(&holder) {
@@ -170,19 +170,19 @@ pub async fn a_release_wakes_the_first_waiter(subject: &dyn Subject) {
     let holder = Actor::open(subject, &key, "holder").await;
     let waiter = Actor::open(subject, &key, "waiter").await.queueing();
     for round in 0..5 {
-        holder.enters().await;
-        waiter.queues_at(1).await;
+        holder.expect_grant().await;
+        waiter.expect_position(1).await;
         let waiting = tokio::spawn({
             let waiter = waiter.clone();
             // Longer than the patience of the test: only the store can wake it.
-            async move { waiter.waits_with(PATIENCE * 10).await }
+            async move { waiter.wait_for_grant_with(PATIENCE * 10).await }
         });
         // Sometimes the release comes before the waiter waits.
         tokio::time::sleep(Duration::from_millis(100 * round)).await;
-        holder.leaves().await;
+        holder.expect_release().await;
         let woken = timeout(PATIENCE, waiting).await;
         woken.expect("the store wakes the waiter").expect("a grant");
-        waiter.leaves().await;
+        waiter.expect_release().await;
     }
 }
 
@@ -192,7 +192,7 @@ pub async fn a_release_does_not_wake_everybody(subject: &dyn Subject) {
     let key = key("herd");
     let handles = join_all((0..4).map(|_| subject.open())).await;
     let holder = Actor::on(&handles[0], &key, "holder");
-    holder.enters().await;
+    holder.expect_grant().await;
     let waiters = queue_up(&handles, &key, WAITERS).await;
     let attempts = Arc::new(AtomicU32::new(0));
     let mut waiting = JoinSet::new();
@@ -201,7 +201,7 @@ pub async fn a_release_does_not_wake_everybody(subject: &dyn Subject) {
         waiting.spawn(async move {
             loop {
                 attempts.fetch_add(1, Ordering::SeqCst);
-                let Attempt::Busy(busy) = waiter.tries().await else {
+                let Attempt::Busy(busy) = waiter.attempt().await else {
                     // It keeps the lock, so that no other waiter has a reason to wake up.
                     return;
                 };
@@ -219,7 +219,7 @@ pub async fn a_release_does_not_wake_everybody(subject: &dyn Subject) {
     let before = attempts.load(Ordering::SeqCst);
     tokio::time::sleep(second).await;
     let idle = attempts.load(Ordering::SeqCst) - before;
-    holder.leaves().await;
+    holder.expect_release().await;
     let first = waiting.join_next().await;
     first.expect("a waiter").expect("no panic");
     tokio::time::sleep(second).await;
@@ -236,21 +236,21 @@ pub async fn a_withdrawn_waiter_leaves_no_trace(subject: &dyn Subject) {
     let key = key("withdrawn");
     let handles = [subject.open().await, subject.open().await];
     let holder = Actor::on(&handles[0], &key, "holder");
-    holder.enters().await;
+    holder.expect_grant().await;
     let waiters = queue_up(&handles, &key, 5).await;
     for gone in [0, 2, 3] {
         assert_eq!(waiters[gone].release().await, Release::Withdrawn);
     }
-    waiters[1].queues_at(1).await;
-    waiters[4].queues_at(2).await;
-    assert_eq!(holder.sees().await.waiters.len(), 2);
+    waiters[1].expect_position(1).await;
+    waiters[4].expect_position(2).await;
+    assert_eq!(holder.expect_in_use().await.waiters.len(), 2);
     let rest = [&waiters[1], &waiters[4]].map(Clone::clone).to_vec();
     let order = order_of_grants(rest, &holder, Duration::from_secs(1)).await;
     assert_eq!(order.len(), 2);
     if is_fifo(&holder) {
         assert_eq!(order, [0, 1]);
     }
-    assert_eq!(holder.looks().await, None);
+    assert_eq!(holder.inspect().await, None);
 }
 
 /// The first waiter gives up when the lock was already on its way to it; the next one gets it.
@@ -260,16 +260,16 @@ pub async fn a_waiter_that_gives_up_its_turn_passes_it_on(subject: &dyn Subject)
     for _ in 0..5 {
         let key = key("passed-on");
         let holder = Actor::on(&handles[0], &key, "holder");
-        holder.enters().await;
+        holder.expect_grant().await;
         let waiters = queue_up(&handles, &key, 2).await;
         let second = waiters[1].clone();
-        let waiting = tokio::spawn(async move { second.waits_with(PATIENCE * 10).await });
+        let waiting = tokio::spawn(async move { second.wait_for_grant_with(PATIENCE * 10).await });
         tokio::time::sleep(Duration::from_millis(50)).await;
-        holder.leaves().await;
+        holder.expect_release().await;
         assert_ne!(waiters[0].release().await, Release::NotHeld);
         let woken = timeout(PATIENCE, waiting).await;
         woken.expect("the turn is passed on").expect("a grant");
-        assert_eq!(waiters[1].leaves().await, 0);
+        assert_eq!(waiters[1].expect_release().await, 0);
     }
 }
 
@@ -283,27 +283,27 @@ pub async fn a_dead_waiter_does_not_block_the_queue(subject: &dyn Subject) {
         .with_ttl(SHORT);
     let dead_too = dead.rival("dead too").queueing().with_ttl(SHORT);
     let alive = Actor::open(subject, &key, "alive").await.queueing();
-    holder.enters().await;
-    dead.queues_at(1).await;
-    dead_too.queues_at(2).await;
+    holder.expect_grant().await;
+    dead.expect_position(1).await;
+    dead_too.expect_position(2).await;
     dead.store.close().await.expect("the handle closes");
     let waiting = tokio::spawn({
         let alive = alive.clone();
-        async move { alive.waits().await }
+        async move { alive.wait_for_grant().await }
     });
     until("the live waiter queues", || async {
         holder
-            .sees()
+            .expect_in_use()
             .await
             .waiters
             .iter()
             .any(|w| w.owner == alive.claim.owner)
     })
     .await;
-    holder.leaves().await;
+    holder.expect_release().await;
     waiting.await.expect("the live waiter gets the lock");
-    assert_eq!(alive.sees().await.waiters, []);
-    assert_eq!(alive.leaves().await, 0);
+    assert_eq!(alive.expect_in_use().await.waiters, []);
+    assert_eq!(alive.expect_release().await, 0);
 }
 
 /// When a holder is gone, the first waiter gets the lock after its TTL, and not before. Clauses 5
@@ -315,8 +315,8 @@ pub async fn a_waiter_gets_a_lock_whose_lease_ends(subject: &dyn Subject) {
         .with_ttl(Duration::from_secs(1));
     let waiter = Actor::open(subject, &key, "waiter").await.queueing();
     let sent = Instant::now();
-    let grant = holder.enters().await;
-    let next = waiter.waits().await;
+    let grant = holder.expect_grant().await;
+    let next = waiter.wait_for_grant().await;
     assert_not_early(sent, grant.ttl);
     assert!(next.token > grant.token);
 }
@@ -331,7 +331,7 @@ pub async fn a_waiter_may_wait_longer_than_its_ttl(subject: &dyn Subject) {
         .queueing()
         .with_ttl(SHORT);
     let later = Actor::open(subject, &key, "later").await.queueing();
-    holder.enters().await;
+    holder.expect_grant().await;
     let ttl = patient
         .capabilities()
         .min_ttl
@@ -341,26 +341,26 @@ pub async fn a_waiter_may_wait_longer_than_its_ttl(subject: &dyn Subject) {
         let patient = patient.clone();
         async move {
             let before = Instant::now();
-            let grant = patient.waits().await;
+            let grant = patient.wait_for_grant().await;
             (before, grant)
         }
     });
     until("the patient one queues", || async {
-        !holder.sees().await.waiters.is_empty()
+        !holder.expect_in_use().await.waiters.is_empty()
     })
     .await;
     let second = tokio::spawn({
         let later = later.clone();
-        async move { later.waits().await }
+        async move { later.wait_for_grant().await }
     });
     tokio::time::sleep(ttl * 5).await;
-    let waiters = holder.sees().await.waiters;
+    let waiters = holder.expect_in_use().await.waiters;
     assert_eq!(waiters.len(), 2);
     if is_fifo(&holder) {
         assert_eq!(waiters[0].owner, patient.claim.owner);
     }
     let released = Instant::now();
-    holder.leaves().await;
+    holder.expect_release().await;
     let (began, grant) = first.await.expect("a grant");
     assert!(began.elapsed() >= ttl * 5);
     let next = second
@@ -379,13 +379,13 @@ pub async fn many_locks_and_waiters_share_one_handle(subject: &dyn Subject) {
     let holders: Vec<_> = (0..LOCKS)
         .map(|_| Actor::on(&handle, &key("many"), "holder"))
         .collect();
-    join_all(holders.iter().map(Actor::enters)).await;
+    join_all(holders.iter().map(Actor::expect_grant)).await;
     let mut waiting = JoinSet::new();
     for holder in &holders {
         let waiter = holder.rival("waiter").queueing();
         waiting.spawn(async move {
-            waiter.waits_with(PATIENCE).await;
-            waiter.leaves().await
+            waiter.wait_for_grant_with(PATIENCE).await;
+            waiter.expect_release().await
         });
     }
     let claims: Vec<_> = holders.iter().map(|holder| holder.claim.clone()).collect();
@@ -396,7 +396,7 @@ pub async fn many_locks_and_waiters_share_one_handle(subject: &dyn Subject) {
         );
     }
     until("all waiters queue", || async {
-        join_all(holders.iter().map(Actor::sees))
+        join_all(holders.iter().map(Actor::expect_in_use))
             .await
             .iter()
             .all(|info| info.waiters.len() == 1)
@@ -404,9 +404,9 @@ pub async fn many_locks_and_waiters_share_one_handle(subject: &dyn Subject) {
     .await;
     // The handle has room for other calls while a hundred wait on it.
     let other = Actor::on(&handle, &key("other"), "other");
-    other.enters().await;
-    other.leaves().await;
-    join_all(holders.iter().map(Actor::leaves)).await;
+    other.expect_grant().await;
+    other.expect_release().await;
+    join_all(holders.iter().map(Actor::expect_release)).await;
     let left = timeout(PATIENCE, waiting.join_all())
         .await
         .expect("all are served");
@@ -415,6 +415,6 @@ pub async fn many_locks_and_waiters_share_one_handle(subject: &dyn Subject) {
 
 /// Used by the behaviors about canceling: a waiter stops listening after `polls` polls.
 pub(in crate::conformance) async fn stops_listening(waiter: &Actor, polls: usize) {
-    let busy = waiter.is_refused().await;
+    let busy = waiter.expect_busy().await;
     poll_times(waiter.store.wait(&waiter.claim, &busy), polls).await;
 }

@@ -19,20 +19,28 @@ pub async fn a_holder_is_asked_to_release(subject: &dyn Subject) {
     let holder = Actor::open(subject, &key, "holder").await;
     let waiter = Actor::open(subject, &key, "waiter").await.queueing();
     let asker = Actor::open(subject, &key, "asker").await;
-    assert!(!asker.asks(None, REASON).await, "nobody holds it");
-    assert_eq!(asker.looks().await, None);
+    assert!(
+        !asker.request_release(None, REASON).await,
+        "nobody holds it"
+    );
+    assert_eq!(asker.inspect().await, None);
 
-    let grant = holder.enters().await;
-    waiter.queues_at(1).await;
-    assert_eq!(holder.is_asked().await, None);
+    let grant = holder.expect_grant().await;
+    waiter.expect_position(1).await;
+    assert_eq!(holder.release_request().await, None);
     assert_eq!(
-        asker.sees().await.holder.expect("a holder").revocation,
+        asker
+            .expect_in_use()
+            .await
+            .holder
+            .expect("a holder")
+            .revocation,
         None
     );
-    assert!(asker.asks(None, REASON).await);
-    assert!(asker.asks(None, "another one").await);
+    assert!(asker.request_release(None, REASON).await);
+    assert!(asker.request_release(None, "another one").await);
     for _ in 0..2 {
-        assert_eq!(holder.is_asked().await.as_deref(), Some(REASON));
+        assert_eq!(holder.release_request().await.as_deref(), Some(REASON));
     }
     let claims = [holder.claim.clone(), waiter.claim.clone()];
     match &holder.store.renew_all(&claims).await[..] {
@@ -45,21 +53,21 @@ pub async fn a_holder_is_asked_to_release(subject: &dyn Subject) {
 
     let listed = asker.store.list(key.as_str(), Page::default()).await;
     let listed = listed.expect("a list").locks.remove(0);
-    for info in [asker.sees().await, listed] {
+    for info in [asker.expect_in_use().await, listed] {
         let held = info.holder.expect("a holder");
         assert_eq!(held.revocation.as_deref(), Some(REASON));
         assert_eq!(held.asker, holder.claim.asker);
         assert_eq!((held.token, held.holds), (grant.token, 1));
         assert_eq!(info.waiters.len(), 1);
     }
-    let busy = asker.is_refused().await;
+    let busy = asker.expect_busy().await;
     let held = busy.holder.expect("a holder");
     assert_eq!(held.revocation.as_deref(), Some(REASON));
-    waiter.queues_at(1).await;
-    assert_eq!(holder.enters().await.token, grant.token);
-    assert_eq!(holder.leaves().await, 0);
-    waiter.waits().await;
-    assert_eq!(waiter.is_asked().await, None);
+    waiter.expect_position(1).await;
+    assert_eq!(holder.expect_grant().await.token, grant.token);
+    assert_eq!(holder.expect_release().await, 0);
+    waiter.wait_for_grant().await;
+    assert_eq!(waiter.release_request().await, None);
 }
 
 /// With a token, the holder of that grant is asked and no other. Clause 4.
@@ -67,15 +75,15 @@ pub async fn a_request_with_a_token_asks_that_grant_only(subject: &dyn Subject) 
     let key = key("asked-token");
     let holder = Actor::open(subject, &key, "holder").await;
     let asker = Actor::open(subject, &key, "asker").await;
-    let old = holder.enters().await.token;
-    holder.leaves().await;
-    let token = holder.enters().await.token;
+    let old = holder.expect_grant().await.token;
+    holder.expect_release().await;
+    let token = holder.expect_grant().await.token;
     for wrong in [Some(old), FencingToken::new(u64::MAX)] {
-        assert!(!asker.asks(wrong, REASON).await, "{wrong:?}");
+        assert!(!asker.request_release(wrong, REASON).await, "{wrong:?}");
     }
-    assert_eq!(holder.is_asked().await, None);
-    assert!(asker.asks(Some(token), REASON).await);
-    assert_eq!(holder.is_asked().await.as_deref(), Some(REASON));
+    assert_eq!(holder.release_request().await, None);
+    assert!(asker.request_release(Some(token), REASON).await);
+    assert_eq!(holder.release_request().await.as_deref(), Some(REASON));
 }
 
 /// A new grant starts without a request, however the last one has ended; a request does not change when
@@ -88,24 +96,24 @@ pub async fn a_request_is_over_with_its_grant(subject: &dyn Subject) {
         let length = if end == "expiry" { SHORT } else { LONG };
         is_asked_in_time(&holder.clone().with_ttl(length), &next).await;
         match end {
-            "release" => assert_eq!(holder.leaves().await, 0),
-            "force" => assert!(next.force(None).await),
+            "release" => assert_eq!(holder.expect_release().await, 0),
+            "force" => assert!(next.force_release(None).await),
             _ => {}
         }
         for _ in 0..2 {
-            next.keeps_trying().await;
-            assert_eq!(next.is_asked().await, None, "after {end}");
-            next.leaves().await;
+            next.poll_for_grant().await;
+            assert_eq!(next.release_request().await, None, "after {end}");
+            next.expect_release().await;
         }
     }
-    assert!(!next.asks(None, REASON).await, "it is free");
+    assert!(!next.request_release(None, REASON).await, "it is free");
 }
 
 /// The holder enters and is asked before its lease ends, however slow the machine is.
 async fn is_asked_in_time(holder: &Actor, asker: &Actor) {
     loop {
-        holder.enters().await;
-        if asker.asks(None, REASON).await {
+        holder.expect_grant().await;
+        if asker.request_release(None, REASON).await {
             return;
         }
     }
@@ -116,21 +124,21 @@ async fn is_asked_in_time(holder: &Actor, asker: &Actor) {
 pub async fn a_request_reaches_every_hold_of_the_owner(subject: &dyn Subject) {
     let key = key("asked-owner");
     let first = Actor::open(subject, &key, "first").await;
-    let second = first.second_hold("second").elsewhere(subject).await;
-    let third = first.second_hold("third").elsewhere(subject).await;
+    let second = first.second_hold("second").on_new_handle(subject).await;
+    let third = first.second_hold("third").on_new_handle(subject).await;
     let asker = Actor::open(subject, &key, "asker").await;
-    first.enters().await;
-    second.enters().await;
-    assert!(asker.asks(None, REASON).await);
-    third.enters().await;
+    first.expect_grant().await;
+    second.expect_grant().await;
+    assert!(asker.request_release(None, REASON).await);
+    third.expect_grant().await;
     for hold in [&first, &second, &third] {
-        assert_eq!(hold.is_asked().await.as_deref(), Some(REASON));
+        assert_eq!(hold.release_request().await.as_deref(), Some(REASON));
     }
-    assert_eq!(first.leaves().await, 2);
-    assert_eq!(second.leaves().await, 1);
-    assert_eq!(third.is_asked().await.as_deref(), Some(REASON));
-    assert_eq!(third.leaves().await, 0);
-    asker.enters().await;
+    assert_eq!(first.expect_release().await, 2);
+    assert_eq!(second.expect_release().await, 1);
+    assert_eq!(third.release_request().await.as_deref(), Some(REASON));
+    assert_eq!(third.expect_release().await, 0);
+    asker.expect_grant().await;
 }
 
 /// Every guard of an owner reports a request, in each process, after an automatic renewal or a manual

@@ -43,31 +43,31 @@ pub async fn readers_hold_a_lock_together(subject: &dyn Subject) {
     }
     let key = key("readers");
     let writer = Actor::open(subject, &key, "writer").await;
-    let before = writer.enters().await.token;
-    reader(subject, &key, "too early").await.is_refused().await;
-    writer.leaves().await;
+    let before = writer.expect_grant().await.token;
+    reader(subject, &key, "too early").await.expect_busy().await;
+    writer.expect_release().await;
     let readers = join_all((0..4).map(|_| reader(subject, &key, "reader"))).await;
     let mut tokens = Vec::new();
     for reader in &readers {
-        tokens.push(reader.enters().await.token);
-        assert_eq!(writer.is_refused().await.queued, 0);
+        tokens.push(reader.expect_grant().await.token);
+        assert_eq!(writer.expect_busy().await.queued, 0);
     }
     assert!(tokens.iter().all(|token| *token == tokens[0]), "{tokens:?}");
     assert!(tokens[0] > before);
-    let seen = writer.sees().await.holder.expect("a holder");
+    let seen = writer.expect_in_use().await.holder.expect("a holder");
     assert_eq!((seen.owner, seen.token), (OwnerId::GROUP, tokens[0]));
-    let members = writer.sees_group().await.members;
+    let members = writer.inspect_group().await.members;
     let owners: Vec<_> = members.iter().map(|member| member.owner).collect();
     let expected: Vec<_> = readers.iter().map(|reader| reader.claim.owner).collect();
     assert_eq!(owners, expected, "in the order of their arrival");
     assert!(members.iter().all(|member| member.mode == Mode::READ));
     assert_eq!(members[0].asker.label(), Some("reader"));
     for reader in readers {
-        writer.is_refused().await;
-        assert_eq!(reader.leaves().await, 0);
+        writer.expect_busy().await;
+        assert_eq!(reader.expect_release().await, 0);
     }
-    assert_eq!(writer.looks().await, None);
-    assert!(writer.enters().await.token > tokens[0]);
+    assert_eq!(writer.inspect().await, None);
+    assert!(writer.expect_grant().await.token > tokens[0]);
 }
 
 /// All members have the ticket of the first, also when that one has left. Clause 4.
@@ -80,19 +80,19 @@ pub async fn a_group_has_one_ticket(subject: &dyn Subject) {
         reader(subject, &key, "first").await,
         reader(subject, &key, "second").await,
     ];
-    first.enters().await;
-    second.enters().await;
-    let ticket = first.is_member().await;
+    first.expect_grant().await;
+    second.expect_grant().await;
+    let ticket = first.expect_member().await;
     assert_eq!((ticket.founder, ticket.holds), (first.claim.owner, 1));
-    first.leaves().await;
-    let later = second.is_member().await;
+    first.expect_release().await;
+    let later = second.expect_member().await;
     assert_eq!((later.token, later.founder), (ticket.token, ticket.founder));
     // The same hold again is the same membership.
-    assert_eq!(second.enters().await.holds, 1);
-    second.leaves().await;
+    assert_eq!(second.expect_grant().await.holds, 1);
+    second.expect_release().await;
     // The next group has a new one.
-    second.enters().await;
-    let next = second.is_member().await;
+    second.expect_grant().await;
+    let next = second.expect_member().await;
     assert!(next.token > ticket.token);
     assert_eq!(next.founder, second.claim.owner);
 }
@@ -108,17 +108,17 @@ pub async fn a_late_reader_gets_the_ticket_of_its_group(subject: &dyn Subject) {
     let writer = Actor::open(subject, &key, "writer").await.queueing();
     let late = reader(subject, &key, "late").await.queueing();
     let quick = reader(subject, &key, "quick").await;
-    let expected = (founder.enters().await.token, founder.claim.owner);
-    writer.queues_at(1).await;
-    late.queues_at(2).await;
+    let expected = (founder.expect_grant().await.token, founder.claim.owner);
+    writer.expect_position(1).await;
+    late.expect_position(2).await;
     writer.release().await;
-    quick.enters().await;
-    founder.leaves().await;
-    assert_eq!(late.waits().await.token, expected.0);
+    quick.expect_grant().await;
+    founder.expect_release().await;
+    assert_eq!(late.wait_for_grant().await.token, expected.0);
     for member in [&quick, &late] {
-        let membership = member.is_member().await;
+        let membership = member.expect_member().await;
         assert_eq!((membership.token, membership.founder), expected);
-        member.leaves().await;
+        member.expect_release().await;
     }
 }
 
@@ -131,22 +131,22 @@ pub async fn readers_behind_a_canceled_writer_are_notified(subject: &dyn Subject
     let holder = reader(subject, &key, "holder").await;
     let writer = Actor::open(subject, &key, "writer").await.queueing();
     let behind = reader(subject, &key, "behind").await.queueing();
-    let token = holder.enters().await.token;
-    writer.queues_at(1).await;
-    behind.queues_at(2).await;
+    let token = holder.expect_grant().await.token;
+    writer.expect_position(1).await;
+    behind.expect_position(2).await;
     // Uses up the hints that a store gives while it starts to listen. One that polls never stops.
-    let mut busy = behind.is_refused().await;
+    let mut busy = behind.expect_busy().await;
     for _ in 0..3 {
         let hint = behind.store.wait(&behind.claim, &busy);
         if timeout(Duration::from_secs(1), hint).await.is_err() {
             break;
         }
-        busy = behind.is_refused().await;
+        busy = behind.expect_busy().await;
     }
     writer.release().await;
     let hint = behind.store.wait(&behind.claim, &busy);
     timeout(PATIENCE, hint).await.expect("it is notified");
-    assert_eq!(behind.waits().await.token, token);
+    assert_eq!(behind.wait_for_grant().await.token, token);
 }
 
 /// An abandoned write hold ends with its own lease, although its owner keeps renewing a read hold.
@@ -157,17 +157,17 @@ pub async fn an_abandoned_write_hold_of_a_reader_expires(subject: &dyn Subject) 
     }
     let key = key("abandoned-write");
     let read = reader(subject, &key, "read").await;
-    let write = read.second_hold("write").elsewhere(subject).await;
+    let write = read.second_hold("write").on_new_handle(subject).await;
     let write = write.with_ttl(SHORT);
     let other = reader(subject, &key, "other").await.queueing();
-    read.enters().await;
+    read.expect_grant().await;
     let sent = Instant::now();
-    let ttl = write.enters().await.ttl;
-    read.renews().await;
-    other.waits().await;
+    let ttl = write.expect_grant().await.ttl;
+    read.expect_renewal().await;
+    other.wait_for_grant().await;
     assert_not_early(sent, ttl);
     assert!(matches!(write.renew().await, Renewal::Gone { .. }));
-    assert_eq!(read.is_member().await.holds, 1);
+    assert_eq!(read.expect_member().await.holds, 1);
 }
 
 /// A writer renews and releases its hold although its owner has begun to read in another process. Clause 3.
@@ -178,15 +178,15 @@ pub async fn a_writer_keeps_its_hold_beside_its_own_reader(subject: &dyn Subject
     let key = key("read-in-write");
     let write = Actor::open(subject, &key, "write").await;
     let [here, there] = [
-        write.elsewhere(subject).await,
-        write.elsewhere(subject).await,
+        write.on_new_handle(subject).await,
+        write.on_new_handle(subject).await,
     ];
-    let read = write.second_hold("read").elsewhere(subject).await;
-    write.enters().await;
-    read.sharing(Mode::READ).enters().await;
-    here.renews().await;
-    assert_eq!(there.leaves().await, 1);
-    reader(subject, &key, "other").await.enters().await;
+    let read = write.second_hold("read").on_new_handle(subject).await;
+    write.expect_grant().await;
+    read.sharing(Mode::READ).expect_grant().await;
+    here.expect_renewal().await;
+    assert_eq!(there.expect_release().await, 1);
+    reader(subject, &key, "other").await.expect_grant().await;
 }
 
 /// A renewal extends the lease of a write hold whose owner also reads, and never shortens it. Clause 5.
@@ -198,20 +198,20 @@ pub async fn a_renewed_write_hold_of_a_reader_stays(subject: &dyn Subject) {
     let read = reader(subject, &key, "read").await;
     let write = read.second_hold("write");
     let other = reader(subject, &key, "other").await;
-    read.enters().await;
-    write.clone().with_ttl(WATCHED).enters().await;
-    write.renews().await;
-    write.clone().with_ttl(SHORT).renews().await;
+    read.expect_grant().await;
+    write.clone().with_ttl(WATCHED).expect_grant().await;
+    write.expect_renewal().await;
+    write.clone().with_ttl(SHORT).expect_renewal().await;
     // A lease on another key shows when the shorter leases are over.
     let clock = Actor::open(subject, &self::key("clock"), "clock").await;
-    clock.clone().with_ttl(WATCHED).enters().await;
+    clock.clone().with_ttl(WATCHED).expect_grant().await;
     until("the shorter leases end", async || {
-        clock.looks().await.is_none()
+        clock.inspect().await.is_none()
     })
     .await;
-    other.is_refused().await;
-    assert_eq!(write.leaves().await, 1);
-    other.enters().await;
+    other.expect_busy().await;
+    assert_eq!(write.expect_release().await, 1);
+    other.expect_grant().await;
 }
 
 /// A writer that waits gets its turn, however many readers come after it. Clause 8.
@@ -224,21 +224,21 @@ pub async fn no_reader_overtakes_a_writer(subject: &dyn Subject) {
     let writer = Actor::open(subject, &key, "writer").await.queueing();
     let passer_by = reader(subject, &key, "passer-by").await;
     let late = reader(subject, &key, "late").await.queueing();
-    early.enters().await;
-    writer.queues_at(1).await;
-    assert_eq!(passer_by.is_refused().await.queued, 1);
-    late.queues_at(2).await;
+    early.expect_grant().await;
+    writer.expect_position(1).await;
+    assert_eq!(passer_by.expect_busy().await.queued, 1);
+    late.expect_position(2).await;
     let waiting = tokio::spawn({
         let (writer, late) = (writer.clone(), late.clone());
-        async move { tokio::join!(writer.waits_and_leaves(), late.waits()) }
+        async move { tokio::join!(writer.wait_and_release(), late.wait_for_grant()) }
     });
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(writer.sees().await.waiters.len(), 2);
-    passer_by.is_refused().await;
-    early.leaves().await;
+    assert_eq!(writer.expect_in_use().await.waiters.len(), 2);
+    passer_by.expect_busy().await;
+    early.expect_release().await;
     let (write, read) = waiting.await.expect("both get the lock");
     assert!(read.token > write.token);
-    late.leaves().await;
+    late.expect_release().await;
 }
 
 /// When a writer leaves, all readers up to the next writer get in at once. Clauses 8 and 9.
@@ -248,23 +248,23 @@ pub async fn readers_behind_a_writer_enter_together(subject: &dyn Subject) {
     }
     let key = key("together");
     let writer = Actor::open(subject, &key, "writer").await;
-    writer.enters().await;
+    writer.expect_grant().await;
     let mut waiting = JoinSet::new();
     for place in 1..=5 {
         let reader = reader(subject, &key, "reader").await.queueing();
-        reader.queues_at(place).await;
+        reader.expect_position(place).await;
         // Only the store can wake them in time.
-        waiting.spawn(async move { reader.waits_with(PATIENCE * 10).await });
+        waiting.spawn(async move { reader.wait_for_grant_with(PATIENCE * 10).await });
     }
     let next = Actor::open(subject, &key, "next").await.queueing();
-    next.queues_at(6).await;
-    writer.leaves().await;
+    next.expect_position(6).await;
+    writer.expect_release().await;
     // None of them leaves: they are in together.
     let tokens = timeout(PATIENCE, waiting.join_all()).await;
     let tokens = tokens.expect("the store wakes all readers");
     assert!(tokens.iter().all(|grant| grant.token == tokens[0].token));
-    assert_eq!(next.sees_group().await.members.len(), 5);
-    next.queues_at(1).await;
+    assert_eq!(next.inspect_group().await.members.len(), 5);
+    next.expect_position(1).await;
 }
 
 /// The lease of a crashed reader ends, although the others renew theirs. Clauses 5 and 7.
@@ -275,19 +275,19 @@ pub async fn each_reader_has_its_own_lease(subject: &dyn Subject) {
     let key = key("own-lease");
     let stays = reader(subject, &key, "stays").await;
     let crashes = reader(subject, &key, "crashes").await.with_ttl(SHORT);
-    stays.enters().await;
+    stays.expect_grant().await;
     let sent = Instant::now();
-    let ttl = crashes.enters().await.ttl;
+    let ttl = crashes.expect_grant().await.ttl;
     until("the lease of the one that crashed ends", async || {
-        stays.renews().await;
-        stays.sees_group().await.members.len() == 1
+        stays.expect_renewal().await;
+        stays.inspect_group().await.members.len() == 1
     })
     .await;
     assert_not_early(sent, ttl);
     assert!(matches!(crashes.renew().await, Renewal::Gone { .. }));
-    stays.renews().await;
-    assert_eq!(stays.leaves().await, 0);
-    assert_eq!(stays.looks().await, None);
+    stays.expect_renewal().await;
+    assert_eq!(stays.expect_release().await, 0);
+    assert_eq!(stays.inspect().await, None);
 }
 
 /// An owner that reads may enter once more while a writer waits: otherwise each would wait for the other.
@@ -300,13 +300,13 @@ pub async fn a_member_enters_again_while_a_writer_waits(subject: &dyn Subject) {
     let first = reader(subject, &key, "first").await;
     let second = first.second_hold("second").sharing(Mode::READ);
     let writer = Actor::open(subject, &key, "writer").await.queueing();
-    first.enters().await;
-    writer.queues_at(1).await;
-    assert_eq!(second.enters().await.holds, 2);
-    assert_eq!(first.leaves().await, 1);
-    writer.queues_at(1).await;
-    assert_eq!(second.leaves().await, 0);
-    writer.waits().await;
+    first.expect_grant().await;
+    writer.expect_position(1).await;
+    assert_eq!(second.expect_grant().await.holds, 2);
+    assert_eq!(first.expect_release().await, 1);
+    writer.expect_position(1).await;
+    assert_eq!(second.expect_release().await, 0);
+    writer.wait_for_grant().await;
 }
 
 /// A writer that died while it waited keeps readers out for a short while only, though the lock is
@@ -319,10 +319,10 @@ pub async fn a_dead_writer_does_not_keep_readers_out(subject: &dyn Subject) {
     let first = reader(subject, &key, "first").await;
     let dead = Actor::open(subject, &key, "dead").await.queueing();
     let second = reader(subject, &key, "second").await.queueing();
-    first.enters().await;
-    dead.with_ttl(SHORT).queues_and_dies().await;
-    let grant = second.waits().await;
-    assert_eq!(grant.token, first.is_member().await.token);
+    first.expect_grant().await;
+    dead.with_ttl(SHORT).queue_and_crash().await;
+    let grant = second.wait_for_grant().await;
+    assert_eq!(grant.token, first.expect_member().await.token);
 }
 
 /// An operator ends a whole group, or one member of it.
@@ -335,17 +335,17 @@ pub async fn a_group_ends_as_a_whole_or_one_by_one(subject: &dyn Subject) {
         reader(subject, &key, "first").await,
         reader(subject, &key, "second").await,
     ];
-    first.enters().await;
-    let token = second.enters().await.token;
+    first.expect_grant().await;
+    let token = second.expect_grant().await.token;
     let remove = first.store.remove_member(&key, first.claim.owner);
     assert!(remove.await.expect("an answer"));
     let again = first.store.remove_member(&key, first.claim.owner);
     assert!(!again.await.expect("an answer"), "it is gone");
     assert!(matches!(first.renew().await, Renewal::Gone { .. }));
-    second.renews().await;
-    assert!(second.force(Some(token)).await);
+    second.expect_renewal().await;
+    assert!(second.force_release(Some(token)).await);
     assert!(matches!(second.renew().await, Renewal::Gone { .. }));
-    assert_eq!(second.looks().await, None);
+    assert_eq!(second.inspect().await, None);
 }
 
 /// A request to release reaches every member, and the next group begins without.
@@ -358,16 +358,19 @@ pub async fn a_group_is_asked_to_release(subject: &dyn Subject) {
         reader(subject, &key, "first").await,
         reader(subject, &key, "second").await,
     ];
-    first.enters().await;
-    second.enters().await;
-    assert_eq!(first.is_asked().await, None);
-    assert!(first.asks(None, "a new price list").await);
+    first.expect_grant().await;
+    second.expect_grant().await;
+    assert_eq!(first.release_request().await, None);
+    assert!(first.request_release(None, "a new price list").await);
     for member in [&first, &second] {
-        assert_eq!(member.is_asked().await.as_deref(), Some("a new price list"));
-        member.leaves().await;
+        assert_eq!(
+            member.release_request().await.as_deref(),
+            Some("a new price list")
+        );
+        member.expect_release().await;
     }
-    first.enters().await;
-    assert_eq!(first.is_asked().await, None);
+    first.expect_grant().await;
+    assert_eq!(first.release_request().await, None);
 }
 
 /// A release request reaches the owners that are members at that time, with their later holds. Owners that
@@ -381,34 +384,41 @@ pub async fn later_members_are_not_asked(subject: &dyn Subject) {
     let again = first.second_hold("again").sharing(Mode::READ);
     let second = reader(subject, &key, "second").await;
     let third = reader(subject, &key, "third").await;
-    let shown = async || third.sees().await.holder.expect("a holder").revocation;
-    first.enters().await;
-    assert!(third.asks(None, "one").await);
-    second.enters().await;
-    again.enters().await;
-    assert_eq!(second.is_asked().await, None);
-    assert_eq!(again.is_asked().await.as_deref(), Some("one"));
+    let shown = async || {
+        third
+            .expect_in_use()
+            .await
+            .holder
+            .expect("a holder")
+            .revocation
+    };
+    first.expect_grant().await;
+    assert!(third.request_release(None, "one").await);
+    second.expect_grant().await;
+    again.expect_grant().await;
+    assert_eq!(second.release_request().await, None);
+    assert_eq!(again.release_request().await.as_deref(), Some("one"));
     assert_eq!(shown().await.as_deref(), Some("one"));
 
-    assert!(third.asks(None, "two").await);
-    third.enters().await;
-    assert_eq!(first.is_asked().await.as_deref(), Some("one"));
-    assert_eq!(second.is_asked().await.as_deref(), Some("two"));
-    assert_eq!(third.is_asked().await, None);
-    first.leaves().await;
-    again.leaves().await;
-    assert_eq!(second.is_asked().await.as_deref(), Some("two"));
+    assert!(third.request_release(None, "two").await);
+    third.expect_grant().await;
+    assert_eq!(first.release_request().await.as_deref(), Some("one"));
+    assert_eq!(second.release_request().await.as_deref(), Some("two"));
+    assert_eq!(third.release_request().await, None);
+    first.expect_release().await;
+    again.expect_release().await;
+    assert_eq!(second.release_request().await.as_deref(), Some("two"));
     assert_eq!(shown().await.as_deref(), Some("two"));
 
-    second.leaves().await;
+    second.expect_release().await;
     assert_eq!(shown().await, None);
-    first.enters().await;
+    first.expect_grant().await;
     for member in [&first, &third] {
-        assert_eq!(member.is_asked().await, None);
+        assert_eq!(member.release_request().await, None);
     }
-    assert!(third.asks(None, "three").await);
+    assert!(third.request_release(None, "three").await);
     for member in [&first, &third] {
-        assert_eq!(member.is_asked().await.as_deref(), Some("three"));
+        assert_eq!(member.release_request().await.as_deref(), Some("three"));
     }
 }
 
@@ -465,9 +475,9 @@ pub async fn a_reader_is_renewed(subject: &dyn Subject) {
         }
         stalls.excuse_expiry(guard.ttl());
     };
-    writer.is_refused().await;
+    writer.expect_busy().await;
     guard.release().await.expect("it was held");
-    writer.keeps_trying().await;
+    writer.poll_for_grant().await;
 }
 
 /// A reader's lock moves to another process like any other; a handoff without a mode is that of
@@ -488,9 +498,9 @@ pub async fn a_reader_is_handed_over(subject: &dyn Subject) {
     assert_eq!((taken.mode(), taken.ticket()), (Mode::READ, ticket));
     other.release().await.expect("it was held");
     let writer = Actor::open(subject, &key, "writer").await;
-    writer.is_refused().await;
+    writer.expect_busy().await;
     taken.release().await.expect("it was held");
-    writer.enters().await;
+    writer.expect_grant().await;
 }
 
 /// What a store cannot do is refused before anything is sent. Clause 13.

@@ -19,14 +19,14 @@ pub async fn every_new_grant_has_a_larger_token(subject: &dyn Subject) {
         if by_expiry {
             actor = actor.with_ttl(SHORT);
         }
-        let token = actor.keeps_trying().await.token;
+        let token = actor.poll_for_grant().await.token;
         assert!(Some(token) > last, "round {round}: {token} after {last:?}");
         last = Some(token);
         match round % 8 {
             0 => {}
-            1 => assert!(actor.force(None).await),
-            2 => assert!(actor.force(Some(token)).await),
-            _ => assert_eq!(actor.leaves().await, 0),
+            1 => assert!(actor.force_release(None).await),
+            2 => assert!(actor.force_release(Some(token)).await),
+            _ => assert_eq!(actor.expect_release().await, 0),
         }
     }
 }
@@ -36,16 +36,19 @@ pub async fn re_entry_and_renewal_keep_the_token(subject: &dyn Subject) {
     let key = key("same-token");
     let outer = Actor::open(subject, &key, "outer").await;
     let inner = outer.second_hold("inner");
-    let token = outer.enters().await.token;
+    let token = outer.expect_grant().await.token;
     for _ in 0..3 {
-        outer.renews().await;
-        assert_eq!(inner.enters().await.token, token);
-        inner.renews().await;
-        assert_eq!(outer.enters().await.token, token);
-        assert_eq!(outer.sees().await.holder.expect("a holder").token, token);
-        let busy = outer.rival("rival").is_refused().await;
+        outer.expect_renewal().await;
+        assert_eq!(inner.expect_grant().await.token, token);
+        inner.expect_renewal().await;
+        assert_eq!(outer.expect_grant().await.token, token);
+        assert_eq!(
+            outer.expect_in_use().await.holder.expect("a holder").token,
+            token
+        );
+        let busy = outer.rival("rival").expect_busy().await;
         assert_eq!(busy.holder.expect("a holder").token, token);
-        inner.leaves().await;
+        inner.expect_release().await;
     }
 }
 
@@ -54,20 +57,20 @@ pub async fn a_forgotten_key_does_not_repeat_a_token(subject: &dyn Subject) {
     let forgotten = key("forgotten");
     let handle = subject.open().await;
     let first = Actor::on(&handle, &forgotten, "first");
-    let token = first.enters().await.token;
-    first.leaves().await;
+    let token = first.expect_grant().await.token;
+    first.expect_release().await;
     let others = (0..50).map(|_| {
         let other = Actor::on(&handle, &key("other"), "other");
         async move {
-            other.enters().await;
-            other.leaves().await;
+            other.expect_grant().await;
+            other.expect_release().await;
         }
     });
     join_all(others).await;
-    assert_eq!(first.looks().await, None);
+    assert_eq!(first.inspect().await, None);
     let later = Actor::open(subject, &forgotten, "later")
         .await
-        .enters()
+        .expect_grant()
         .await;
     assert!(later.token > token, "{} after {token}", later.token);
 }

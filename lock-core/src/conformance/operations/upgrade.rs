@@ -27,22 +27,22 @@ pub async fn a_reader_becomes_a_writer_and_a_reader_again(subject: &dyn Subject)
     let mut guard = reads(&client, &key).await;
     for _ in 0..2 {
         let before = guard.ticket();
-        other.enters().await;
-        other.leaves().await;
+        other.expect_grant().await;
+        other.expect_release().await;
         guard.upgrade().await.expect("nobody else is there");
         assert!(guard.mode().is_exclusive());
         assert!(guard.token() > before.token);
         assert_eq!(guard.ticket().owner, guard.owner());
-        other.is_refused().await;
+        other.expect_busy().await;
         guard.upgrade().await.expect("it is a writer already");
         let written = guard.ticket();
         guard.downgrade().await.expect("a reader again");
         assert_eq!((guard.mode(), guard.ticket()), (Mode::READ, written));
-        assert_eq!(other.enters().await.token, guard.token());
-        other.leaves().await;
+        assert_eq!(other.expect_grant().await.token, guard.token());
+        other.expect_release().await;
     }
     guard.release().await.expect("it was held");
-    assert_eq!(other.looks().await, None);
+    assert_eq!(other.inspect().await, None);
 }
 
 /// An upgrade is granted when the last other reader has released, and no reader joins meanwhile. Clauses 1 and 8.
@@ -59,7 +59,7 @@ pub async fn an_upgrade_waits_for_the_other_readers(subject: &dyn Subject) {
     let late = reader(subject, &key, "late").await;
     let mut guard = reads(&client, &key).await;
     for other in &others {
-        other.enters().await;
+        other.expect_grant().await;
     }
     let refused = guard.try_upgrade().await;
     assert!(matches!(refused, Err(Error::Busy { .. })), "{refused:?}");
@@ -69,19 +69,19 @@ pub async fn an_upgrade_waits_for_the_other_readers(subject: &dyn Subject) {
         guard
     });
     until("the upgrade queues", async || {
-        !late.sees().await.waiters.is_empty()
+        !late.expect_in_use().await.waiters.is_empty()
     })
     .await;
     for other in &others {
-        late.is_refused().await;
+        late.expect_busy().await;
         assert!(!upgrading.is_finished());
-        other.leaves().await;
+        other.expect_release().await;
     }
     let guard = timeout(PATIENCE, upgrading).await.expect("it is woken");
     let guard = guard.expect("no panic");
-    late.is_refused().await;
+    late.expect_busy().await;
     guard.release().await.expect("it was held");
-    late.enters().await;
+    late.expect_grant().await;
 }
 
 /// Two readers that upgrade would wait for each other: one gets an error at once, and is still a reader.
@@ -99,7 +99,7 @@ pub async fn of_two_upgrades_one_succeeds(subject: &dyn Subject) {
         first
     });
     until("the upgrade queues", async || {
-        !viewer.sees().await.waiters.is_empty()
+        !viewer.expect_in_use().await.waiters.is_empty()
     })
     .await;
     for refused in [second.upgrade().await, second.try_upgrade().await] {
@@ -110,7 +110,11 @@ pub async fn of_two_upgrades_one_succeeds(subject: &dyn Subject) {
         assert!(second.is_held() && second.mode() == Mode::READ);
     }
     assert!(!upgrading.is_finished());
-    assert_eq!(viewer.sees().await.waiters.len(), 1, "it is withdrawn");
+    assert_eq!(
+        viewer.expect_in_use().await.waiters.len(),
+        1,
+        "it is withdrawn"
+    );
     second.release().await.expect("it was held");
     let first = timeout(PATIENCE, upgrading).await.expect("it is woken");
     assert!(first.expect("no panic").mode().is_exclusive());
@@ -125,7 +129,7 @@ pub async fn an_upgrade_behind_a_writer_is_refused_at_once(subject: &dyn Subject
     let clients = [client(subject).await, client(subject).await];
     let writer = Actor::open(subject, &key, "writer").await.queueing();
     let mut guard = reads(&clients[0], &key).await;
-    writer.queues_at(1).await;
+    writer.expect_position(1).await;
     let elsewhere = clients[1].owner_from(guard.owner());
     let entering = elsewhere.lock(&key).wait(PATIENCE * 10).acquire();
     for refused in [guard.upgrade().await, entering.await.map(drop)] {
@@ -135,7 +139,7 @@ pub async fn an_upgrade_behind_a_writer_is_refused_at_once(subject: &dyn Subject
         );
     }
     guard.release().await.expect("it was held");
-    writer.waits().await;
+    writer.wait_for_grant().await;
 }
 
 /// An upgrade that is dropped leaves the reader as it was, and lets others in. Clause 12.
@@ -148,12 +152,12 @@ pub async fn a_cancelled_upgrade_leaves_a_reader(subject: &dyn Subject) {
     let other = reader(subject, &key, "other").await;
     let late = reader(subject, &key, "late").await.queueing();
     let mut guard = reads(&client, &key).await;
-    other.enters().await;
+    other.expect_grant().await;
     let cancelled = timeout(Duration::from_millis(200), guard.upgrade()).await;
     assert!(cancelled.is_err(), "{cancelled:?}");
-    late.waits().await;
+    late.wait_for_grant().await;
     assert!(guard.is_held() && guard.mode() == Mode::READ);
-    assert_eq!(other.sees_group().await.members.len(), 3);
+    assert_eq!(other.inspect_group().await.members.len(), 3);
     guard.release().await.expect("it was held");
 }
 
@@ -168,18 +172,18 @@ pub async fn a_downgrade_lets_readers_in_and_no_writer(subject: &dyn Subject) {
     let mut guard = writes.await.expect("the lock");
     let waiting = reader(subject, &key, "reader").await.queueing();
     let writer = Actor::open(subject, &key, "writer").await.queueing();
-    waiting.queues_at(1).await;
-    writer.queues_at(2).await;
+    waiting.expect_position(1).await;
+    writer.expect_position(2).await;
     let entering = tokio::spawn({
         let waiting = waiting.clone();
-        async move { waiting.waits_with(PATIENCE * 10).await }
+        async move { waiting.wait_for_grant_with(PATIENCE * 10).await }
     });
     guard.downgrade().await.expect("a reader");
     let grant = timeout(PATIENCE, entering).await.expect("it is woken");
     assert_eq!(grant.expect("no panic").token, guard.token());
-    writer.queues_at(1).await;
-    waiting.leaves().await;
-    writer.queues_at(1).await;
+    writer.expect_position(1).await;
+    waiting.expect_release().await;
+    writer.expect_position(1).await;
     guard.release().await.expect("it was held");
-    writer.waits().await;
+    writer.wait_for_grant().await;
 }

@@ -27,23 +27,23 @@ pub async fn a_dropped_attempt_can_be_withdrawn(subject: &dyn Subject) {
         let holder = Actor::on(&others, &key, "holder");
         let dropped = Actor::on(&handle, &key, "dropped").queueing();
         if busy {
-            holder.enters().await;
+            holder.expect_grant().await;
         }
         poll_times(dropped.store.try_acquire(&dropped.claim), round / 2 % 10).await;
         let next = Actor::on(&others, &key, "next");
         let start = std::time::Instant::now();
         dropped.release().await;
         if busy {
-            holder.leaves().await;
+            holder.expect_release().await;
         }
-        while let Attempt::Busy(busy) = next.tries().await {
+        while let Attempt::Busy(busy) = next.attempt().await {
             assert!(start.elapsed() < PATIENCE, "an orphan is left: {busy:?}");
             // The attempt may have arrived after the release.
             tokio::time::sleep(Duration::from_millis(20)).await;
             dropped.release().await;
         }
-        assert_eq!(next.sees().await.waiters, []);
-        next.leaves().await;
+        assert_eq!(next.expect_in_use().await.waiters, []);
+        next.expect_release().await;
     }))
     .await;
 }
@@ -55,24 +55,24 @@ pub async fn a_dropped_wait_keeps_the_place(subject: &dyn Subject) {
     let holder = Actor::open(subject, &key, "holder").await;
     let waiter = Actor::open(subject, &key, "waiter").await.queueing();
     let later = Actor::open(subject, &key, "later").await.queueing();
-    holder.enters().await;
-    waiter.queues_at(1).await;
-    later.queues_at(2).await;
+    holder.expect_grant().await;
+    waiter.expect_position(1).await;
+    later.expect_position(2).await;
     for polls in 0..10 {
         tokio::time::timeout(Duration::from_millis(20), stops_listening(&waiter, polls))
             .await
             .ok();
-        waiter.queues_at(1).await;
+        waiter.expect_position(1).await;
     }
     let waiting = tokio::spawn({
         let waiter = waiter.clone();
-        async move { waiter.waits_with(PATIENCE * 10).await }
+        async move { waiter.wait_for_grant_with(PATIENCE * 10).await }
     });
     tokio::time::sleep(Duration::from_millis(100)).await;
-    holder.leaves().await;
+    holder.expect_release().await;
     let woken = tokio::time::timeout(PATIENCE, waiting).await;
     woken.expect("the waiter is woken").expect("a grant");
-    later.queues_at(1).await;
+    later.expect_position(1).await;
 }
 
 /// An acquire that is dropped at any poll point leaves nothing behind, though its TTL is long.
@@ -94,14 +94,14 @@ pub async fn drop_acquires(subject: &dyn Subject, drops: usize) -> Duration {
             let holder = Actor::on(&others, &key, "holder");
             let (is_busy, polls) = (drop % 2 == 1, drop / 2 % 12);
             if is_busy {
-                holder.enters().await;
+                holder.expect_grant().await;
             }
             let acquire = client.lock(&key).ttl(LONG).wait(PATIENCE).acquire();
             let polled = async { poll_times(acquire, polls).await };
             if is_busy {
                 let (acquired, _) = tokio::join!(polled, async {
                     tokio::time::sleep(Duration::from_millis(5)).await;
-                    holder.leaves().await
+                    holder.expect_release().await
                 });
                 acquired.map(std::mem::drop)
             } else {
@@ -109,7 +109,7 @@ pub async fn drop_acquires(subject: &dyn Subject, drops: usize) -> Duration {
             };
             let start = std::time::Instant::now();
             let next = Actor::on(&others, &key, "next");
-            while let Attempt::Busy(busy) = next.tries().await {
+            while let Attempt::Busy(busy) = next.attempt().await {
                 assert!(
                     start.elapsed() < SOON,
                     "an orphan after {polls} polls: {busy:?}"
@@ -117,11 +117,11 @@ pub async fn drop_acquires(subject: &dyn Subject, drops: usize) -> Duration {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             until("its place is given up", || async {
-                next.sees().await.waiters.is_empty()
+                next.expect_in_use().await.waiters.is_empty()
             })
             .await;
             let took = start.elapsed();
-            next.leaves().await;
+            next.expect_release().await;
             took
         }))
         .await;
@@ -142,13 +142,13 @@ pub async fn a_cancelled_waiter_passes_the_lock_on(subject: &dyn Subject) {
     join_all((0..12_u64).map(async |round| {
         let key = key("cancelled");
         let holder = Actor::on(&holders, &key, "holder");
-        holder.enters().await;
+        holder.expect_grant().await;
         let mut waiting = Vec::new();
         for (place, client) in clients.iter().enumerate() {
             let acquire = client.lock(&key).ttl(LONG).wait(PATIENCE);
             waiting.push(tokio::spawn(acquire.acquire()));
             until("it queues", || async {
-                holder.sees().await.waiters.len() > place
+                holder.expect_in_use().await.waiters.len() > place
             })
             .await;
         }
@@ -159,14 +159,14 @@ pub async fn a_cancelled_waiter_passes_the_lock_on(subject: &dyn Subject) {
             // If it got the lock before, its guard is dropped with it.
             first.await.ok();
         };
-        tokio::join!(cancel, holder.leaves());
+        tokio::join!(cancel, holder.expect_release());
         let guard = second
             .await
             .expect("no panic")
             .expect("the lock is passed on");
         guard.release().await.expect("it was held");
         until("nothing is left", || async {
-            holder.looks().await.is_none()
+            holder.inspect().await.is_none()
         })
         .await;
     }))
@@ -182,7 +182,7 @@ pub async fn an_outer_time_out_leaves_nothing(subject: &dyn Subject) {
         let key = key("outer");
         let holder = Actor::on(&others, &key, "holder");
         if busy {
-            holder.enters().await;
+            holder.expect_grant().await;
         }
         let all = client.lock(&key).ttl(LONG).wait(PATIENCE).run(async |_| {
             std::future::pending::<()>().await;
@@ -194,11 +194,11 @@ pub async fn an_outer_time_out_leaves_nothing(subject: &dyn Subject) {
         );
         if busy {
             until("its place is given up", || async {
-                holder.sees().await.waiters.is_empty()
+                holder.expect_in_use().await.waiters.is_empty()
             })
             .await;
-            holder.leaves().await;
+            holder.expect_release().await;
         }
-        holder.rival("next").keeps_trying().await;
+        holder.rival("next").poll_for_grant().await;
     }
 }

@@ -118,7 +118,7 @@ pub async fn a_wait_without_limit_outlasts_every_ttl(subject: &dyn Subject) {
         let acquire = waiter.lock(&key).ttl(SHORT).wait(Wait::Forever);
         let waiting = tokio::spawn(acquire.acquire());
         until("it queues", || async {
-            let info = viewer.looks().await;
+            let info = viewer.inspect().await;
             info.is_some_and(|info| !info.waiters.is_empty()) || !guard.is_held()
         })
         .await;
@@ -166,7 +166,7 @@ async fn served_in_order(
     const WAITERS: usize = 12;
     let key = key("order");
     let holder = Actor::open(subject, &key, "holder").await;
-    holder.enters().await;
+    holder.expect_grant().await;
     let clients: Vec<_> = stores.into_iter().map(LockClient::new).collect();
     let order = Arc::new(Mutex::new(Vec::new()));
     let mut waiting = JoinSet::new();
@@ -184,11 +184,11 @@ async fn served_in_order(
             guard.release().await.expect("it was held");
         });
         until("the waiter queues", || async {
-            holder.sees().await.waiters.len() > place
+            holder.expect_in_use().await.waiters.len() > place
         })
         .await;
     }
-    holder.leaves().await;
+    holder.expect_release().await;
     waiting.join_all().await;
     let order = Arc::into_inner(order).expect("all are done").into_inner();
     assert!(
@@ -200,14 +200,14 @@ async fn served_in_order(
         places.sort_unstable();
     }
     assert_eq!(places, (0..WAITERS).collect::<Vec<_>>());
-    assert_eq!(holder.looks().await, None);
+    assert_eq!(holder.inspect().await, None);
 }
 
 /// A waiter whose notifications are all lost still gets the lock. Clause 9.
 pub async fn a_waiter_that_hears_nothing_gets_its_turn(subject: &dyn Subject) {
     let key = key("deaf");
     let holder = Actor::open(subject, &key, "holder").await;
-    holder.enters().await;
+    holder.expect_grant().await;
     let deaf = LockClient::new(
         Spy::on(subject.open().await)
             .notifying(Notifications::Lost)
@@ -218,10 +218,10 @@ pub async fn a_waiter_that_hears_nothing_gets_its_turn(subject: &dyn Subject) {
         tokio::spawn(async move { deaf.lock(key).wait(PATIENCE).acquire().await })
     };
     until("it queues", || async {
-        !holder.sees().await.waiters.is_empty()
+        !holder.expect_in_use().await.waiters.is_empty()
     })
     .await;
-    holder.leaves().await;
+    holder.expect_release().await;
     let guard = waiting.await.expect("no panic").expect("its turn comes");
     guard.release().await.expect("it was held");
 }
@@ -235,7 +235,7 @@ pub async fn a_client_takes_over_when_a_lease_ends(subject: &dyn Subject) {
         .with_ttl(Duration::from_secs(1));
     let client = client(subject).await;
     let sent = Instant::now();
-    let grant = gone.enters().await;
+    let grant = gone.expect_grant().await;
     let guard = client
         .lock(&key)
         .wait(PATIENCE)
@@ -251,7 +251,7 @@ pub async fn a_client_takes_over_when_a_lease_ends(subject: &dyn Subject) {
 pub async fn clients_that_give_up_leave_no_trace(subject: &dyn Subject) {
     let key = key("given-up");
     let holder = Actor::open(subject, &key, "holder").await;
-    holder.enters().await;
+    holder.expect_grant().await;
     let client = client(subject).await;
     let refusals = join_all((0..20).map(|_| {
         let wait = Duration::from_millis(300);
@@ -261,14 +261,14 @@ pub async fn clients_that_give_up_leave_no_trace(subject: &dyn Subject) {
         assert!(matches!(refused, Err(Error::Timeout { .. })), "{refused:?}");
     }
     // A call does not wait for a slow withdrawal.
-    let is_empty = async || holder.sees().await.waiters.is_empty();
+    let is_empty = async || holder.expect_in_use().await.waiters.is_empty();
     until("all have left the queue", is_empty).await;
-    holder.leaves().await;
+    holder.expect_release().await;
     // An attempt that its deadline has cut off may still be granted. That is undone within a second, plus the time
     // that the store takes to answer.
     let (stalls, free, next) = (Stalls::watch(), Instant::now(), holder.rival("next"));
     let (mut sent, mut slowest) = (free, Duration::ZERO);
-    while let Attempt::Busy(busy) = next.tries().await {
+    while let Attempt::Busy(busy) = next.attempt().await {
         slowest = slowest.max(sent.elapsed());
         let latest = Duration::from_secs(1) + slowest + stalls.allowance();
         assert!(
@@ -361,7 +361,7 @@ pub async fn opposite_orders_end_in_a_time_out(subject: &dyn Subject) {
         assert!(matches!(refused, Err(Error::Timeout { .. })), "{refused:?}");
     }
     for key in &keys {
-        Actor::open(subject, key, "next").await.enters().await;
+        Actor::open(subject, key, "next").await.expect_grant().await;
     }
 }
 
@@ -376,20 +376,20 @@ pub async fn a_shutdown_releases_everything(subject: &dyn Subject) {
         .map(|guard| guard.expect("the lock"))
         .collect();
     let contended = Actor::on(&other, &key("contended"), "other");
-    contended.enters().await;
+    contended.expect_grant().await;
     let waiting = {
         let acquire = client.lock(&contended.claim.key).wait(Wait::Forever);
         tokio::spawn(acquire.acquire())
     };
     until("it queues", || async {
-        !contended.sees().await.waiters.is_empty()
+        !contended.expect_in_use().await.waiters.is_empty()
     })
     .await;
     let report = client.clone().shutdown().await;
     assert!(report.is_clean(), "{report:?}");
     assert_eq!((report.released, report.lost.len()), (keys.len(), 0));
     for key in &keys {
-        Actor::on(&other, key, "next").enters().await;
+        Actor::on(&other, key, "next").expect_grant().await;
     }
     for guard in guards {
         assert!(!guard.is_held());
@@ -401,7 +401,7 @@ pub async fn a_shutdown_releases_everything(subject: &dyn Subject) {
         .expect("no panic");
     assert!(matches!(ended, Err(Error::Closed)), "{ended:?}");
     until("its place is given up", || async {
-        contended.sees().await.waiters.is_empty()
+        contended.expect_in_use().await.waiters.is_empty()
     })
     .await;
     let refused = client.try_acquire(&keys[0]).await;
@@ -435,7 +435,7 @@ pub async fn a_drain_lets_work_end_under_its_lock(subject: &dyn Subject) {
     tokio::time::sleep(guard.ttl() * 3 / 2).await;
     let still_held = guard.is_held();
     if still_held {
-        rival.is_refused().await;
+        rival.expect_busy().await;
         assert!(!draining.is_finished());
     }
     assert!(still_held, "the lock was lost while the client drained");
@@ -445,5 +445,5 @@ pub async fn a_drain_lets_work_end_under_its_lock(subject: &dyn Subject) {
         .expect("the drain ends")
         .expect("no panic");
     assert!(report.is_clean(), "{report:?}");
-    rival.enters().await;
+    rival.expect_grant().await;
 }

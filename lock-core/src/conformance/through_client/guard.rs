@@ -32,7 +32,7 @@ pub async fn renewals_keep_a_lock_for_many_ttls(subject: &dyn Subject) {
         drop(client);
         let (start, token) = (Instant::now(), guard.token());
         while start.elapsed() < guard.ttl() * 4 && guard.is_held() {
-            if let Attempt::Granted(grant) = rival.tries().await {
+            if let Attempt::Granted(grant) = rival.attempt().await {
                 assert!(!guard.is_held(), "two owners: {grant:?}");
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -43,7 +43,7 @@ pub async fn renewals_keep_a_lock_for_many_ttls(subject: &dyn Subject) {
         }
         assert_eq!(guard.token(), token);
         guard.release().await.expect("it was held");
-        rival.enters().await;
+        rival.expect_grant().await;
         return;
     }
 }
@@ -66,7 +66,7 @@ pub async fn a_lock_is_lost_before_anybody_else_gets_it(subject: &dyn Subject) {
             };
             let rival = Actor::on(&rivals, &key, "rival");
             let taken = async {
-                let grant = rival.keeps_trying().await;
+                let grant = rival.poll_for_grant().await;
                 assert!(
                     !guard.is_held() && guard.valid_for().is_zero(),
                     "two owners"
@@ -79,7 +79,7 @@ pub async fn a_lock_is_lost_before_anybody_else_gets_it(subject: &dyn Subject) {
             assert!(!guard.is_held(), "what is lost stays lost");
             let late = guard.release().await;
             assert!(matches!(late, Err(Error::Lost { .. })), "{late:?}");
-            rival.renews().await;
+            rival.expect_renewal().await;
         });
     }
     rounds.join_all().await;
@@ -91,16 +91,16 @@ pub async fn a_lock_that_was_waited_for_has_its_full_lease(subject: &dyn Subject
     for ttl in [Duration::from_secs(10), LONG] {
         let key = key("waited-for");
         let holder = Actor::open(subject, &key, "holder").await;
-        holder.enters().await;
+        holder.expect_grant().await;
         let spy = Spy::on(subject.open().await);
         let client = LockClient::new(spy.store());
         let waiting = tokio::spawn(client.lock(&key).ttl(ttl).wait(PATIENCE).acquire());
         until("it queues", || async {
-            !holder.sees().await.waiters.is_empty()
+            !holder.expect_in_use().await.waiters.is_empty()
         })
         .await;
         let released = Instant::now();
-        holder.leaves().await;
+        holder.expect_release().await;
         let guard = waiting.await.expect("no panic").expect("its turn comes");
         assert!(guard.ttl() >= ttl, "{:?} of {ttl:?}", guard.ttl());
         let until = Instant::now() + guard.valid_for();
@@ -120,12 +120,12 @@ pub async fn the_deadline_counts_from_before_the_request(subject: &dyn Subject) 
     let client = LockClient::new(spy.store());
     let key = key("deadline");
     let ttl = Duration::from_secs(20);
-    spy.seen.answers_later(Duration::from_secs(2));
+    spy.seen.delay_replies(Duration::from_secs(2));
     let acquire = client.lock(&key).ttl(ttl).manual_renewal();
     let guard = acquire.acquire().await.expect("the lock");
     assert!(Instant::now() + guard.valid_for() < spy.seen.last() + guard.ttl());
     assert!(guard.is_held());
-    spy.seen.answers_later(Duration::from_secs(1));
+    spy.seen.delay_replies(Duration::from_secs(1));
     guard.renew(ttl * 2).await.expect("it is held");
     assert!(guard.ttl() >= ttl * 2);
     assert!(Instant::now() + guard.valid_for() < spy.seen.last() + guard.ttl());
@@ -150,7 +150,7 @@ pub async fn a_guard_renews_by_hand(subject: &dyn Subject) {
     guard.ensure(LONG).await.expect("it is held");
     guard.ensure(LONG * 3).await.expect("it is renewed");
     assert!(guard.valid_for() >= LONG * 3 - PATIENCE);
-    let held = viewer.sees().await.holder.expect("a holder");
+    let held = viewer.expect_in_use().await.holder.expect("a holder");
     assert!(held.remaining >= guard.valid_for());
     guard.release().await.expect("it was held");
 }
@@ -170,13 +170,13 @@ pub async fn a_forced_release_is_noticed(subject: &dyn Subject) {
         .await
         .expect("the lock");
     let token = guard.token();
-    assert!(operator.force(Some(token)).await);
+    assert!(operator.force_release(Some(token)).await);
     let reason = timeout(PATIENCE, guard.lost())
         .await
         .expect("it is noticed");
     assert_eq!(reason, LostReason::ForceReleased);
     assert!(!guard.is_held());
-    let next = operator.enters().await;
+    let next = operator.expect_grant().await;
     assert!(next.token > token);
     let late = guard.release().await;
     assert!(
@@ -189,7 +189,7 @@ pub async fn a_forced_release_is_noticed(subject: &dyn Subject) {
         ),
         "{late:?}"
     );
-    operator.renews().await;
+    operator.expect_renewal().await;
 }
 
 /// A lock that another owner acquired after a forced release is lost, and is left unchanged. Clauses 6 and 7.
@@ -204,8 +204,8 @@ pub async fn a_taken_lock_is_left_alone(subject: &dyn Subject) {
         .acquire()
         .await
         .expect("the lock");
-    assert!(next.force(None).await);
-    let granted = next.enters().await.ttl.as_duration();
+    assert!(next.force_release(None).await);
+    let granted = next.expect_grant().await.ttl.as_duration();
     let reason = timeout(PATIENCE, guard.lost())
         .await
         .expect("it is noticed");
@@ -216,10 +216,10 @@ pub async fn a_taken_lock_is_left_alone(subject: &dyn Subject) {
     );
     drop(guard);
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let held = next.sees().await.holder.expect("a holder");
+    let held = next.expect_in_use().await.holder.expect("a holder");
     assert_eq!((held.owner, held.holds), (next.claim.owner, 1));
     assert!(held.remaining <= granted);
-    next.rival("third").is_refused().await;
+    next.rival("third").expect_busy().await;
 }
 
 /// A hold ends at `max_hold`, also when its guard was leaked, and then others get in. Clauses 6 and
@@ -237,7 +237,7 @@ pub async fn max_hold_ends_a_hold(subject: &dyn Subject) {
     assert_eq!(reason, LostReason::MaxHold);
     assert!(start.elapsed() >= limit, "lost after {:?}", start.elapsed());
     for key in [&watched, &leaked] {
-        Actor::on(&rivals, key, "rival").keeps_trying().await;
+        Actor::on(&rivals, key, "rival").poll_for_grant().await;
         assert!(start.elapsed() >= limit, "free after {:?}", start.elapsed());
     }
     assert!(matches!(guard.release().await, Err(Error::Lost { .. })));
@@ -261,7 +261,7 @@ pub async fn min_hold_outlasts_the_guard(subject: &dyn Subject) {
     let is_skipped = matches!(again, Ok(Outcome::Skipped(_)));
     assert!(is_skipped || start.elapsed() >= time, "{again:?}");
     for key in [&released, &dropped] {
-        Actor::on(&rivals, key, "rival").keeps_trying().await;
+        Actor::on(&rivals, key, "rival").poll_for_grant().await;
         assert!(start.elapsed() >= time, "free after {:?}", start.elapsed());
     }
 }
@@ -271,21 +271,26 @@ pub async fn min_hold_is_leased_after_a_wait(subject: &dyn Subject) {
     let key = key("leased");
     let client = client(subject).await;
     let holder = Actor::open(subject, &key, "holder").await;
-    holder.enters().await;
+    holder.expect_grant().await;
     let time = Duration::from_secs(600);
     let acquire = client.lock(&key).ttl(SHORT).min_hold(time).wait(PATIENCE);
     let waiting = tokio::spawn(acquire.acquire());
     until("it queues", || async {
-        !holder.sees().await.waiters.is_empty()
+        !holder.expect_in_use().await.waiters.is_empty()
     })
     .await;
-    holder.leaves().await;
+    holder.expect_release().await;
     let guard = waiting.await.expect("no panic").expect("its turn comes");
     assert!(guard.valid_for() > time / 2, "{guard:?}");
     drop(guard);
     drop(client);
-    holder.is_refused().await;
-    let remaining = holder.sees().await.holder.expect("a holder").remaining;
+    holder.expect_busy().await;
+    let remaining = holder
+        .expect_in_use()
+        .await
+        .holder
+        .expect("a holder")
+        .remaining;
     assert!(remaining > time / 2, "{remaining:?}");
 }
 
@@ -296,11 +301,11 @@ pub async fn work_stops_when_its_lock_is_lost(subject: &dyn Subject) {
     let operator = Actor::open(subject, &key, "operator").await;
     let done = client.run(&key, async |guard| guard.token()).await;
     let token = done.expect("the work is done");
-    assert_eq!(operator.looks().await, None);
+    assert_eq!(operator.inspect().await, None);
     let acquire = client.lock(&key).ttl(Duration::from_secs(6));
     let stopped = acquire.run(async |guard| {
         assert!(guard.token() > token);
-        assert!(operator.force(None).await);
+        assert!(operator.force_release(None).await);
         std::future::pending::<()>().await
     });
     let stopped = timeout(PATIENCE, stopped)
@@ -310,7 +315,7 @@ pub async fn work_stops_when_its_lock_is_lost(subject: &dyn Subject) {
         matches!(stopped, Err(RunError::Lost { finished: None, .. })),
         "{stopped:?}"
     );
-    operator.enters().await;
+    operator.expect_grant().await;
 }
 
 /// A guard may be dropped by a panic, an aborted task, another thread or just so: the lock is released
@@ -353,7 +358,7 @@ pub async fn a_dropped_guard_is_released(subject: &dyn Subject) {
     assert!(timeout(Duration::from_millis(20), work).await.is_err());
 
     for key in &keys {
-        Actor::on(&viewers, key, "next").keeps_trying().await;
+        Actor::on(&viewers, key, "next").poll_for_grant().await;
     }
 }
 
@@ -375,7 +380,7 @@ pub async fn a_guard_outlives_its_runtime(subject: &dyn Subject) {
         drop(client);
     });
     receive.await.expect("the lock is acquired");
-    viewer.keeps_trying().await;
+    viewer.poll_for_grant().await;
     thread.join().expect("no panic");
 }
 
@@ -427,12 +432,12 @@ async fn release_around_renewals(
             let next = Actor::on(&viewers, &key, "next");
             if round % 2 == 0 {
                 drop(guard);
-                next.keeps_trying().await;
+                next.poll_for_grant().await;
                 Ok(())
             } else {
                 let released = guard.release().await;
                 if released.is_ok() {
-                    next.enters().await;
+                    next.expect_grant().await;
                 }
                 released
             }
@@ -463,7 +468,7 @@ pub async fn a_lock_is_handed_over(subject: &dyn Subject) {
     let before = spy.seen.requests();
     tokio::time::sleep(attached.ttl() * 3 / 2).await;
     assert_eq!(spy.seen.requests(), before, "nothing more comes from here");
-    rival.is_refused().await;
+    rival.expect_busy().await;
     let forged = Handoff {
         token: FencingToken::new(token.as_u64() + 1).expect("above zero"),
         ..handoff.clone()
@@ -475,7 +480,7 @@ pub async fn a_lock_is_handed_over(subject: &dyn Subject) {
 
     let stale = there.attach(&handoff, None).await;
     assert!(matches!(stale, Err(Error::Lost { .. })), "{stale:?}");
-    let next = rival.enters().await;
+    let next = rival.expect_grant().await;
     let stale = there.attach(&handoff, None).await;
     assert!(
         matches!(
@@ -488,10 +493,10 @@ pub async fn a_lock_is_handed_over(subject: &dyn Subject) {
         "{stale:?}"
     );
     assert_eq!(
-        rival.sees().await.holder.expect("a holder").token,
+        rival.expect_in_use().await.holder.expect("a holder").token,
         next.token
     );
-    rival.renews().await;
+    rival.expect_renewal().await;
 }
 
 /// A lock that was lost is acquired again like any other: with a larger token, and renewed. Clauses
@@ -531,7 +536,7 @@ pub async fn a_lost_lock_can_be_acquired_again(subject: &dyn Subject) {
         stalls.excuse_expiry(again.ttl());
         again = acquire().await;
     }
-    rival.is_refused().await;
+    rival.expect_busy().await;
     again.release().await.expect("it was held");
-    until("it is free", || async { rival.looks().await.is_none() }).await;
+    until("it is free", || async { rival.inspect().await.is_none() }).await;
 }

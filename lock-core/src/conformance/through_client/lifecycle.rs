@@ -120,7 +120,7 @@ pub async fn an_upgrade_dropped_at_any_step_leaves_a_reader(subject: &dyn Subjec
     if !shares(&client) {
         return;
     }
-    spy.seen.answers_later(Duration::from_millis(2));
+    spy.seen.delay_replies(Duration::from_millis(2));
     // The attempt, the renewal and the release.
     for requests in 1..=3 {
         let key = key("dropped-upgrade");

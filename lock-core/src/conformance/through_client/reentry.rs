@@ -40,14 +40,17 @@ pub async fn an_owner_enters_again_without_a_request(subject: &dyn Subject) {
         inner.push(guard);
     }
     assert_eq!(spy.seen.requests(), before, "re-entry asks nobody");
-    assert_eq!(viewer.sees().await.holder.expect("a holder").holds, 1);
+    assert_eq!(
+        viewer.expect_in_use().await.holder.expect("a holder").holds,
+        1
+    );
     outer.release().await.expect("it was held");
     for guard in inner {
-        viewer.is_refused().await;
+        viewer.expect_busy().await;
         assert!(guard.is_held());
         guard.release().await.expect("it was held");
     }
-    viewer.enters().await;
+    viewer.expect_grant().await;
 }
 
 /// Two processes that share an owner's id are in the lock at the same time, with the same token,
@@ -75,17 +78,20 @@ pub async fn processes_share_an_owner(subject: &dyn Subject) {
             (inner.token(), inner.owner(), inner.holds()),
             (outer.token(), id, 2)
         );
-        assert_eq!(viewer.sees().await.holder.expect("a holder").holds, 2);
+        assert_eq!(
+            viewer.expect_in_use().await.holder.expect("a holder").holds,
+            2
+        );
         let (goes, stays) = if first_leaves {
             (outer, inner)
         } else {
             (inner, outer)
         };
         goes.release().await.expect("it was held");
-        viewer.is_refused().await;
+        viewer.expect_busy().await;
         assert!(stays.is_held());
         stays.release().await.expect("it was held");
-        assert_eq!(viewer.looks().await, None);
+        assert_eq!(viewer.inspect().await, None);
     }
 }
 
@@ -133,12 +139,15 @@ pub async fn simultaneous_entries_share_a_hold(subject: &dyn Subject) {
             .iter()
             .all(|guard| guard.token() == guards[0].token())
     );
-    assert_eq!(viewer.sees().await.holder.expect("a holder").holds, 2);
+    assert_eq!(
+        viewer.expect_in_use().await.holder.expect("a holder").holds,
+        2
+    );
     for guard in guards {
-        viewer.is_refused().await;
+        viewer.expect_busy().await;
         guard.release().await.expect("it was held");
     }
-    viewer.enters().await;
+    viewer.expect_grant().await;
 }
 
 /// Exceeding the hold limit, even across processes, is a distinct error and changes nothing. Clauses 3 and 13.
@@ -160,14 +169,14 @@ pub async fn too_many_holds_are_refused(subject: &dyn Subject) {
         }
     }
     until("the refused hold is taken back", || async {
-        viewer.sees().await.holder.expect("a holder").holds == 2
+        viewer.expect_in_use().await.holder.expect("a holder").holds == 2
     })
     .await;
     for guard in guards {
-        viewer.is_refused().await;
+        viewer.expect_busy().await;
         guard.release().await.expect("it was held");
     }
-    viewer.enters().await;
+    viewer.expect_grant().await;
 }
 
 /// An owner whose lock is lost gets an error when it enters again, until its guards are gone. Clauses 3
@@ -192,7 +201,7 @@ pub async fn re_entry_of_a_lost_lock_is_refused(subject: &dyn Subject) {
     // Local trust ends a little before the lease.
     let viewer = Actor::open(subject, &key, "viewer").await;
     until("the lease ends", || async {
-        viewer.looks().await.is_none()
+        viewer.inspect().await.is_none()
     })
     .await;
     let again = owner
