@@ -204,7 +204,8 @@ async fn shopping(buyer: &str, shop: Shop, store: &str) -> Result<()> {
             None => shop.buy(buyer).await?,
             Some(locks) => {
                 locks
-                    .run("stock", async |_| shop.buy(buyer).await)
+                    .lock("stock")
+                    .with(async |_| shop.buy(buyer).await)
                     .await??
             }
         };

@@ -34,7 +34,7 @@ impl Shop {
 
     /// Sells one item; `false` if none is left.
     async fn sell(&self) -> Result<bool, distlock::Error> {
-        let sold = self.locks.with_lock("stock", async |_| {
+        let sold = self.locks.lock("stock").with(async |_| {
             let left = self.stock.load(Relaxed);
             pay().await;
             if left > 0 {

@@ -18,7 +18,7 @@
 //!
 //! # Running work under a lock
 //!
-//! [`LockClient::run`] waits for the lock, runs an async closure and releases the lock. Create one
+//! [`with`](Acquire::with) waits for the lock, runs an async closure and releases the lock. Create one
 //! client and clone it: clones share connections and the renewal thread.
 //!
 //! ```
@@ -33,7 +33,7 @@
 //!     for _ in 0..10 {
 //!         let (locks, counter) = (locks.clone(), counter.clone());
 //!         tasks.spawn(async move {
-//!             locks.run("counter", async |_| {
+//!             locks.lock("counter").with(async |_| {
 //!                 let value = counter.load(SeqCst);
 //!                 tokio::task::yield_now().await; // without the lock, updates would be lost here
 //!                 counter.store(value + 1, SeqCst);
@@ -49,8 +49,8 @@
 //! }
 //! ```
 //!
-//! [`LockClient::with_lock`] does the same but fails with a plain [`Error`], which suits `?` with your
-//! own error type. Without async, use [`blocking`].
+//! In a web handler, use [`with_spawned`](Acquire::with_spawned), which finishes the work even if its
+//! caller is dropped. Without async, use [`blocking`].
 //!
 //! # Choosing a store
 //!
@@ -115,21 +115,21 @@
 //! # Lock loss
 //!
 //! A lock is lost if it cannot be renewed in time, is force-released, or reaches its
-//! [`max_hold`](Acquire::max_hold). `run` then cancels the closure. With a guard, check
+//! [`max_hold`](Acquire::max_hold). `with` then cancels the closure. With a guard, check
 //! [`is_held`](LockGuard::is_held) or await [`lost`](LockGuard::lost).
 //!
 //! ```
 //! use std::time::Duration;
-//! use distlock::RunError;
+//! use distlock::Error;
 //!
 //! # #[tokio::main] async fn main() -> distlock::Result<()> {
 //! # let locks = distlock::connect("memory:").await?;
 //! let result = locks
 //!     .lock("import")
 //!     .max_hold(Duration::from_millis(500))
-//!     .run(async |_| std::future::pending::<()>().await) // stuck forever
+//!     .with(async |_| std::future::pending::<()>().await) // stuck forever
 //!     .await;
-//! assert!(matches!(result, Err(RunError::Lost { .. })));
+//! assert!(matches!(result, Err(Error::Lost { .. })));
 //! # Ok(()) }
 //! ```
 //!
@@ -143,8 +143,8 @@
 //! ```
 //! # #[tokio::main] async fn main() -> distlock::Result<()> {
 //! # let locks = distlock::connect("memory:").await?;
-//! let first = locks.run("orders/42", async |guard| guard.ticket()).await?;
-//! let second = locks.run("orders/42", async |guard| guard.ticket()).await?;
+//! let first = locks.lock("orders/42").with(async |guard| guard.ticket()).await?;
+//! let second = locks.lock("orders/42").with(async |guard| guard.ticket()).await?;
 //! assert!(second.token > first.token);
 //!
 //! // A resource that has seen the second ticket rejects the first.
@@ -224,9 +224,9 @@
 //!
 //! # Cancellation and shutdown
 //!
-//! Dropping a pending acquisition removes it from the queue. Dropping a `run` future cancels the
+//! Dropping a pending acquisition removes it from the queue. Dropping a `with` future cancels the
 //! work and releases the lock, even if a commit is still in flight, so use
-//! [`run_spawned`](Acquire::run_spawned) when the caller may be dropped, as a web handler can be.
+//! [`with_spawned`](Acquire::with_spawned) when the caller may be dropped, as a web handler can be.
 //!
 //! Before exiting, [`drain`](LockClient::drain) gives running work time to finish, and
 //! [`shutdown`](LockClient::shutdown) releases everything immediately.

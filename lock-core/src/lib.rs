@@ -70,7 +70,8 @@ pub use store::answer::{Busy, Holder};
 pub use store::capabilities::{Capabilities, Durability, Fairness, Sharing, TokenSource};
 pub use store::claim::Asker;
 pub use store::finding::{Finding, Severity};
-#[doc(no_inline)]
+// Released paths of items for store authors, which are documented under `store`.
+#[doc(hidden)]
 pub use store::{
     Attempt, Claim, Grant, HoldId, Membership, Release, Renewal, SharedAttempt, SharedRenewal,
     admitted,

@@ -54,8 +54,8 @@ async fn buy(State(shop): State<Arc<Shop>>, Path(item): Path<String>, _: String)
     // axum drops this handler when the buyer disconnects. The lock must not be released during a commit.
     let lock = shop.locks.lock(format!("shop/{item}")).wait(PATIENCE);
     let sale =
-        lock.run_spawned(|guard| async move { shop.stock.sell(&item, &guard.ticket()).await });
-    match sale.await.map_err(Error::from) {
+        lock.with_spawned(|guard| async move { shop.stock.sell(&item, &guard.ticket()).await });
+    match sale.await {
         Ok(Ok(Sale::Sold(left))) => page::message(&format!("Yours. {left} left.")).into_response(),
         Ok(Ok(Sale::SoldOut)) => (StatusCode::GONE, page::message("Sold out.")).into_response(),
         Ok(Ok(Sale::Unknown)) | Err(Error::InvalidKey(_)) => {

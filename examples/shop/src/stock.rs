@@ -41,12 +41,9 @@ impl Stock {
     ) -> Result<Self, Box<dyn std::error::Error>> {
         sqlx::any::install_default_drivers();
         let stock = Self(AnyPool::connect(url).await?);
-        locks
-            .run_fallible("shop/schema", async |_| {
-                stock.fill(items).await?;
-                Ok(stock)
-            })
-            .await
+        let schema = locks.lock("shop/schema");
+        schema.with(async |_| stock.fill(items).await).await??;
+        Ok(stock)
     }
 
     async fn fill(&self, items: u32) -> sqlx::Result<()> {

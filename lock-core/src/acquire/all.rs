@@ -159,24 +159,30 @@ impl AcquireAll {
     ///
     /// # Errors
     ///
-    /// * [`RunError::NotAcquired`] with the error from [`acquire`](Self::acquire).
-    /// * [`RunError::Lost`] if a lock was lost at any point before its release.
+    /// Returns the error from [`acquire`](Self::acquire), or [`Error::Lost`] if a lock was lost at
+    /// any point before its release.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future cancels the work and releases the locks in the background.
+    pub async fn with<T>(self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<T> {
+        Ok(self.run(work).await?)
+    }
+
+    /// Like [`with`](Self::with), but the error keeps the result of work that finished after a lock
+    /// was lost; see [`Acquire::run`](crate::Acquire::run).
     pub async fn run<T>(self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<T, RunError<T>> {
         let set = self.acquire().await.map_err(RunError::NotAcquired)?;
         let done = set.run(work(&set)).await?;
         conclude(done, set.release().await)
     }
 
-    /// Like [`run`](Self::run), but finishes the work even if this future is dropped; see
-    /// [`Acquire::run_spawned`](crate::Acquire::run_spawned).
+    /// Like [`with`](Self::with), but finishes the work even if this future is dropped; see
+    /// [`Acquire::with_spawned`](crate::Acquire::with_spawned).
     ///
     /// # Errors
     ///
-    /// Same as [`run`](Self::run).
+    /// Same as [`with`](Self::with).
     ///
     /// # Panics
     ///
@@ -186,6 +192,17 @@ impl AcquireAll {
     ///
     /// Dropping the future while it waits for the locks cancels the request. Dropping it later only
     /// discards the result.
+    pub async fn with_spawned<F>(
+        self,
+        work: impl FnOnce(Arc<GuardSet>) -> F + Send + 'static,
+    ) -> Result<F::Output>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        Ok(self.run_spawned(work).await?)
+    }
+
+    /// Like [`with_spawned`](Self::with_spawned), but with the error of [`run`](Self::run).
     pub async fn run_spawned<F>(
         self,
         work: impl FnOnce(Arc<GuardSet>) -> F + Send + 'static,

@@ -3,13 +3,13 @@
 pub(crate) mod acquisition;
 pub(crate) mod all;
 mod compete;
-pub(crate) mod fallible;
 pub(crate) mod once;
 pub(crate) mod options;
 pub(crate) mod ordered;
 pub(crate) mod pending;
 pub(crate) mod retry;
 pub(crate) mod run;
+pub(crate) mod shorthand;
 
 use std::{num::NonZeroU32, pin::Pin, sync::Arc, time::Duration};
 
@@ -267,24 +267,27 @@ impl Acquire {
     /// # Examples
     ///
     /// ```
-    /// # use std::{sync::Arc, time::Duration};
-    /// # use lock_core::*;
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
-    /// let export = locks.lock("export").wait(Duration::from_secs(5));
-    /// match export.run(async |guard| format!("export-{}.csv", guard.token())).await {
-    ///     Ok(file) => println!("wrote {file}"),
-    ///     Err(RunError::Lost { reason, .. }) => eprintln!("the export may be incomplete: {reason}"),
-    ///     Err(error) => eprintln!("the export did not start: {error}"),
+    /// # use lock_core::{Error, LockClient};
+    /// #[derive(Debug, thiserror::Error)]
+    /// enum ShopError {
+    ///     #[error(transparent)]
+    ///     Lock(#[from] Error),
+    ///     #[error("the stock cannot be read")]
+    ///     Stock(#[from] std::io::Error),
     /// }
-    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    ///
+    /// async fn stock(locks: &LockClient) -> Result<u32, ShopError> {
+    ///     // The lock's error, then the work's.
+    ///     let left = locks.lock("stock").with(async |_| read_stock().await).await??;
+    ///     Ok(left)
+    /// }
+    /// # async fn read_stock() -> std::io::Result<u32> { Ok(3) }
     /// ```
     ///
     /// # Errors
     ///
-    /// * [`RunError::NotAcquired`] with the error from [`acquire`](Self::acquire).
-    /// * [`RunError::Lost`] if the lock was lost at any point before its release.
+    /// Returns the error from [`acquire`](Self::acquire), or [`Error::Lost`] if the lock was lost at
+    /// any point before its release.
     ///
     /// If the work finishes and the store does not confirm the release, the call succeeds and the
     /// client retries the release in the background.
@@ -293,14 +296,42 @@ impl Acquire {
     ///
     /// Dropping the future cancels the work and releases the lock in the background, even if a
     /// commit is still in flight. If the caller may be dropped, use
-    /// [`run_spawned`](Self::run_spawned).
+    /// [`with_spawned`](Self::with_spawned).
+    pub async fn with<T>(self, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T> {
+        Ok(self.run(work).await?)
+    }
+
+    /// Like [`with`](Self::with), but the error keeps the result of work that finished after the
+    /// lock was lost.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use lock_core::*;
+    /// # async fn example(locks: LockClient) {
+    /// match locks.lock("export").run(async |guard| format!("export-{}.csv", guard.token())).await {
+    ///     Ok(file) => println!("wrote {file}"),
+    ///     Err(RunError::Lost { finished: Some(file), .. }) => eprintln!("{file} may be outdated"),
+    ///     Err(error) => eprintln!("no export: {error}"),
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// * [`RunError::NotAcquired`] with the error from [`acquire`](Self::acquire).
+    /// * [`RunError::Lost`] if the lock was lost at any point before its release.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`with`](Self::with).
     pub async fn run<T>(self, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T, RunError<T>> {
         let guard = self.acquire().await.map_err(RunError::NotAcquired)?;
         let done = guard.run(work(&guard)).await?;
         conclude(done, guard.release().await)
     }
 
-    /// Like [`run`](Self::run), but once the lock is acquired, finishes the work even if this
+    /// Like [`with`](Self::with), but once the lock is acquired, finishes the work even if this
     /// future is dropped.
     ///
     /// Use it in web handlers, which are dropped when the client disconnects. The work runs in a
@@ -316,7 +347,7 @@ impl Acquire {
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
     /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
     /// let stock = Arc::new(AtomicU32::new(3));
-    /// let sale = locks.lock("stock").run_spawned(|_guard| async move {
+    /// let sale = locks.lock("stock").with_spawned(|_guard| async move {
     ///     let left = stock.load(SeqCst) - 1;
     ///     stock.store(left, SeqCst);
     ///     left
@@ -328,7 +359,7 @@ impl Acquire {
     ///
     /// # Errors
     ///
-    /// Same as [`run`](Self::run).
+    /// Same as [`with`](Self::with).
     ///
     /// # Panics
     ///
@@ -338,6 +369,17 @@ impl Acquire {
     ///
     /// Dropping the future while it waits for the lock cancels the request. Dropping it later only
     /// discards the result.
+    pub async fn with_spawned<F>(
+        self,
+        work: impl FnOnce(Arc<LockGuard>) -> F + Send + 'static,
+    ) -> Result<F::Output>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        Ok(self.run_spawned(work).await?)
+    }
+
+    /// Like [`with_spawned`](Self::with_spawned), but with the error of [`run`](Self::run).
     pub async fn run_spawned<F>(
         self,
         work: impl FnOnce(Arc<LockGuard>) -> F + Send + 'static,

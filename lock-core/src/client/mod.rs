@@ -14,7 +14,7 @@ use std::sync::Arc;
 pub(crate) use self::inner::Inner;
 use crate::{
     Acquire, Asker, Capabilities, Clock, DistributedLock, Error, LockClientBuilder, LockGuard,
-    LockKey, Owner, OwnerId, Result, RunError, SystemClock,
+    LockKey, Owner, OwnerId, Result, SystemClock,
     admission::Admission,
     client::{builder::Options, random_ids::RandomIds, reentry::ReentryTable, shutdown::Lifecycle},
     metrics::Metrics,
@@ -27,8 +27,8 @@ use crate::{
 /// must run on a tokio runtime with the timer enabled. A background thread, the watchdog, renews
 /// the leases; it starts with the first acquisition.
 ///
-/// * Exclusive locks: [`run`](Self::run), [`acquire`](Self::acquire),
-///   [`try_acquire`](Self::try_acquire), [`lock`](Self::lock) and [`lock_all`](Self::lock_all).
+/// * Exclusive locks: [`lock`](Self::lock), [`acquire`](Self::acquire),
+///   [`try_acquire`](Self::try_acquire) and [`lock_all`](Self::lock_all).
 /// * Read-write locks and semaphores: [`read`](Self::read), [`write`](Self::write) and
 ///   [`semaphore`](Self::semaphore).
 /// * Reentrant locks: [`owner`](Self::owner).
@@ -40,15 +40,15 @@ use crate::{
 ///
 /// ## Acquiring a lock
 ///
-/// [`run`](Self::run) holds a lock for the duration of a closure. [`acquire`](Self::acquire)
-/// returns a guard instead, and [`lock`](Self::lock) sets options first.
+/// [`lock`](Self::lock) names a lock and takes options. [`with`](Acquire::with) then holds it for
+/// the duration of a closure, and `.await` returns a guard instead.
 ///
 /// ```
 /// # use std::{sync::Arc, time::Duration};
 /// # use lock_core::*;
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
 /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
-/// let total = locks.run("invoices", async |_guard| 40 + 2).await?;
+/// let total = locks.lock("invoices").with(async |_guard| 40 + 2).await?;
 /// assert_eq!(total, 42);
 ///
 /// let guard = locks.acquire("invoices").await?;
@@ -212,43 +212,6 @@ impl LockClient {
         Error: From<K::Error>,
     {
         self.lock(key).try_acquire().await
-    }
-
-    /// Acquires `key`, runs `work` and releases the lock. Cancels the work if the lock is lost.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::sync::Arc;
-    /// # use lock_core::{LockClient, MemoryLock};
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-    /// # let client = LockClient::new(Arc::new(MemoryLock::new()));
-    /// let sum = client.run("ledger", async |guard| {
-    ///     assert!(guard.is_held());
-    ///     1 + 1
-    /// }).await?;
-    /// assert_eq!(sum, 2);
-    /// # Ok::<(), lock_core::Error>(()) })?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// Same as [`Acquire::run`].
-    ///
-    /// # Cancel safety
-    ///
-    /// Same as [`Acquire::run`].
-    pub async fn run<K, T>(
-        &self,
-        key: K,
-        work: impl AsyncFnOnce(&LockGuard) -> T,
-    ) -> Result<T, RunError<T>>
-    where
-        K: TryInto<LockKey>,
-        Error: From<K::Error>,
-    {
-        self.lock(key).run(work).await
     }
 
     /// Creates an owner with a random ID, for reentrant locking.
