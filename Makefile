@@ -1,6 +1,6 @@
 CARGO ?= cargo
 
-DEPLOYMENTS = redis sentinel cluster redlock postgres pair mysql etcd etcd3 zookeeper sqlite
+DEPLOYMENTS = redis sentinel cluster redlock postgres pair mysql mysqlpair etcd etcd3 zookeeper sqlite
 
 .PHONY: help demo test simulate versions proofs released load campaign maintenance endurance mutants lint features doc bench peers wear
 

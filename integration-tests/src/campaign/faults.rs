@@ -183,7 +183,9 @@ impl Kind {
             .concat(),
             Deployment::Sentinel => [&clients[..], &server, &[FailOver]].concat(),
             Deployment::Cluster => [&clients[..], &server, &[FailOver, MoveSlots]].concat(),
-            Deployment::Pair => [&clients[..], &server, &[FailOver]].concat(),
+            Deployment::Pair | Deployment::MysqlPair => {
+                [&clients[..], &server, &[FailOver]].concat()
+            }
             Deployment::Postgres | Deployment::Mysql => [
                 &clients[..],
                 &network,

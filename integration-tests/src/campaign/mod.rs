@@ -261,7 +261,11 @@ pub async fn run(options: Options, program: &Path) -> Report {
 /// A host for each client, where that is of use and the machine allows it.
 fn hosts(options: &Options) -> Vec<Host> {
     let wanted = match options.store {
-        Deployment::Sentinel | Deployment::Cluster | Deployment::Pair | Deployment::Sqlite => 0,
+        Deployment::Sentinel
+        | Deployment::Cluster
+        | Deployment::Pair
+        | Deployment::MysqlPair
+        | Deployment::Sqlite => 0,
         _ => options.clients,
     };
     let hosts: io::Result<_> = (0..wanted).map(|_| Host::start()).collect();

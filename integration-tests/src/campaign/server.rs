@@ -39,9 +39,10 @@ impl Site {
                 2 * lease + Duration::from_secs(1) + patience
             }
             // Another server takes over first, and gets a replica.
-            Deployment::Sentinel | Deployment::Cluster | Deployment::Pair => {
-                Duration::from_secs(10) + patience
-            }
+            Deployment::Sentinel
+            | Deployment::Cluster
+            | Deployment::Pair
+            | Deployment::MysqlPair => Duration::from_secs(10) + patience,
             // What a dead process had ends with its session, of four seconds at least.
             Deployment::Zookeeper => Duration::from_secs(10) + patience,
             _ => self.longest_lease() + Duration::from_secs(2) + patience,
@@ -80,14 +81,16 @@ impl Servers {
                 3,
                 &[SHORT_TICKS, NO_LIMITS, election_workaround()],
             )),
-            Deployment::Pair | Deployment::Redlock | Deployment::Sqlite => deployment.start(),
+            Deployment::Pair | Deployment::MysqlPair | Deployment::Redlock | Deployment::Sqlite => {
+                deployment.start()
+            }
         }
     }
 
     /// The addresses that get a proxy for each client. Deployments with failover get no network faults.
     pub(super) fn proxied_addresses(&self) -> Vec<String> {
         match self {
-            Self::Sentinel(_) | Self::Cluster(_) | Self::Pair(_) => Vec::new(),
+            Self::Sentinel(_) | Self::Cluster(_) | Self::Pair(_) | Self::MysqlPair(_) => Vec::new(),
             _ => self.addresses(),
         }
     }
@@ -123,6 +126,7 @@ impl Servers {
             Self::Postgres(server) => server.pause(),
             Self::Pair(pair) => pair.primary.pause(),
             Self::Mysql(server) => server.process().into_iter().for_each(Process::pause),
+            Self::MysqlPair(pair) => pair.primary.process().into_iter().for_each(Process::pause),
             Self::Etcd(cluster) => cluster.pause(member),
             Self::Zookeeper(ensemble) => ensemble.pause(member),
             Self::Redlock(servers) => servers[member].pause(),
@@ -143,6 +147,7 @@ impl Servers {
             Self::Postgres(server) => server.resume(),
             Self::Pair(pair) => pair.primary.resume(),
             Self::Mysql(server) => server.process().into_iter().for_each(Process::resume),
+            Self::MysqlPair(pair) => pair.primary.process().into_iter().for_each(Process::resume),
             Self::Etcd(cluster) => cluster.resume(member),
             Self::Zookeeper(ensemble) => ensemble.resume(member),
             Self::Redlock(servers) => servers[member].resume(),
@@ -164,6 +169,7 @@ impl Servers {
             Self::Postgres(server) => server.kill(),
             Self::Pair(pair) => pair.primary.kill(),
             Self::Mysql(server) => server.kill(),
+            Self::MysqlPair(pair) => pair.primary.kill(),
             Self::Etcd(cluster) => cluster.kill(member),
             Self::Zookeeper(ensemble) => ensemble.kill(member),
             Self::Redlock(servers) => servers[member].kill(),
@@ -183,6 +189,10 @@ impl Servers {
             Self::Postgres(server) => server.launch(),
             Self::Pair(pair) => pair.primary.launch(),
             Self::Mysql(server) => server.launch(),
+            Self::MysqlPair(pair) => {
+                pair.primary.launch();
+                pair.wait_for_replica();
+            }
             Self::Etcd(cluster) => cluster.restart(member),
             Self::Zookeeper(ensemble) => ensemble.launch(member),
             Self::Redlock(servers) => servers[member].launch(),
@@ -199,6 +209,7 @@ impl Servers {
             Self::Postgres(server) => server.process(),
             Self::Pair(pair) => pair.primary.process(),
             Self::Mysql(server) => server.process(),
+            Self::MysqlPair(pair) => pair.primary.process(),
             Self::Etcd(cluster) => cluster.process(member),
             Self::Zookeeper(ensemble) => ensemble.process(member),
             Self::Redlock(servers) => servers[member].process(),

@@ -100,6 +100,16 @@ impl Site {
                 pair.fail_over(time).await;
                 u64::from(before != pair.primary.port())
             }
+            (Servers::MysqlPair(pair), Kind::FailOver) => tokio::task::block_in_place(|| {
+                let before = pair.primary.port();
+                // The replica misses the last changes, and takes over while the leases of that time still run.
+                pair.cut_off_replica();
+                std::thread::sleep(time / 10);
+                pair.primary.kill();
+                pair.promote();
+                pair.rebuild_replica();
+                u64::from(before != pair.primary.port())
+            }),
             (Servers::Postgres(server), Kind::EndSessions) => {
                 let ended: i64 = server
                     .value(

@@ -16,6 +16,7 @@ use crate::servers::{
     cluster::RedisCluster,
     etcd::EtcdCluster,
     mysql::MySqlServer,
+    mysql_pair::MySqlPair,
     pair::PostgresPair,
     postgres::PostgresServer,
     redis::RedisServer,
@@ -41,6 +42,9 @@ pub enum Deployment {
     Pair,
     /// One MariaDB or MySQL server
     Mysql,
+    /// A MariaDB or MySQL primary with a semisynchronous replica
+    #[value(name = "mysqlpair")]
+    MysqlPair,
     /// One etcd member
     Etcd,
     /// Three etcd members
@@ -80,6 +84,7 @@ impl Deployment {
                 Servers::Pair(pair)
             }
             Self::Mysql => Servers::Mysql(MySqlServer::start()),
+            Self::MysqlPair => Servers::MysqlPair(Box::new(MySqlPair::start())),
             Self::Etcd => Servers::Etcd(EtcdCluster::with(1, &STOCK_ETCD)),
             Self::Etcd3 => Servers::Etcd(EtcdCluster::with(3, &STOCK_ETCD)),
             Self::Zookeeper => Servers::Zookeeper(ZooKeeper::with(3, &[election_workaround()])),
@@ -101,7 +106,9 @@ impl Deployment {
         match self {
             Self::Redis | Self::Sentinel | Self::Cluster => (Sharing::Full, ServerClock, Volatile),
             Self::Redlock => (Sharing::Readers, ServerClock, Replicated),
-            Self::Postgres | Self::Mysql | Self::Sqlite => (Sharing::Full, ServerClock, Disk),
+            Self::Postgres | Self::Mysql | Self::MysqlPair | Self::Sqlite => {
+                (Sharing::Full, ServerClock, Disk)
+            }
             Self::Pair => (Sharing::Full, ServerClock, Replicated),
             Self::Etcd => (Sharing::Full, Revision, Disk),
             Self::Etcd3 | Self::Zookeeper => (Sharing::Full, Revision, Replicated),
@@ -132,8 +139,8 @@ macro_rules! test_deployments {
         $($crate::test_deployments!(@filter ($) $test $($($exception)+)*);)+
         $crate::test_deployments!(@modules [$($(#[$attribute])* $test)+]
             redis Redis, redis_sentinel Sentinel, redis_cluster Cluster, redis_redlock Redlock,
-            postgres Postgres, postgres_pair Pair, mysql Mysql, etcd Etcd, etcd3 Etcd3,
-            zookeeper Zookeeper, sqlite Sqlite
+            postgres Postgres, postgres_pair Pair, mysql Mysql, mysql_pair MysqlPair,
+            etcd Etcd, etcd3 Etcd3, zookeeper Zookeeper, sqlite Sqlite
         );
     };
     // Defines a macro with the test's name that drops its item for an excepted deployment.

@@ -6,8 +6,9 @@ use sqlx::{Connection, SqliteConnection, sqlite::SqliteConnectOptions};
 use tempfile::TempDir;
 
 use crate::servers::{
-    cluster::RedisCluster, etcd::EtcdCluster, mysql::MySqlServer, pair::PostgresPair,
-    postgres::PostgresServer, redis::RedisServer, sentinel::Watched, zookeeper::ZooKeeper,
+    cluster::RedisCluster, etcd::EtcdCluster, mysql::MySqlServer, mysql_pair::MySqlPair,
+    pair::PostgresPair, postgres::PostgresServer, redis::RedisServer, sentinel::Watched,
+    zookeeper::ZooKeeper,
 };
 
 /// The servers of a [`Deployment`](super::Deployment). They are killed when this is dropped.
@@ -21,6 +22,7 @@ pub enum Servers {
     Postgres(PostgresServer),
     Pair(PostgresPair),
     Mysql(MySqlServer),
+    MysqlPair(Box<MySqlPair>),
     Etcd(EtcdCluster),
     Zookeeper(ZooKeeper),
     Sqlite(TempDir),
@@ -48,6 +50,7 @@ impl Servers {
                 addresses
             }
             Self::Mysql(server) => vec![server.address()],
+            Self::MysqlPair(pair) => vec![pair.address()],
             Self::Etcd(cluster) => cluster.addresses(),
             Self::Zookeeper(ensemble) => ensemble.addresses(),
             Self::Sqlite(_) => Vec::new(),
@@ -65,7 +68,7 @@ impl Servers {
             Self::Postgres(_) | Self::Pair(_) => {
                 format!("postgres://postgres@{addresses}/postgres")
             }
-            Self::Mysql(_) => format!("mysql://admin@{addresses}/test"),
+            Self::Mysql(_) | Self::MysqlPair(_) => format!("mysql://admin@{addresses}/test"),
             Self::Etcd(_) => format!("etcd://{addresses}"),
             Self::Zookeeper(_) => format!("zk://{addresses}"),
             Self::Sqlite(_) => format!("sqlite://{}", self.file().display()),
@@ -109,12 +112,10 @@ impl Servers {
                 let version: String = pair.primary.value("SHOW server_version").await;
                 format!("Postgres {version} with a synchronous standby")
             }
-            Self::Mysql(server) => {
-                let version = server.sql("SELECT @@version").await.concat();
-                match version.split_once("-MariaDB") {
-                    Some((number, _)) => format!("MariaDB {number}"),
-                    None => format!("MySQL {version}"),
-                }
+            Self::Mysql(server) => mysql_version(server).await,
+            Self::MysqlPair(pair) => {
+                let version = mysql_version(&pair.primary).await;
+                format!("{version} with a semisynchronous replica")
             }
             Self::Etcd(cluster) => {
                 let status = cluster.admin().await.status().await;
@@ -147,5 +148,13 @@ impl Servers {
         SqliteConnection::connect_with(&options)
             .await
             .expect("the file opens")
+    }
+}
+
+async fn mysql_version(server: &MySqlServer) -> String {
+    let version = server.sql("SELECT @@version").await.concat();
+    match version.split_once("-MariaDB") {
+        Some((number, _)) => format!("MariaDB {number}"),
+        None => format!("MySQL {version}"),
     }
 }

@@ -5,6 +5,7 @@ pub mod authority;
 pub mod cluster;
 pub mod etcd;
 pub mod mysql;
+pub mod mysql_pair;
 pub mod pair;
 pub mod pgbouncer;
 mod ports;

@@ -18,8 +18,9 @@ use crate::{clock::ShiftedClock, process::Process};
 /// The environment variable that names the server program. The default is Debian's `mariadbd`.
 pub const SERVER: &str = "DISTLOCK_TEST_MYSQL_SERVER";
 
-/// Runs at every start.
-const SETUP: &str = "CREATE DATABASE IF NOT EXISTS test;
+/// Runs at every start, also on replicas, so it stays out of the binary log.
+const SETUP: &str = "SET sql_log_bin = 0;
+CREATE DATABASE IF NOT EXISTS test;
 CREATE USER IF NOT EXISTS admin;
 GRANT ALL ON *.* TO admin WITH GRANT OPTION;
 ";
@@ -29,7 +30,8 @@ GRANT ALL ON *.* TO admin WITH GRANT OPTION;
 pub struct MySqlServer {
     port: u16,
     directory: TempDir,
-    options: Vec<String>,
+    /// They apply from the next start.
+    pub(super) options: Vec<String>,
     environment: Vec<(&'static str, PathBuf)>,
     process: Option<Process>,
 }
@@ -59,6 +61,26 @@ impl MySqlServer {
         static TEMPLATE: LazyLock<PathBuf> = LazyLock::new(template);
         let directory = tempfile::tempdir().expect("a temporary directory");
         copy(&TEMPLATE, &directory.path().join("data"));
+        Self::start_in(directory, options, environment)
+    }
+
+    /// Starts another server from a snapshot of this one's files.
+    pub(super) fn snapshot(&self, options: &[&str]) -> Self {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let data = directory.path().join("data");
+        self.process.iter().for_each(Process::pause);
+        copy(&self.directory.path().join("data"), &data);
+        self.process.iter().for_each(Process::resume);
+        // MySQL keeps the server's UUID there; MariaDB has no such file.
+        let _ = fs::remove_file(data.join("auto.cnf"));
+        Self::start_in(directory, options, Vec::new())
+    }
+
+    fn start_in(
+        directory: TempDir,
+        options: &[&str],
+        environment: Vec<(&'static str, PathBuf)>,
+    ) -> Self {
         fs::write(directory.path().join("setup.sql"), SETUP).expect("a file");
         let mut server = Self {
             port: free_port(),
@@ -85,6 +107,16 @@ impl MySqlServer {
     /// `127.0.0.1:PORT`.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
+    }
+
+    /// Its TCP port.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// The path of its Unix socket.
+    pub fn socket(&self) -> String {
+        self.directory.path().join("socket").display().to_string()
     }
 
     /// The URL of the database `test`, for an administrator.
@@ -148,6 +180,15 @@ impl MySqlServer {
         }
     }
 
+    /// Restarts it with `innodb_read_only`.
+    pub fn restart_read_only(&mut self) {
+        self.stop();
+        // The setup has been done, and would fail now.
+        fs::write(self.directory.path().join("setup.sql"), "").expect("a file");
+        self.options.push("--innodb-read-only".to_owned());
+        self.launch();
+    }
+
     /// Starts it again on the same port with whatever its files hold, and waits until it answers.
     pub fn launch(&mut self) {
         self.kill();
@@ -155,7 +196,7 @@ impl MySqlServer {
         let mut command = server(Path::new(&path("data")));
         command
             .args(["--bind-address=127.0.0.1", &format!("--port={}", self.port)])
-            .arg(format!("--socket={}", path("socket")))
+            .arg(format!("--socket={}", self.socket()))
             .arg(format!("--tmpdir={}", path("")))
             .arg(format!("--init-file={}", path("setup.sql")))
             .arg(format!("--log-error={}", path("error.log")))

@@ -28,11 +28,12 @@ use tokio::time::{Instant, sleep, timeout};
 test_deployments! {
     a_lost_answer_ends_nothing_else,
         except Sqlite: "it has no network",
-        except Pair | Etcd3: "these send the requests that `postgres` and `etcd` cover";
+        except Pair | MysqlPair | Etcd3: "these send the requests that `postgres`, `mysql` and `etcd` cover";
     a_lost_answer_ends_nothing_else_of_a_shared_lock,
         except Sqlite: "it has no network",
-        except Pair | Etcd3: "these send the requests that `postgres` and `etcd` cover";
-    a_resent_override_spares_the_next_holder, except Sqlite: "it has no network";
+        except Pair | MysqlPair | Etcd3: "these send the requests that `postgres`, `mysql` and `etcd` cover";
+    a_resent_override_spares_the_next_holder, except Sqlite: "it has no network",
+        except MysqlPair: "its replica changes nothing here";
 }
 
 #[tokio::main(worker_threads = 2)]

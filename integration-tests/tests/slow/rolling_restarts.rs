@@ -18,7 +18,7 @@ use rustix::process::Signal;
 test_deployments! {
     #[ignore = "slow"]
     leaders_survive_rolling_restarts,
-        except Sentinel | Cluster | Redlock | Pair | Etcd3: "one deployment of each store is enough";
+        except Sentinel | Cluster | Redlock | Pair | MysqlPair | Etcd3: "one deployment of each store is enough";
 }
 
 /// The variable with the number of rounds. Each restarts all instances.

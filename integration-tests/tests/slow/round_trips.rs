@@ -47,7 +47,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 test_deployments! {
     operations_stay_within_their_round_trips,
         except Sqlite: "it has no network",
-        except Sentinel | Pair | Etcd3: "once connected, it sends the same requests as to a single server";
+        except Sentinel | Pair | MysqlPair | Etcd3: "once connected, it sends the same requests as to a single server";
 }
 
 #[derive(Clone, Copy, Debug)]

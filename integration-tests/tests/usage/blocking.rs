@@ -15,7 +15,7 @@ use integration_tests::{claims::PATIENCE, deployment::Deployment, test_deploymen
 use tokio::runtime::Builder;
 
 test_deployments! {
-    calls_work_without_async, except Sentinel | Cluster | Pair | Etcd3: "the store's other deployments run the same tasks";
+    calls_work_without_async, except Sentinel | Cluster | Pair | MysqlPair | Etcd3: "the store's other deployments run the same tasks";
 }
 
 const TTL: Duration = Duration::from_secs(4);

@@ -16,10 +16,11 @@ use integration_tests::{
 };
 
 test_deployments! {
-    a_command_that_has_waited_does_its_work;
-    readers_share_a_lock_and_exclude_a_writer;
+    a_command_that_has_waited_does_its_work, except MysqlPair: "its replica changes nothing here";
+    readers_share_a_lock_and_exclude_a_writer, except MysqlPair: "its replica changes nothing here";
     doctor_finds_no_failure;
-    an_unreachable_store_is_waited_for, except Sqlite: "it has no network";
+    an_unreachable_store_is_waited_for, except Sqlite: "it has no network",
+        except MysqlPair: "its replica changes nothing here";
 }
 
 fn command(url: &str, args: &str) -> Command {

@@ -23,16 +23,18 @@ use tempfile::TempDir;
 const BUSY: i32 = 200;
 
 test_deployments! {
-    applications_and_commands_wait_for_each_other;
-    a_lock_is_free_when_its_program_has_ended;
-    a_run_within_a_run_enters_the_lock_again;
-    the_command_line_uses_the_locks_of_an_application;
+    applications_and_commands_wait_for_each_other, except MysqlPair: "its replica changes nothing here";
+    a_lock_is_free_when_its_program_has_ended, except MysqlPair: "its replica changes nothing here";
+    a_run_within_a_run_enters_the_lock_again, except MysqlPair: "its replica changes nothing here";
+    the_command_line_uses_the_locks_of_an_application, except MysqlPair: "its replica changes nothing here";
     the_store_reports_its_capabilities;
-    jobs_go_on_after_a_quiet_spell_and_a_restart, except Sqlite: "it has no network";
+    jobs_go_on_after_a_quiet_spell_and_a_restart, except Sqlite: "it has no network",
+        except MysqlPair: "its replica changes nothing here";
     #[ignore = "slow"]
-    a_job_may_take_longer_than_its_ttl;
+    a_job_may_take_longer_than_its_ttl, except MysqlPair: "its replica changes nothing here";
     #[ignore = "slow"]
-    the_lock_of_a_program_that_was_cut_short_is_free_after_its_ttl;
+    the_lock_of_a_program_that_was_cut_short_is_free_after_its_ttl,
+        except MysqlPair: "its replica changes nothing here";
     #[ignore = "slow"]
     a_server_may_restart_during_a_job, except Sqlite: "it has no server";
 }

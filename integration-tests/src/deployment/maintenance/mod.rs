@@ -2,6 +2,7 @@
 
 mod cluster;
 mod etcd;
+mod mysql_pair;
 mod pair;
 mod redlock;
 mod sentinel;
@@ -18,9 +19,9 @@ use crate::servers::redis::RedisServer;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Maintenance {
-    /// SENTINEL FAILOVER, CLUSTER FAILOVER, a Postgres switchover, or etcd's move-leader
+    /// SENTINEL FAILOVER, CLUSTER FAILOVER, a Postgres switchover, a killed MySQL primary, or etcd's move-leader
     Failover,
-    /// The Postgres primary becomes read-only and keeps running while the standby is promoted
+    /// The primary becomes read-only and keeps running while its replica is promoted
     BlueGreen,
     /// Each server in turn shuts down and starts again with its data
     RollingRestart,
@@ -34,13 +35,15 @@ pub enum Maintenance {
     NewAddresses,
     /// etcd's compaction and defragmentation, VACUUM, or OPTIMIZE TABLE
     Defragment,
+    /// A dump of the database with --single-transaction
+    Dump,
 }
 
 impl Deployment {
     /// The maintenance that applies to it.
     pub fn maintenance(self) -> &'static [Maintenance] {
         use Maintenance::{
-            AddShard, BlueGreen, Defragment, Failover, InterruptedReshard, NewAddresses,
+            AddShard, BlueGreen, Defragment, Dump, Failover, InterruptedReshard, NewAddresses,
             ReplaceNode, RollingRestart,
         };
         match self {
@@ -57,6 +60,7 @@ impl Deployment {
             ],
             Self::Postgres | Self::Mysql | Self::Etcd => &[RollingRestart, Defragment],
             Self::Pair => &[Failover, BlueGreen, RollingRestart, ReplaceNode, Defragment],
+            Self::MysqlPair => &[Failover, BlueGreen, RollingRestart, Dump],
             Self::Etcd3 => &[Failover, RollingRestart, ReplaceNode, Defragment],
             Self::Sqlite => &[Defragment],
         }
@@ -84,6 +88,7 @@ impl Servers {
             (Self::Sentinel(watched), _) => sentinel::maintain(watched, maintenance, checkpoint),
             (Self::Cluster(nodes), _) => cluster::maintain(nodes, maintenance, round, checkpoint),
             (Self::Pair(pair), _) => pair::maintain(pair, maintenance, checkpoint),
+            (Self::MysqlPair(pair), _) => mysql_pair::maintain(pair, maintenance, checkpoint),
             (Self::Etcd(members), _) => {
                 block_on(etcd::maintain(members, maintenance, round, checkpoint));
             }

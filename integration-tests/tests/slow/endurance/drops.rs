@@ -8,7 +8,8 @@ use super::place::{Place, times};
 test_deployments! {
     #[ignore = "slow"]
     dropped_acquires_leave_nothing,
-        except Redlock | Zookeeper: "an orphan must outlast the test, and their TTL is at most a minute";
+        except Redlock | Zookeeper: "an orphan must outlast the test, and their TTL is at most a minute",
+        except MysqlPair: "its replica changes nothing here";
 }
 
 #[tokio::main(worker_threads = 2)]

@@ -17,7 +17,7 @@ const AT_ONCE: usize = 500;
 
 test_deployments! {
     #[ignore = "slow"]
-    what_is_valid_is_taken_and_the_rest_refused;
+    what_is_valid_is_taken_and_the_rest_refused, except MysqlPair: "its replica changes nothing here";
 }
 
 /// What is valid is granted, under its own name and no other; what is not is refused before

@@ -14,7 +14,7 @@ const HOLDERS: usize = 8;
 
 test_deployments! {
     #[ignore = "slow"]
-    a_stopped_holder_knows_it_at_its_first_step;
+    a_stopped_holder_knows_it_at_its_first_step, except MysqlPair: "its replica changes nothing here";
 }
 
 /// The first look of a holder after it goes on says lost, every time; its release changes nothing; whoever

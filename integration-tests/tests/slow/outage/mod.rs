@@ -13,12 +13,15 @@ use lock_core::{Error, LockClient, RunError};
 use tokio::time::sleep;
 
 test_deployments! {
-    clients_survive_a_failing_network, except Sqlite: "it has no network";
-    a_dead_idle_connection_hides_no_loss, except Sqlite: "it has no network";
-    waiters_that_gave_up_meanwhile_leave_the_queue, except Sqlite: "it has no network";
+    clients_survive_a_failing_network, except Sqlite: "it has no network",
+        except MysqlPair: "its replica changes nothing here";
+    a_dead_idle_connection_hides_no_loss, except Sqlite: "it has no network",
+        except MysqlPair: "its replica changes nothing here";
+    waiters_that_gave_up_meanwhile_leave_the_queue, except Sqlite: "it has no network",
+        except MysqlPair: "its replica changes nothing here";
     #[ignore = "slow"]
     an_election_survives_failing_networks, except Sqlite: "it has no network",
-        except Sentinel | Cluster | Redlock | Pair | Etcd3: "one deployment of each store is enough";
+        except Sentinel | Cluster | Redlock | Pair | MysqlPair | Etcd3: "one deployment of each store is enough";
 }
 
 fn an_election_survives_failing_networks(deployment: Deployment) {
