@@ -231,15 +231,17 @@ impl<'a> Job<'a> {
         let key = self.guard.key();
         let left = self.guard.valid_for();
         let longest = self.policy.max_hold.filter(|max| self.is_held_for(*max));
+        let cause = self.guard.renewal_error();
+        let cause = cause.map_or(String::new(), |it| format!(" (last renewal: {it})"));
         let error = match (lost, longest) {
-            (Some(reason), _) => format!("lock {key} is lost: {reason}"),
+            (Some(reason), _) => format!("lock {key} is lost: {reason}{cause}"),
             (None, Some(max)) => {
                 let max = rounded(max);
                 format!("lock {key} was held for {max}, the limit set by --max-hold")
             }
             (None, None) => {
                 let left = rounded(left);
-                format!("lock {key} cannot be renewed: its lease expires in {left}")
+                format!("lock {key} cannot be renewed: its lease expires in {left}{cause}")
             }
         };
         if !self.policy.kills() {

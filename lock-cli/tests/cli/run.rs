@@ -66,6 +66,19 @@ fn the_command_is_gone_before_the_lease_ends() {
     assert!(last < next, "overlap of {} ms", (last - next) / 1_000_000);
 }
 
+#[test]
+fn a_loss_names_the_last_renewal_error() {
+    let place = Place::new();
+    let mut command = place.run_script("k --ttl 9s --on-lost warn", "echo > started; sleep 600");
+    let _run = Running::start(command.stderr(fs::File::create(place.path("err")).unwrap()));
+    place.text("started");
+    let warnings = || read(&place.path("err"));
+    cut_off(&place, || {
+        until("a warning", || warnings().contains("the command continues"))
+    });
+    assert!(warnings().contains("(last renewal: "), "{}", warnings());
+}
+
 /// A command that handles SIGTERM has the grace to clean up.
 #[test]
 fn sigterm_comes_a_grace_before_sigkill() {

@@ -242,6 +242,14 @@ impl LockGuard {
         }
     }
 
+    /// Returns the error of the last automatic renewal, unless a renewal has succeeded since.
+    ///
+    /// It explains why [`expiring`](Self::expiring) has returned, or why the lock was lost as
+    /// [`Unreachable`](LostReason::Unreachable).
+    pub fn renewal_error(&self) -> Option<StoreError> {
+        self.held.renewal_error.lock().clone()
+    }
+
     pub(crate) fn lost_reason(&self) -> Option<LostReason> {
         self.lost_by(self.inner.clock.now())
     }

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     mem,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
@@ -476,7 +476,7 @@ impl Agenda {
                 held.gone(taken_over, now);
             }
             Err(error) => {
-                held.failing.store(true, Ordering::Relaxed);
+                *held.renewal_error.lock() = Some(error.clone());
                 watched.failures += 1;
                 let left = held.lease.valid_for(now);
                 watched.renew_at = now + retry_delay(left, watched.failures);

@@ -61,8 +61,8 @@ pub(crate) struct Held {
     next_ttl: AtomicU64,
     /// What the store granted last, in milliseconds.
     granted_ttl: AtomicU64,
-    /// Whether the last renewal failed.
-    pub(crate) failing: AtomicBool,
+    /// The error of the last automatic renewal, unless one has succeeded since.
+    pub(crate) renewal_error: Mutex<Option<StoreError>>,
     pub(crate) holding: Holding,
 }
 
@@ -137,7 +137,7 @@ impl Held {
             attempt_in_flight: terms.attempt_in_flight,
             next_ttl: AtomicU64::new(terms.ttl.as_millis()),
             granted_ttl: AtomicU64::new(granted.ttl.as_millis()),
-            failing: AtomicBool::new(false),
+            renewal_error: Mutex::new(None),
             holding: terms.holding,
             claim,
         }
@@ -214,7 +214,7 @@ impl Held {
         if in_time {
             self.granted_ttl
                 .store(granted.ttl.as_millis(), Ordering::Relaxed);
-            self.failing.store(false, Ordering::Relaxed);
+            *self.renewal_error.lock() = None;
         }
         in_time
     }
@@ -264,7 +264,7 @@ impl Held {
     pub(crate) fn expiry_reason(&self, now: Moment) -> LostReason {
         if now >= self.max_hold_end {
             LostReason::MaxHold
-        } else if self.failing.load(Ordering::Relaxed) {
+        } else if self.renewal_error.lock().is_some() {
             LostReason::Unreachable
         } else {
             LostReason::Expired
@@ -298,7 +298,9 @@ impl Held {
         if reason == LostReason::Closed {
             tracing::debug!(key = %self.claim.key, token = %self.token(), "released by the client's shutdown");
         } else {
-            tracing::warn!(key = %self.claim.key, token = %self.token(), owner = %self.claim.owner, %reason, "lock lost");
+            let error = self.renewal_error.lock().clone();
+            let renewal_error = error.map(tracing::field::display);
+            tracing::warn!(key = %self.claim.key, token = %self.token(), owner = %self.claim.owner, %reason, renewal_error, "lock lost");
         }
         self.changed.notify_waiters();
     }

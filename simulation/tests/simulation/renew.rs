@@ -82,6 +82,10 @@ fn unanswered_renewals_end_in_unreachable() {
         guard.expiring().await;
         assert_eq!(now(), validity(2 * SECOND) - 2 * SECOND / 3);
         assert!(guard.is_held(), "expiring comes before lost");
+        assert_eq!(
+            guard.renewal_error().unwrap().to_string(),
+            "no answer in time"
+        );
         assert_eq!(guard.lost().await, LostReason::Unreachable);
         assert_eq!(now(), validity(2 * SECOND));
         assert!(!guard.is_held());
