@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
-use lock_core::{
-    Capabilities, Durability, LockKey, Sharing, StoreError, TokenSource, backend::KeyBatcher,
-};
+use lock_core::{Capabilities, Durability, Sharing, StoreError, TokenSource, backend::RowEngine};
 use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::{
     MySqlLockBuilder,
     connection::{Connection, Connector},
     health,
-    ops::{self, Reply, Request},
+    ops::rows::Tables,
     schema, sweeper,
     wait::Waiters,
 };
@@ -41,8 +39,8 @@ pub struct MySqlLock {
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) capabilities: Capabilities,
     /// The waiters of the handle that this one is dedicated to.
-    origin: Option<Arc<Waiters>>,
-    batches: KeyBatcher<LockKey, Request, Reply>,
+    pub(crate) origin: Option<Arc<Waiters>>,
+    pub(crate) engine: RowEngine<Tables>,
     sweeper: Option<AbortHandle>,
 }
 
@@ -75,31 +73,18 @@ impl MySqlLock {
 
     fn new(connector: Arc<Connector>, capabilities: Capabilities) -> Self {
         let connection = Arc::new(Connection::new(connector));
+        let waiters = Arc::new(Waiters::new(connection.clone()));
         Self {
-            waiters: Arc::new(Waiters::new(connection.clone())),
+            engine: RowEngine::new(Tables {
+                connection: connection.clone(),
+                waiters: waiters.clone(),
+            }),
+            waiters,
             connection,
             capabilities,
             origin: None,
-            batches: KeyBatcher::default(),
             sweeper: None,
         }
-    }
-
-    /// Applies a request, together with the others that this handle has for the same lock.
-    pub(crate) async fn send(&self, key: &LockKey, request: Request) -> Result<Reply, StoreError> {
-        let (connection, waiters, lock) =
-            (self.connection.clone(), self.waiters.clone(), key.clone());
-        let serve = move |requests: Vec<Request>| {
-            let (connection, waiters, key) = (connection.clone(), waiters.clone(), lock.clone());
-            async move { ops::apply(&connection, &waiters, &key, &requests).await }
-        };
-        let is_release = request.is_release();
-        let reply = self.batches.send(key.clone(), request, serve).await?;
-        // The watchdog releases the guards that were dropped.
-        if let Some(origin) = self.origin.as_ref().filter(|_| is_release) {
-            origin.poll_now(key);
-        }
-        Ok(reply)
     }
 
     /// Stops the background tasks. Returns that of the connection, which ends after its last request.

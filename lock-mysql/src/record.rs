@@ -11,7 +11,7 @@ use std::{
 };
 
 use lock_core::{
-    Asker, Claim, FencingToken, HoldId, Mode, OwnerId, StoreError,
+    Asker, FencingToken, HoldId, Mode, OwnerId, StoreError,
     backend::{
         Group, GroupMember, GroupRecord, LockState, Permits, Queued, millis, moment, permits,
     },
@@ -20,12 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::foreign;
 
-/// Identifies a hold or a waiter. The hold alone does not: a request of another owner must not affect it.
-pub(crate) type Id = (OwnerId, HoldId);
-
-pub(crate) fn id(claim: &Claim) -> Id {
-    (claim.owner, claim.hold)
-}
+pub(crate) use lock_core::backend::{RequestId as Id, request_id as id};
 
 /// A row of a result, as the text protocol delivers it. NULL is empty.
 #[derive(Debug)]

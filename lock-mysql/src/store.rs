@@ -16,7 +16,7 @@ use crate::{
     builder::{MySqlLockBuilder, Server},
     handle::MySqlLock,
     health,
-    ops::{Reply, Request, admin},
+    ops::admin,
     record::id,
     url,
 };
@@ -68,17 +68,7 @@ impl MySqlLock {
     }
 
     async fn renew_in(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, StoreError> {
-        let renew = Change::Renew(claim.clone(), mode, self.ttl(claim));
-        Ok(match self.send(&claim.key, Request::Change(renew)).await? {
-            Reply::Changed(Outcome::Member(membership)) => SharedRenewal::Renewed(membership),
-            reply => SharedRenewal::Gone {
-                taken_over: reply == Reply::Changed(Outcome::Gone { taken_over: true }),
-            },
-        })
-    }
-
-    async fn operate(&self, key: &LockKey, request: Request) -> Result<bool, StoreError> {
-        Ok(self.send(key, request).await? == Reply::Found(true))
+        self.engine.renew(claim, mode, self.ttl(claim)).await
     }
 }
 
@@ -101,9 +91,9 @@ impl DistributedLock for MySqlLock {
         mode: Mode,
     ) -> Result<SharedAttempt, StoreError> {
         let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
-        Ok(match self.send(&claim.key, Request::Change(enter)).await? {
-            Reply::Changed(Outcome::Member(membership)) => SharedAttempt::Admitted(membership),
-            Reply::Changed(Outcome::Busy { busy, .. }) => SharedAttempt::Busy(busy),
+        Ok(match self.engine.change(&claim.key, enter).await? {
+            Outcome::Member(membership) => SharedAttempt::Admitted(membership),
+            Outcome::Busy { busy, .. } => SharedAttempt::Busy(busy),
             _ => SharedAttempt::Busy(Busy::default()),
         })
     }
@@ -130,12 +120,12 @@ impl DistributedLock for MySqlLock {
     }
 
     async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        let leave = Request::Change(Change::Leave(claim.clone()));
-        Ok(match self.send(&claim.key, leave).await? {
-            Reply::Changed(Outcome::Left(holds)) => Release::Released { holds },
-            Reply::Withdrawn => Release::Withdrawn,
-            _ => Release::NotHeld,
-        })
+        let release = self.engine.leave(claim).await?;
+        // The watchdog releases the guards that were dropped.
+        if let Some(origin) = &self.origin {
+            origin.poll_now(&claim.key);
+        }
+        Ok(release)
     }
 
     async fn wait(&self, claim: &Claim, _busy: &Busy) {
@@ -159,7 +149,7 @@ impl DistributedLock for MySqlLock {
         key: &LockKey,
         token: Option<FencingToken>,
     ) -> Result<bool, StoreError> {
-        self.operate(key, Request::ForceRelease(token)).await
+        self.engine.force_release(key, token).await
     }
 
     async fn request_release(
@@ -168,17 +158,15 @@ impl DistributedLock for MySqlLock {
         token: Option<FencingToken>,
         reason: &str,
     ) -> Result<bool, StoreError> {
-        self.operate(key, Request::AskToRelease(token, reason.into()))
-            .await
+        self.engine.request_release(key, token, reason).await
     }
 
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
-        self.operate(key, Request::Change(Change::Remove(owner)))
-            .await
+        self.engine.remove(key, owner).await
     }
 
     async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
-        self.operate(key, Request::SetLimit(limit)).await.map(drop)
+        self.engine.set_limit(key, limit).await
     }
 
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {

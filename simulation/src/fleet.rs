@@ -9,7 +9,7 @@ use crate::{
     executor::at,
     now,
     plan::{Move, Plan},
-    random::{below, up_to},
+    random::{below, chance, up_to},
     record::trace,
     sleep, workload,
 };
@@ -32,6 +32,7 @@ pub(crate) struct Instance {
 impl Fleet {
     pub(crate) fn start(plan: Plan, wrapper: Wrapper) -> Rc<Self> {
         let (names, engine): (&[_], _) = match plan.topology {
+            Topology::Rows if chance(0.5) => (&["mysql"], Engine::RowsAndQueue),
             Topology::Rows => (&["sql"], Engine::Rows),
             Topology::Both => (&["new", "old"], Engine::Memory),
             _ => (&["s0", "s1", "s2", "s3", "s4"], Engine::Memory),

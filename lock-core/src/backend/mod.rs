@@ -7,6 +7,7 @@ mod grant;
 mod group;
 mod key_batcher;
 mod modes;
+mod queue;
 mod rotation;
 mod rows;
 mod setting;
@@ -20,8 +21,9 @@ pub use grant::change_grant;
 pub use group::{Group, GroupMember, fits, larger, next, shared_asker, sole_member};
 pub use key_batcher::KeyBatcher;
 pub use modes::{Modes, may_be_upgrade};
+pub use queue::{Queue, QueueUpdate, RequestId, request_id};
 pub use rotation::Rotation;
-pub use rows::{FRONT, Focus, RowEngine, Rows, Update, Written, conflict_pause, outcome_unknown};
+pub use rows::{FRONT, Focus, RowEngine, Rows, Tried, Update, Written, outcome_unknown};
 pub use setting::{DEFAULT_PREFIX, NameRule, Setting};
 pub use state::{
     Change, GroupRecord, LockState, Outcome, Permits, Queued, millis, moment, permits,

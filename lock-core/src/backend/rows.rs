@@ -1,10 +1,10 @@
-//! Shared locks in a store that keeps each lock in a row: load it, decide here, and compare-and-swap.
+//! Locks in a store that keeps each lock in a row: load it, decide here, and compare-and-swap.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, num::NonZeroU32, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
-use super::{Change, Group, KeyBatcher, LockState, Outcome, jitter};
+use super::{Change, Group, KeyBatcher, LockState, Outcome, Queue, QueueUpdate, jitter};
 use crate::{
     Claim, FencingToken, HoldId, LockKey, Mode, OwnerId, Release, SharedRenewal, StoreError, Ttl,
     host::{Instant, sleep},
@@ -33,6 +33,8 @@ pub struct Update<'a> {
     pub state: &'a LockState,
     /// The claims that have entered, and leave the queue.
     pub entered: Vec<HoldId>,
+    /// Empty unless the store has a [`Rows::queue`].
+    pub queue: QueueUpdate,
 }
 
 impl<'a> Update<'a> {
@@ -53,6 +55,7 @@ impl<'a> Update<'a> {
             before,
             state,
             entered: entered.collect(),
+            queue: QueueUpdate::default(),
         }
     }
 }
@@ -67,11 +70,32 @@ pub enum Written {
     Pinned,
 }
 
+/// The result of [`Rows::try_at_once`].
+#[derive(Clone, Debug)]
+pub enum Tried {
+    Done(Outcome),
+    /// It has changed nothing.
+    Missed,
+    /// It has found nothing to change, but an earlier copy of it may have been applied.
+    Unknown,
+}
+
 /// How a store reads and writes the row of a lock.
+///
+/// A write that is resent must wait for a commit of its own. Its first copy may be visible before it is durable.
 #[async_trait]
 pub trait Rows: fmt::Debug + Send + Sync + 'static {
     /// What identifies the row as it was loaded.
     type Version: Send;
+
+    /// Whether a load can miss recent writes, as on a cluster. Then only a write proves that a hold is gone, since it
+    /// fails if the row has changed. It also keeps a delayed renewal from reviving the hold.
+    const MAY_READ_STALE: bool = false;
+
+    /// Tries the only change of a batch in a single request, without a load.
+    async fn try_at_once(&self, _key: &LockKey, _change: &Change) -> Result<Tried, StoreError> {
+        Ok(Tried::Missed)
+    }
 
     /// Loads a lock; with `focus`, only a part of a long queue.
     async fn load(
@@ -102,6 +126,22 @@ pub trait Rows: fmt::Debug + Send + Sync + 'static {
         version: Self::Version,
         update: Update<'_>,
     ) -> Result<(Written, bool), StoreError>;
+
+    /// Returns the loaded queue if the engine is to decide who joins and leaves it. Otherwise the store does that
+    /// itself.
+    fn queue(_version: &mut Self::Version) -> Option<&mut Queue> {
+        None
+    }
+
+    /// Completes a batch that leaves the row as it is, by writing [`Update::queue`]. That must be safe to repeat.
+    async fn store_queue(
+        &self,
+        _key: &LockKey,
+        _version: Self::Version,
+        _update: Update<'_>,
+    ) -> Result<Written, StoreError> {
+        Ok(Written::Done)
+    }
 
     /// How long a change is retried while others change the row.
     fn timeout(&self) -> Duration;
@@ -152,11 +192,12 @@ impl<R: Rows> RowEngine<R> {
         })
     }
 
-    /// Ends one hold in a group.
+    /// Ends one hold, or withdraws its claim from a [`Rows::queue`].
     pub async fn leave(&self, claim: &Claim) -> Result<Release, StoreError> {
         let leave = Change::Leave(claim.clone());
         Ok(match self.change(&claim.key, leave).await? {
             Outcome::Left(holds) => Release::Released { holds },
+            Outcome::Withdrawn => Release::Withdrawn,
             _ => Release::NotHeld,
         })
     }
@@ -170,11 +211,29 @@ impl<R: Rows> RowEngine<R> {
     pub async fn request_release(
         &self,
         key: &LockKey,
-        token: FencingToken,
+        token: impl Into<Option<FencingToken>>,
         reason: &str,
     ) -> Result<bool, StoreError> {
-        let request = Change::RequestRelease(token, reason.into());
-        Ok(self.change(key, request).await? == Outcome::Requested)
+        let request = Change::RequestRelease(token.into(), reason.into());
+        Ok(self.change(key, request).await? == Outcome::Done)
+    }
+
+    /// Ends all holds of a grant. Returns whether that grant still existed.
+    pub async fn force_release(
+        &self,
+        key: &LockKey,
+        token: Option<FencingToken>,
+    ) -> Result<bool, StoreError> {
+        Ok(self.change(key, Change::ForceRelease(token)).await? != Outcome::NotHeld)
+    }
+
+    /// Sets the limit of a store that keeps it in the row.
+    pub async fn set_limit(
+        &self,
+        key: &LockKey,
+        limit: Option<NonZeroU32>,
+    ) -> Result<(), StoreError> {
+        self.change(key, Change::SetLimit(limit)).await.map(drop)
     }
 }
 
@@ -203,7 +262,10 @@ fn entering(change: &Change) -> Option<&Claim> {
 
 /// Whether a change applies to the current holder instead of a specific hold.
 fn is_override(change: &Change) -> bool {
-    matches!(change, Change::Remove(_) | Change::RequestRelease(..))
+    matches!(
+        change,
+        Change::Remove(_) | Change::RequestRelease(..) | Change::ForceRelease(_)
+    )
 }
 
 /// The error for a request that was resent, and whose second copy found nothing to change.
@@ -211,28 +273,52 @@ pub fn outcome_unknown() -> StoreError {
     StoreError::transient("the connection broke during the request, which may have been applied")
 }
 
-/// Applies changes to a lock, and retries while others change it at the same time.
+/// Applies changes to a lock.
 async fn apply<R: Rows>(
     rows: &R,
     key: &LockKey,
     changes: &[Change],
 ) -> Result<Vec<Outcome>, StoreError> {
+    let tried = match changes {
+        [change] => rows.try_at_once(key, change).await?,
+        _ => Tried::Missed,
+    };
+    match tried {
+        Tried::Done(outcome) => Ok(vec![outcome]),
+        Tried::Missed => load_and_store(rows, key, changes, false).await,
+        Tried::Unknown => load_and_store(rows, key, changes, true).await,
+    }
+}
+
+/// Decides changes here, and retries while others change the lock at the same time.
+async fn load_and_store<R: Rows>(
+    rows: &R,
+    key: &LockKey,
+    changes: &[Change],
+    mut may_be_applied: bool,
+) -> Result<Vec<Outcome>, StoreError> {
     let begin = Instant::now();
-    let mut may_be_applied = false;
     for tries in 1.. {
         let is_starving = tries > PAUSED_TRIES && !changes.iter().any(is_override);
-        let (mut state, version, repeated) = rows.load_for(key, changes, is_starving).await?;
+        let (mut state, mut version, repeated) = rows.load_for(key, changes, is_starving).await?;
         may_be_applied |= repeated;
-        let before = state.group.clone();
-        let outcomes: Vec<_> = changes.iter().map(|change| state.change(change)).collect();
-        if state.group == before {
-            if may_be_applied && outcomes.contains(&Outcome::NotHeld) {
-                return Err(outcome_unknown());
-            }
-            return Ok(outcomes);
+        let (before, limit) = (state.group.clone(), state.limit);
+        let (outcomes, queue) = decide(&mut state, R::queue(&mut version), changes);
+        if may_be_applied && outcomes.contains(&Outcome::NotHeld) {
+            return Err(outcome_unknown());
         }
-        let update = Update::new(before.as_ref(), &state, changes, &outcomes);
-        let (written, repeated) = rows.store_if_unchanged(key, version, update).await?;
+        let update = Update {
+            queue,
+            ..Update::new(before.as_ref(), &state, changes, &outcomes)
+        };
+        let is_changed = state.group != before || state.limit != limit;
+        let mut decisions = changes.iter().zip(&outcomes);
+        let (written, repeated) = if is_changed || decisions.any(|it| needs_commit::<R>(&state, it))
+        {
+            rows.store_if_unchanged(key, version, update).await?
+        } else {
+            (rows.store_queue(key, version, update).await?, false)
+        };
         may_be_applied |= repeated;
         match written {
             Written::Done => return Ok(outcomes),
@@ -242,7 +328,8 @@ async fn apply<R: Rows>(
             Written::Pinned if changes.len() > 1 => {
                 let mut outcomes = Vec::new();
                 for change in changes.chunks(1) {
-                    outcomes.extend(Box::pin(apply(rows, key, change)).await?);
+                    outcomes
+                        .extend(Box::pin(load_and_store(rows, key, change, may_be_applied)).await?);
                 }
                 return Ok(outcomes);
             }
@@ -262,9 +349,33 @@ async fn apply<R: Rows>(
     Err(StoreError::transient(message))
 }
 
+fn decide(
+    state: &mut LockState,
+    mut queue: Option<&mut Queue>,
+    changes: &[Change],
+) -> (Vec<Outcome>, QueueUpdate) {
+    let mut update = QueueUpdate::default();
+    let outcomes = changes.iter().map(|change| match &mut queue {
+        Some(queue) => queue.change(state, change, &mut update),
+        None => state.change(change),
+    });
+    (outcomes.collect(), update)
+}
+
+/// Whether an outcome counts only after a write, even if the row has the right content.
+fn needs_commit<R: Rows>(state: &LockState, (change, outcome): (&Change, &Outcome)) -> bool {
+    match outcome {
+        Outcome::Busy { .. } | Outcome::Withdrawn => false,
+        Outcome::NotHeld if is_override(change) => false,
+        // The lease may stem from an earlier request whose commit still waits for a replica.
+        Outcome::Member(_) if state.group.is_some() => true,
+        _ => R::MAY_READ_STALE,
+    }
+}
+
 /// The pause after a conflict. A change that has lost several times retries at once, so that it does not fall
 /// behind new ones. If even that keeps failing, a transaction has probably locked the row.
-pub fn conflict_pause(tries: u32) -> Option<Duration> {
+fn conflict_pause(tries: u32) -> Option<Duration> {
     match tries {
         ..=PAUSED_TRIES => Some(jitter(Duration::from_millis(2) * tries)),
         _ if tries <= 20 => None,

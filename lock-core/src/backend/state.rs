@@ -47,8 +47,12 @@ pub enum Change {
     Leave(Claim),
     /// All holds of an owner end.
     Remove(OwnerId),
-    /// The current members of the grant with this token are asked to release it, for this reason.
-    RequestRelease(FencingToken, Arc<str>),
+    /// The current members are asked to release the lock, for this reason; with a token, only if the grant has it.
+    RequestRelease(Option<FencingToken>, Arc<str>),
+    /// All holds end; with a token, only if the grant has it.
+    ForceRelease(Option<FencingToken>),
+    /// The limit that replaces those of the claims is set or cleared.
+    SetLimit(Option<NonZeroU32>),
 }
 
 /// The result of a [`Change`].
@@ -70,8 +74,10 @@ pub enum Outcome {
     },
     /// The hold, or all holds of the owner, have ended; how many the owner has left.
     Left(u32),
-    /// The members are asked to release the lock.
-    Requested,
+    /// The claim had no hold, and has left the queue.
+    Withdrawn,
+    /// The members are asked to release the lock, or the limit is set.
+    Done,
     /// There was nothing to end, or no such grant.
     NotHeld,
 }
@@ -267,7 +273,7 @@ impl LockState {
     }
 
     /// Adds a waiter to a queue that was read completely. One that is in it already keeps its position.
-    pub fn enqueue(&mut self, new: Queued) {
+    pub(super) fn enqueue(&mut self, new: Queued) {
         let is_same = |it: &&mut Queued| (it.owner, it.hold) == (new.owner, new.hold);
         match self.waiters.iter_mut().find(is_same) {
             Some(old) => (old.permits, old.alive_until) = (new.permits, new.alive_until),
@@ -276,7 +282,7 @@ impl LockState {
     }
 
     /// Removes a waiter.
-    pub fn dequeue(&mut self, owner: OwnerId, hold: HoldId) {
+    pub(super) fn dequeue(&mut self, owner: OwnerId, hold: HoldId) {
         self.waiters
             .retain(|it| (it.owner, it.hold) != (owner, hold));
     }
@@ -293,9 +299,17 @@ impl LockState {
             }
             Change::RequestRelease(token, reason) => self.group.as_mut().and_then(|group| {
                 group
-                    .request_release(Some(*token), reason)
-                    .then_some(Outcome::Requested)
+                    .request_release(*token, reason)
+                    .then_some(Outcome::Done)
             }),
+            Change::ForceRelease(token) => {
+                let is_meant = |group: &mut Group| token.is_none_or(|token| token == group.token);
+                self.group.take_if(is_meant).map(|_| Outcome::Left(0))
+            }
+            Change::SetLimit(limit) => {
+                self.limit = *limit;
+                Some(Outcome::Done)
+            }
         };
         changed.unwrap_or_else(|| self.refusal(change))
     }
@@ -312,7 +326,7 @@ impl LockState {
                 let taken_over = group.is_some_and(|group| group.mode_of(claim.owner).is_none());
                 Outcome::Gone { taken_over }
             }
-            Change::Leave(_) | Change::Remove(_) | Change::RequestRelease(..) => Outcome::NotHeld,
+            _ => Outcome::NotHeld,
         }
     }
 

@@ -2,10 +2,13 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use lock_core::{Claim, LockKey, Mode, StoreError};
+use lock_core::{
+    Claim, LockKey, Membership, Mode, StoreError,
+    backend::{Outcome, Tried},
+};
 use tokio::sync::oneshot;
 
-use super::{Executed, Output, Shortcut, Snapshot, Tried};
+use super::{Executed, Output, Shortcut, Snapshot};
 use crate::{
     error::read_only,
     statements::{QueueChange, Statements, new_version},
@@ -67,9 +70,7 @@ pub(super) fn merge(
     for request in requests {
         match request {
             Request::Shortcut(_, (claim, _, reply)) if is_locked(&claim.key) => {
-                let _ = reply.send(Ok(Tried::Missed {
-                    may_be_applied: false,
-                }));
+                let _ = reply.send(Ok(Tried::Missed));
             }
             Request::Shortcut(shortcut, request) => add(&mut shortcuts, shortcut, request),
             Request::Load(with_askers, request) => add(&mut loads, with_askers, request),
@@ -211,7 +212,7 @@ impl Batch {
             Callers::Shortcut(_, requests) => {
                 let may_be_applied = is_repeated || done > 0;
                 for (.., reply) in requests {
-                    let _ = reply.send(Ok(Tried::Missed { may_be_applied }));
+                    let _ = reply.send(Ok(missed(may_be_applied)));
                 }
             }
             Callers::Script {
@@ -274,10 +275,24 @@ fn answer_shortcut(
     let may_be_applied = is_repeated || count > written.len();
     for (claim, _, reply) in requests {
         let _ = reply.send(match written.get(claim.key.as_str().as_bytes()) {
-            Some(row) if !is_release => row.token(1).map(Tried::Held),
-            None if !has_released_all => Ok(Tried::Missed { may_be_applied }),
-            _ => Ok(Tried::Released),
+            None if !has_released_all => Ok(missed(may_be_applied)),
+            row => match (shortcut, row) {
+                (Shortcut::Grant(ttl) | Shortcut::Renew(ttl), Some(row)) => {
+                    let member =
+                        |token| Outcome::Member(Membership::new(ttl, 1, token, claim.owner));
+                    row.token(1).map(member).map(Tried::Done)
+                }
+                _ => Ok(Tried::Done(Outcome::Left(0))),
+            },
         });
+    }
+}
+
+fn missed(may_be_applied: bool) -> Tried {
+    if may_be_applied {
+        Tried::Unknown
+    } else {
+        Tried::Missed
     }
 }
 

@@ -6,7 +6,10 @@ mod task;
 
 use std::{collections::HashMap, sync::Arc};
 
-use lock_core::{Claim, FencingToken, LockKey, Mode, StoreError, Ttl, backend::timeout};
+use lock_core::{
+    Claim, LockKey, Mode, StoreError, Ttl,
+    backend::{Tried, timeout},
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -29,18 +32,6 @@ pub(crate) enum Shortcut {
     Grant(Ttl),
     Renew(Ttl),
     Release,
-}
-
-/// The result of a [`Shortcut`] for one lock.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Tried {
-    /// It has granted or renewed the lock, which has this token.
-    Held(FencingToken),
-    Released,
-    /// The request needs the general path.
-    Missed {
-        may_be_applied: bool,
-    },
 }
 
 /// Some locks at one moment.

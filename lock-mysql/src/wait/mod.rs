@@ -96,12 +96,15 @@ impl Waiters {
     }
 
     /// Forgets waiters, and returns those that were known.
-    pub(crate) fn remove(&self, key: &LockKey, ids: impl Iterator<Item = Id>) -> Vec<Id> {
+    pub(crate) fn remove(&self, key: &LockKey, ids: impl IntoIterator<Item = Id>) -> Vec<Id> {
         let mut state = self.state.lock();
         let Some(lock) = state.locks.get_mut(key) else {
             return Vec::new();
         };
-        let known = ids.filter(|id| lock.waiters.remove(id).is_some()).collect();
+        let known = ids
+            .into_iter()
+            .filter(|id| lock.waiters.remove(id).is_some())
+            .collect();
         if lock.waiters.is_empty() {
             state.locks.remove(key);
         }

@@ -298,11 +298,7 @@ impl PostgresLock {
                 break;
             }
             // Writing the same row again notifies them.
-            let update = Update {
-                before,
-                state: &state,
-                entered: Vec::new(),
-            };
+            let update = Update::new(before, &state, &[], &[]);
             if rows.store_if_unchanged(key, was, update).await?.0 == Written::Done {
                 break;
             }

@@ -13,10 +13,10 @@ use std::{
 use async_trait::async_trait;
 use lock_core::{
     Asker, Attempt, Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey,
-    Mode, Moment, OwnerId, Release, SharedAttempt, SharedRenewal, StoreError,
+    Mode, OwnerId, Release, SharedAttempt, SharedRenewal, StoreError,
     backend::{
         Change, FRONT, Focus, Group, GroupMember, GroupRecord, LockState, Modes, Outcome, Rows,
-        Update, Written, shared_asker, sole_member,
+        Update, Written, millis, moment, shared_asker, sole_member,
     },
 };
 use serde::Deserialize;
@@ -45,14 +45,6 @@ pub(crate) struct OldRow {
     holds: String,
     expires: i64,
     revocation: Option<String>,
-}
-
-fn moment(millis: i64) -> Moment {
-    Moment::from_nanos(u64::try_from(millis).unwrap_or(0).saturating_mul(1_000_000))
-}
-
-fn millis(moment: Moment) -> i64 {
-    (moment.as_nanos() / 1_000_000) as i64
 }
 
 fn read(row: &SqliteRow) -> Result<(LockState, OldRow), Foreign> {

@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use lock_core::{
     backend::{
-        Batcher, CLAIM_WINDOW, Change, Focus, Group, LockState, Outcome, QueuedRequest, RowEngine,
-        Rows, Transport, Update, Written,
+        Batcher, CLAIM_WINDOW, Change, Focus, Group, LockState, Outcome, Queue, QueueUpdate,
+        QueuedRequest, RowEngine, Rows, Transport, Tried, Update, Written,
     },
     *,
 };
@@ -17,33 +17,113 @@ use super::{
     connection::{Connection, OPERATION_TIMEOUT, Statement},
     memory::name,
     server::Data,
+    table::Table,
 };
 use crate::{check, sleep};
 
+/// With `QUEUES`, the engine also decides who joins and leaves the queue.
 #[derive(Debug)]
-pub(super) struct RowStore {
-    engine: RowEngine<Session>,
-    queue: Arc<Batcher<Session>>,
+pub(super) struct RowStore<const QUEUES: bool> {
+    engine: RowEngine<Session<QUEUES>>,
+    queue: Arc<Batcher<Session<QUEUES>>>,
 }
 
 #[derive(Debug)]
-struct Session(Arc<Connection>);
+struct Session<const QUEUES: bool>(Arc<Connection>);
+
+struct Seen {
+    version: u128,
+    queue: Queue,
+    /// The grants that an operator ends in this batch, of which the checks must know.
+    forced: Vec<FencingToken>,
+}
 
 struct Load(LockKey);
 
 impl Statement for Load {
-    type Output = (LockState, u128);
+    type Output = (LockState, Seen);
 
     fn operation(&self) -> Operation {
         Operation::Load
     }
 
-    fn execute(&self, data: &Data) -> Self::Output {
-        data.table.load(&self.0)
+    fn execute(&self, Data { table, .. }: &Data) -> Self::Output {
+        let (state, version) = table.load(&self.0);
+        let queue = Queue {
+            live: table.waiters(&self.0),
+            own: Vec::new(),
+            next_seq: 0,
+            lease: CLAIM_WINDOW,
+            refresh_at: CLAIM_WINDOW * 3 / 4,
+        };
+        let forced = Vec::new();
+        (
+            state,
+            Seen {
+                version,
+                queue,
+                forced,
+            },
+        )
     }
 
-    fn describe(&self, (_, version): &Self::Output) -> String {
+    fn describe(&self, (_, Seen { version, .. }): &Self::Output) -> String {
         format!("load {} = version {:04x}", self.0, *version as u16)
+    }
+}
+
+/// A change of a lock with a single hold, and the version that it writes.
+struct AtOnce(Claim, Change, u128);
+
+impl Statement for AtOnce {
+    type Output = Option<Outcome>;
+
+    fn operation(&self) -> Operation {
+        Operation::Swap
+    }
+
+    fn execute(&self, Data { table, .. }: &Data) -> Self::Output {
+        table.change_at_once(&self.0.key, &self.1, self.2)
+    }
+
+    fn describe(&self, outcome: &Self::Output) -> String {
+        format!("change {} at once = {outcome:?}", name(&self.0))
+    }
+}
+
+/// A change of a queue whose row stays as it is.
+struct StoreQueue(LockKey, QueueUpdate);
+
+impl Statement for StoreQueue {
+    type Output = ();
+
+    fn operation(&self) -> Operation {
+        Operation::Queue
+    }
+
+    fn execute(&self, Data { table, .. }: &Data) {
+        store_queue(table, &self.0, &self.1, true);
+    }
+
+    fn describe(&self, (): &()) -> String {
+        let Self(
+            key,
+            QueueUpdate {
+                leaving, joining, ..
+            },
+        ) = self;
+        let joining: Vec<_> = joining.iter().filter_map(|it| it.asker.label()).collect();
+        format!("queue of {key}: {} leave, {joining:?} join", leaving.len())
+    }
+}
+
+/// As in MySQL, waiters join even after a conflict.
+fn store_queue(table: &Table, key: &LockKey, update: &QueueUpdate, may_leave: bool) {
+    for (_, hold) in update.leaving.iter().filter(|_| may_leave) {
+        table.dequeue(key, *hold);
+    }
+    for waiter in &update.joining {
+        table.insert(key, waiter);
     }
 }
 
@@ -52,6 +132,8 @@ struct Swap {
     versions: (u128, u128),
     group: Option<Group>,
     entered: Vec<HoldId>,
+    queue: QueueUpdate,
+    is_forced: bool,
 }
 
 impl Statement for Swap {
@@ -62,7 +144,12 @@ impl Statement for Swap {
     }
 
     fn execute(&self, Data { table, .. }: &Data) -> bool {
-        table.swap(&self.key, self.versions, &self.group, &self.entered)
+        let is_written = table.swap(&self.key, self.versions, &self.group, &self.entered);
+        store_queue(table, &self.key, &self.queue, is_written);
+        if is_written && self.is_forced {
+            check::force_released(&self.key);
+        }
+        is_written
     }
 
     fn describe(&self, is_written: &bool) -> String {
@@ -94,8 +181,8 @@ impl Statement for Vec<QueueChange> {
                 table.enqueue(claim, *mode);
                 true
             }
-            QueueChange::Heartbeat(claim) => table.keep_alive(claim),
-            QueueChange::Leave(claim) => table.dequeue(claim),
+            QueueChange::Heartbeat(claim) => table.keep_alive(&claim.key, claim.hold),
+            QueueChange::Leave(claim) => table.dequeue(&claim.key, claim.hold),
         };
         self.iter().map(execute).collect()
     }
@@ -111,24 +198,86 @@ impl Statement for Vec<QueueChange> {
 }
 
 #[async_trait]
-impl Rows for Session {
-    type Version = u128;
+impl<const QUEUES: bool> Rows for Session<QUEUES> {
+    type Version = Seen;
 
-    async fn load(&self, key: &LockKey, _: Option<Focus>) -> Result<(LockState, u128), StoreError> {
+    const MAY_READ_STALE: bool = QUEUES;
+
+    async fn try_at_once(&self, _: &LockKey, change: &Change) -> Result<Tried, StoreError> {
+        let claim = match change {
+            Change::Enter(claim, ..) | Change::Renew(claim, ..) | Change::Leave(claim)
+                if QUEUES =>
+            {
+                claim
+            }
+            _ => return Ok(Tried::Missed),
+        };
+        let at_once = AtOnce(claim.clone(), change.clone(), HoldId::random().as_u128());
+        let reply = self.0.send(at_once).await?;
+        Ok(match reply.value {
+            Some(outcome) => Tried::Done(outcome),
+            None if reply.is_repeated => Tried::Unknown,
+            None => Tried::Missed,
+        })
+    }
+
+    async fn load(
+        &self,
+        key: &LockKey,
+        _: Option<Focus>,
+    ) -> Result<(LockState, Self::Version), StoreError> {
         Ok(self.0.send(Load(key.clone())).await?.value)
+    }
+
+    async fn load_for(
+        &self,
+        key: &LockKey,
+        changes: &[Change],
+        _: bool,
+    ) -> Result<(LockState, Seen, bool), StoreError> {
+        let (state, mut seen) = self.load(key, None).await?;
+        seen.forced
+            .extend(changes.iter().filter_map(|change| match change {
+                Change::ForceRelease(token) => *token,
+                _ => None,
+            }));
+        Ok((state, seen, false))
+    }
+
+    fn queue(seen: &mut Seen) -> Option<&mut Queue> {
+        QUEUES.then_some(&mut seen.queue)
+    }
+
+    async fn store_queue(
+        &self,
+        key: &LockKey,
+        _: Self::Version,
+        Update { queue, .. }: Update<'_>,
+    ) -> Result<Written, StoreError> {
+        if !queue.leaving.is_empty() || !queue.joining.is_empty() {
+            self.0.send(StoreQueue(key.clone(), queue)).await?;
+        }
+        Ok(Written::Done)
     }
 
     async fn store_if_unchanged(
         &self,
         key: &LockKey,
-        version: u128,
+        seen: Self::Version,
         update: Update<'_>,
     ) -> Result<(Written, bool), StoreError> {
+        let ended = |token| {
+            let has_token = |group: Option<&Group>| group.is_some_and(|it| it.token == token);
+            has_token(update.before) && !has_token(update.state.group.as_ref())
+        };
+        let is_forced = seen.forced.iter().copied().any(ended);
         let swap = Swap {
             key: key.clone(),
-            versions: (version, HoldId::random().as_u128()),
+            versions: (seen.version, HoldId::random().as_u128()),
             group: update.state.group.clone(),
-            entered: update.entered,
+            entered: if QUEUES { Vec::new() } else { update.entered },
+            queue: update.queue,
+            is_forced,
         };
         let reply = self.0.send(swap).await?;
         let written = if reply.value {
@@ -144,7 +293,7 @@ impl Rows for Session {
     }
 }
 
-impl Transport for Session {
+impl<const QUEUES: bool> Transport for Session<QUEUES> {
     type Request = QueueChange;
     type Answer = bool;
     type Error = StoreError;
@@ -191,7 +340,7 @@ impl Transport for Session {
     }
 }
 
-impl RowStore {
+impl<const QUEUES: bool> RowStore<QUEUES> {
     pub(super) fn new(connection: Connection) -> Self {
         let connection = Arc::new(connection);
         Self {
@@ -220,7 +369,7 @@ fn not_supported<T>() -> Result<T, StoreError> {
 }
 
 #[async_trait]
-impl DistributedLock for RowStore {
+impl<const QUEUES: bool> DistributedLock for RowStore<QUEUES> {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities =
             Capabilities::new("rows", TokenSource::ServerClock, Durability::Disk);
@@ -244,7 +393,7 @@ impl DistributedLock for RowStore {
             Outcome::Busy { busy, has_queued } => (busy, has_queued),
             other => unreachable!("{other:?} is no result of an attempt"),
         };
-        if claim.queue {
+        if claim.queue && !QUEUES {
             self.change_queue(QueueChange::Join(claim.clone(), mode))
                 .await?;
             busy.queued += u32::from(!has_queued);
@@ -274,6 +423,7 @@ impl DistributedLock for RowStore {
     async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         let release = self.engine.leave(claim).await?;
         if release == Release::NotHeld
+            && !QUEUES
             && self.change_queue(QueueChange::Leave(claim.clone())).await?
         {
             return Ok(Release::Withdrawn);
@@ -321,18 +471,21 @@ impl DistributedLock for RowStore {
 
     async fn force_release(
         &self,
-        _: &LockKey,
-        _: Option<FencingToken>,
+        key: &LockKey,
+        token: Option<FencingToken>,
     ) -> Result<bool, StoreError> {
-        not_supported()
+        self.engine.force_release(key, token).await
     }
 
     async fn request_release(
         &self,
         key: &LockKey,
-        _: Option<FencingToken>,
+        token: Option<FencingToken>,
         reason: &str,
     ) -> Result<bool, StoreError> {
+        if QUEUES {
+            return self.engine.request_release(key, token, reason).await;
+        }
         match self.load(key).await?.group {
             Some(group) => self.engine.request_release(key, group.token, reason).await,
             None => Ok(false),

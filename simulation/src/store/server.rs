@@ -21,8 +21,10 @@ use crate::{Drift, Process, executor::at, now, random, record::trace};
 pub enum Engine {
     /// Each operation is atomic in the server, as in Redis.
     Memory,
-    /// Clients load a row, decide, and compare-and-swap, as in the SQL stores.
+    /// Clients load a row, decide, and compare-and-swap, as in Postgres and SQLite.
     Rows,
+    /// They also decide who joins and leaves the queue, and try a single statement first, as in MySQL.
+    RowsAndQueue,
 }
 
 /// The kind of a request.
@@ -139,7 +141,8 @@ impl Server {
         let connection = Connection::new(self.clone());
         match self.0.engine {
             Engine::Memory => Arc::new(MemoryStore(connection)),
-            Engine::Rows => Arc::new(RowStore::new(connection)),
+            Engine::Rows => Arc::new(RowStore::<false>::new(connection)),
+            Engine::RowsAndQueue => Arc::new(RowStore::<true>::new(connection)),
         }
     }
 
@@ -175,7 +178,7 @@ impl Server {
         let data = self.data();
         match self.0.engine {
             Engine::Memory => immediately(data.locks.inspect_group(key)),
-            Engine::Rows => data.table.load(key).0.info(),
+            Engine::Rows | Engine::RowsAndQueue => data.table.load(key).0.info(),
         }
     }
 

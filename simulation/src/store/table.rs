@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use lock_core::{
     Claim, Clock, FencingToken, HoldId, LockKey, Mode,
-    backend::{CLAIM_WINDOW, Group, LockState, Queued, millis, moment, permits},
+    backend::{
+        CLAIM_WINDOW, Change, Group, LockState, Outcome, Queued, RequestId, millis, moment, permits,
+    },
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -54,32 +56,59 @@ impl Table {
         })
     }
 
+    /// Makes a change if the lock has no waiters and at most this hold, before and after.
+    pub(super) fn change_at_once(
+        &self,
+        key: &LockKey,
+        change: &Change,
+        version: u128,
+    ) -> Option<Outcome> {
+        let (mut state, old) = self.load(key);
+        let members = state.group.iter().flat_map(|group| &group.members);
+        let holds = members.map(|member| member.holds.len()).sum::<usize>();
+        let expected = usize::from(!matches!(change, Change::Enter(..)));
+        if holds != expected || !state.waiters().is_empty() {
+            return None;
+        }
+        let outcome = state.change(change);
+        let is_done = matches!(outcome, Outcome::Member(_) | Outcome::Left(_));
+        (is_done && self.swap(key, (old, version), &state.group, &[])).then_some(outcome)
+    }
+
     /// Adds a waiter, or keeps it alive if it is there.
     pub(super) fn enqueue(&self, claim: &Claim, mode: Mode) {
-        let now = self.clock.now();
-        self.with_row(&claim.key, |row| {
-            if row.waiters.iter().all(|(it, _)| it.hold != claim.hold) {
+        let waiter = Queued {
+            seq: 0,
+            owner: claim.owner,
+            hold: claim.hold,
+            permits: permits(mode),
+            asker: claim.asker.clone(),
+            since: millis(self.clock.now()),
+            alive_until: 0,
+            position: None,
+        };
+        self.insert(&claim.key, &waiter);
+    }
+
+    /// As [`Table::enqueue`], for an entry that the client has made.
+    pub(super) fn insert(&self, key: &LockKey, waiter: &Queued) {
+        let alive_until = millis(self.clock.now() + CLAIM_WINDOW);
+        self.with_row(key, |row| {
+            if row.waiters.iter().all(|(it, _)| it.hold != waiter.hold) {
                 let waiter = Queued {
-                    seq: 0,
-                    owner: claim.owner,
-                    hold: claim.hold,
-                    permits: permits(mode),
-                    asker: claim.asker.clone(),
-                    since: millis(now),
-                    alive_until: millis(now + CLAIM_WINDOW),
-                    position: None,
+                    alive_until,
+                    ..waiter.clone()
                 };
                 row.waiters.push((waiter, Arc::default()));
             }
         });
-        self.keep_alive(claim);
+        self.keep_alive(key, waiter.hold);
     }
 
     /// Extends a waiter's life. Returns whether it is in the queue.
-    pub(super) fn keep_alive(&self, claim: &Claim) -> bool {
-        self.with_row(&claim.key, |row| {
-            let Some((waiter, _)) = row.waiters.iter_mut().find(|(it, _)| it.hold == claim.hold)
-            else {
+    pub(super) fn keep_alive(&self, key: &LockKey, hold: HoldId) -> bool {
+        self.with_row(key, |row| {
+            let Some((waiter, _)) = row.waiters.iter_mut().find(|(it, _)| it.hold == hold) else {
                 return false;
             };
             waiter.alive_until = millis(self.clock.now() + CLAIM_WINDOW);
@@ -88,11 +117,17 @@ impl Table {
         })
     }
 
+    /// Returns all live waiters, including any that hold the lock.
+    pub(super) fn waiters(&self, key: &LockKey) -> Vec<RequestId> {
+        let id = |(it, _): &(Queued, _)| (it.owner, it.hold);
+        self.with_row(key, |row| row.waiters.iter().map(id).collect())
+    }
+
     /// Removes a waiter. Returns whether it was in the queue.
-    pub(super) fn dequeue(&self, claim: &Claim) -> bool {
-        self.with_row(&claim.key, |row| {
+    pub(super) fn dequeue(&self, key: &LockKey, hold: HoldId) -> bool {
+        self.with_row(key, |row| {
             let before = row.waiters.len();
-            row.waiters.retain(|(it, _)| it.hold != claim.hold);
+            row.waiters.retain(|(it, _)| it.hold != hold);
             self.notify_next(row);
             row.waiters.len() < before
         })

@@ -384,7 +384,7 @@ impl Worker {
         let (plan, client) = (&self.fleet.plan, &self.instance.client);
         let holder = job.check(client.observe(&key).next().await)??;
         // Beside a client of only one store, a forced release would end half of a grant.
-        let may_force = matches!(plan.topology, Topology::Single | Topology::Majority);
+        let may_force = plan.topology != Topology::Both;
         if may_force && chance(0.2) {
             count("forced releases");
             job.check(client.force_release(&key, Some(holder.token)).await);

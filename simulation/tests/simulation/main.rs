@@ -9,6 +9,7 @@ mod edges;
 mod late_requests;
 mod release;
 mod renew;
+mod rows;
 mod scenarios;
 mod seeded_bugs;
 mod support;

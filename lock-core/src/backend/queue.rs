@@ -1,0 +1,104 @@
+//! Who joins and leaves the queue of a lock, in a store that writes it together with the row.
+
+use std::time::Duration;
+
+use super::{Change, LockState, Outcome, Queued, millis, moment, permits};
+use crate::{Claim, HoldId, Mode, OwnerId};
+
+/// Identifies a hold or a waiter. The hold alone does not: a request of another owner must not affect it.
+pub type RequestId = (OwnerId, HoldId);
+
+/// Returns the ID of a lock request.
+pub fn request_id(claim: &Claim) -> RequestId {
+    (claim.owner, claim.hold)
+}
+
+/// What a store knows about a queue besides its [`LockState`], which must have all live waiters.
+#[derive(Debug)]
+pub struct Queue {
+    /// All live entries, including any whose request holds the lock already.
+    pub live: Vec<RequestId>,
+    /// The requests that this handle has queued. Their entries may have expired since.
+    pub own: Vec<RequestId>,
+    /// The [`Queued::seq`] of the next waiter.
+    pub next_seq: i64,
+    /// How long an entry lives without a heartbeat.
+    pub lease: Duration,
+    /// The remaining lease at which another attempt of a waiter writes its entry again.
+    pub refresh_at: Duration,
+}
+
+/// The effect of a batch on a queue.
+#[derive(Clone, Debug, Default)]
+pub struct QueueUpdate {
+    /// The entries to delete.
+    pub leaving: Vec<RequestId>,
+    /// The entries to write. One that exists keeps its position.
+    pub joining: Vec<Queued>,
+    /// The requests of the batch that are in the queue afterward.
+    pub waiting: Vec<RequestId>,
+}
+
+impl Queue {
+    /// Makes a change. A refused `Enter` also joins the queue if its claim says so; a granted one and `Leave` leave it.
+    pub(super) fn change(
+        &mut self,
+        state: &mut LockState,
+        change: &Change,
+        update: &mut QueueUpdate,
+    ) -> Outcome {
+        let outcome = state.change(change);
+        match (change, &outcome) {
+            (Change::Enter(claim, mode, _), Outcome::Busy { has_queued, .. }) if claim.queue => {
+                update.waiting.push(request_id(claim));
+                if !(*has_queued && self.is_fresh(state, claim)) {
+                    update.joining.push(self.join(state, claim, *mode));
+                }
+                return state.refusal(change);
+            }
+            (Change::Enter(claim, ..), Outcome::Member(_)) | (Change::Leave(claim), _) => {
+                let was_queued = self.leave(state, request_id(claim), update);
+                if was_queued && outcome == Outcome::NotHeld {
+                    return Outcome::Withdrawn;
+                }
+            }
+            _ => {}
+        }
+        outcome
+    }
+
+    fn is_fresh(&self, state: &LockState, claim: &Claim) -> bool {
+        let mut waiters = state.waiters().iter();
+        waiters
+            .any(|it| it.hold == claim.hold && moment(it.alive_until) > state.now + self.refresh_at)
+    }
+
+    fn join(&mut self, state: &mut LockState, claim: &Claim, mode: Mode) -> Queued {
+        let queued = Queued {
+            seq: self.next_seq,
+            owner: claim.owner,
+            hold: claim.hold,
+            permits: permits(mode),
+            asker: claim.asker.clone(),
+            since: millis(state.now),
+            alive_until: millis(state.now + self.lease),
+            position: None,
+        };
+        self.next_seq += 1;
+        state.enqueue(queued.clone());
+        queued
+    }
+
+    /// Returns whether the request was in the queue.
+    fn leave(&self, state: &mut LockState, id: RequestId, update: &mut QueueUpdate) -> bool {
+        let has_left = update.leaving.contains(&id);
+        let was_queued = update.waiting.contains(&id) || !has_left && self.live.contains(&id);
+        if was_queued || self.own.contains(&id) {
+            state.dequeue(id.0, id.1);
+            update.waiting.retain(|other| *other != id);
+            update.joining.retain(|it| (it.owner, it.hold) != id);
+            update.leaving.push(id);
+        }
+        was_queued
+    }
+}

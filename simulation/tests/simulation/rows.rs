@@ -1,0 +1,85 @@
+//! The row engine's rules for resent requests and unknown outcomes.
+
+use std::sync::Arc;
+
+use lock_core::{Asker, Attempt, Claim, HoldId, LockKey, OwnerId, Release, Renewal, Ttl};
+use simulation::{Engine, Fault, Operation, Server, run};
+
+const ENGINES: [Engine; 2] = [Engine::Rows, Engine::RowsAndQueue];
+
+fn claim(seconds: u64) -> Claim {
+    Claim {
+        key: LockKey::new("k").unwrap(),
+        owner: OwnerId::random(),
+        hold: HoldId::random(),
+        ttl: Ttl::from_millis(seconds * 1000).unwrap(),
+        queue: true,
+        asker: Arc::new(Asker::this_process(None).unwrap()),
+    }
+}
+
+/// The commit of the longer lease may still wait for a replica.
+#[test]
+fn a_lease_that_is_in_the_row_already_is_written_again() {
+    for engine in ENGINES {
+        run(move || async move {
+            let server = Server::new("sql", engine);
+            let store = server.connect();
+            let held = claim(10);
+            let again = Claim {
+                hold: HoldId::random(),
+                ..held.clone()
+            };
+            store.try_acquire(&held).await.unwrap();
+            store.try_acquire(&again).await.unwrap();
+            store
+                .renew(&Claim {
+                    ttl: claim(60).ttl,
+                    ..held.clone()
+                })
+                .await
+                .unwrap();
+            let swaps = server.requests(Operation::Swap);
+            let renewal = store.renew(&held).await;
+            assert!(matches!(renewal, Ok(Renewal::Renewed { .. })));
+            let at_once = usize::from(engine == Engine::RowsAndQueue);
+            assert_eq!(server.requests(Operation::Swap), swaps + at_once + 1);
+        });
+    }
+}
+
+#[test]
+fn a_resent_release_reports_no_loss() {
+    for engine in ENGINES {
+        run(move || async move {
+            let server = Server::new("sql", engine);
+            let (store, held) = (server.connect(), claim(10));
+            store.try_acquire(&held).await.unwrap();
+            server.set_faults(|it| (it.operation == Operation::Swap).then_some(Fault::Duplicated));
+            match store.release(&held).await {
+                Ok(release) => assert_eq!(release, Release::Released { holds: 0 }),
+                Err(error) => assert!(error.is_transient(), "{error}"),
+            }
+            assert!(server.view(&held.key).members.is_empty());
+        });
+    }
+}
+
+#[test]
+fn a_batch_joins_and_leaves_the_queue_in_its_order() {
+    run(async || {
+        let server = Server::new("sql", Engine::RowsAndQueue);
+        let store = server.connect();
+        let [holder, first, second] = [10; 3].map(claim);
+        store.try_acquire(&holder).await.unwrap();
+        let (_, withdrawn, attempt) = tokio::join!(
+            store.try_acquire(&first),
+            store.release(&first),
+            store.try_acquire(&second),
+        );
+        assert_eq!(withdrawn.unwrap(), Release::Withdrawn);
+        assert!(matches!(attempt, Ok(Attempt::Busy(busy)) if busy.position == Some(1)));
+        assert_eq!(server.view(&holder.key).waiters.len(), 1);
+        assert_eq!(server.requests(Operation::Queue), 1);
+    });
+}
