@@ -1,15 +1,30 @@
 //! Maps the errors of the server to those of lock-core. The numbers are from the error references of MySQL and
 //! MariaDB.
 
-use std::io;
+use std::{
+    fs::File,
+    io::{self, Read},
+};
 
 use lock_core::{
     StoreError,
     StoreErrorKind::{self, Permanent, Transient},
 };
-use sqlx::mysql::MySqlDatabaseError;
+use sqlx::mysql::{MySqlConnectOptions, MySqlDatabaseError, MySqlSslMode};
+
+use crate::url::tls_parameters;
 
 const READ_ONLY: &str = "the server is read-only or not ready for writes; connect to the primary";
+
+/// The errors of a server or proxy that cannot serve requests for now. In a greeting they have no SQLSTATE.
+const UNAVAILABLE: [u16; 9] = [
+    1053, // The server shuts down.
+    2002, 2003, 2006,
+    2013, // A proxy passes on a client's error, as MySQL Router does without a destination.
+    3032, // The server is in offline mode.
+    3100, 3796, // A member of group replication is not online.
+    9001, // ProxySQL reaches no server of the host group.
+];
 
 /// What a failed statement means for its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,9 +52,10 @@ impl Failure {
             // The second is MySQL's answer to NOWAIT.
             1205 | 3572 => Self::Locked,
             // The last is a Galera node outside the primary component.
-            1290 | 1792 | 1836 | 1047 => Self::ReadOnly,
+            1036 | 1290 | 1792 | 1836 | 1874 | 1047 => Self::ReadOnly,
             // Killed by MariaDB; closed by MySQL after `wait_timeout`.
             1927 | 4031 => Self::Broken,
+            number if UNAVAILABLE.contains(&number) => Self::Broken,
             _ if error.code().is_some_and(|state| state.starts_with("08")) => Self::Broken,
             _ => Self::Rejected,
         }
@@ -50,6 +66,60 @@ fn server_error(error: &sqlx::Error) -> Option<&MySqlDatabaseError> {
     error.as_database_error()?.try_downcast_ref()
 }
 
+/// The driver has no error kind for a rejected certificate.
+fn is_about_certificate(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::InvalidData && error.to_string().contains("certificate")
+}
+
+/// Converts the error of a login, which its options can explain.
+pub(crate) fn login_error(error: sqlx::Error, options: &MySqlConnectOptions) -> StoreError {
+    use MySqlSslMode::{Disabled, Preferred, Required};
+    let mode = options.get_ssl_mode();
+    let is_plain_socket =
+        options.get_socket().is_some() && (matches!(mode, Disabled) || !cfg!(feature = "tls"));
+    let message = match (&error, server_error(&error)) {
+        // sqlx asks for the server's RSA key (`connection/auth.rs`), and on a socket MySQL takes that for the password.
+        (_, Some(server)) if server.number() == 1045 && is_plain_socket => Some(format!(
+            "the server refuses the user; check name and password. On a socket, a user with caching_sha2_password \
+             also needs distlock's `tls` feature, without ssl-mode=disabled: {}",
+            server.message()
+        )),
+        // rustls parses the certificate even if it verifies nothing.
+        (sqlx::Error::Io(cause), _)
+            if is_about_certificate(cause) && matches!(mode, Preferred | Required) =>
+        {
+            Some(format!(
+                "the server's certificate is unusable; give it one in X.509 version 3, or set ssl-mode=disabled: {cause}"
+            ))
+        }
+        (sqlx::Error::Io(cause), _) if !matches!(mode, Disabled) => {
+            unreadable_file(options, cause.kind())
+        }
+        _ => None,
+    };
+    match message {
+        Some(message) => StoreError::permanent(message).with_source(error),
+        None => store_error(error),
+    }
+}
+
+/// Describes the TLS file that has caused an error of this kind. sqlx reports it like an error of the network.
+fn unreadable_file(options: &MySqlConnectOptions, kind: io::ErrorKind) -> Option<String> {
+    tls_parameters(options)
+        .into_iter()
+        .find_map(|(name, path)| {
+            let path = path?;
+            let error = File::open(&path)
+                .and_then(|mut file| file.read(&mut [0]))
+                .err()
+                .filter(|it| it.kind() == kind)?;
+            // The value may be a private key in place of its path.
+            let is_secret = name == "ssl-key" || path.contains("-----");
+            let path = if is_secret { "" } else { &format!(" {path}") };
+            Some(format!("cannot read the {name} file{path}: {error}"))
+        })
+}
+
 /// Converts an error of the driver. None of its messages contains a password.
 pub(crate) fn store_error(error: sqlx::Error) -> StoreError {
     let (kind, message) = match (&error, server_error(&error)) {
@@ -57,17 +127,19 @@ pub(crate) fn store_error(error: sqlx::Error) -> StoreError {
             let (kind, advice) = meaning(server.number(), Failure::of(&error));
             (kind, format!("{advice}: {}", server.message()))
         }
-        // The driver has no error kind for it.
-        (sqlx::Error::Io(error), _)
-            if error.kind() == io::ErrorKind::InvalidData
-                && error.to_string().contains("certificate") =>
-        {
+        (sqlx::Error::Io(error), _) if is_about_certificate(error) => {
             (Permanent, format!("the server cannot be trusted: {error}"))
         }
         (sqlx::Error::Io(error), _) => (Transient, format!("cannot reach the server: {error}")),
         (sqlx::Error::Protocol(message), _) if message.contains("authentication plugin") => (
             Permanent,
             format!("{message}; give the user caching_sha2_password or mysql_native_password"),
+        ),
+        (sqlx::Error::Protocol(message), _) if message.contains("mysql_cleartext_plugin") => (
+            Permanent,
+            "the server wants the password in clear text, as for IAM or LDAP; pass options with \
+             `enable_cleartext_plugin` to `builder_with`, or use another user"
+                .to_owned(),
         ),
         (sqlx::Error::Protocol(_), _) => (Transient, format!("the connection broke: {error}")),
         // `caching_sha2_password` needs either of them until the server has cached the user.
@@ -111,10 +183,12 @@ fn meaning(number: u16, failure: Failure) -> (StoreErrorKind, &'static str) {
             "the server requires TLS; enable distlock's `tls` feature",
         ),
         (1040 | 1203 | 1226, _) => (Transient, "too many connections or requests"),
-        (1021 | 1037 | 1038 | 1041 | 1114 | 1135, _) => {
+        (1021 | 1037 | 1038 | 1041 | 1114 | 1135 | 1637, _) => {
             (Transient, "the server is out of resources")
         }
         (1317 | 1969 | 3024, _) => (Transient, "canceled by an administrator or a time limit"),
+        (1412, _) => (Transient, "the table has just been rebuilt"),
+        _ if UNAVAILABLE.contains(&number) => (Transient, "the server is unavailable for now"),
         (_, Failure::Conflict) => (Transient, "there was a conflict with another session"),
         (_, Failure::Locked) => (Transient, "another session has locked the row or the table"),
         (_, Failure::ReadOnly) => (Transient, READ_ONLY),
@@ -131,4 +205,18 @@ pub(crate) fn foreign(what: &str) -> StoreError {
     StoreError::permanent(format!(
         "{what} was not written by this version of distlock; delete the row, or choose another prefix"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The text is that of `protocol/connect/auth_switch.rs` in sqlx-mysql 0.9.
+    #[test]
+    fn a_cleartext_login_is_a_permanent_error() {
+        let error = store_error(sqlx::Error::Protocol(
+            "mysql_cleartext_plugin disabled".into(),
+        ));
+        assert!(!error.is_transient() && error.to_string().contains("enable_cleartext_plugin"));
+    }
 }

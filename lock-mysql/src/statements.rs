@@ -174,6 +174,22 @@ impl Statements {
         format!("SELECT name,token FROM {locks} WHERE name IN ({names}) AND version={version}")
     }
 
+    /// Returns the names of the locks whose rows have these holds, alone or among others.
+    pub(crate) fn holding(&self, claims: &[(&Claim, Mode)]) -> String {
+        let rows = claims.iter().map(|(claim, _)| {
+            let (id, hold) = (Hex(id_bytes(id(claim))), Hex(json(&claim.hold)));
+            format!(
+                "name={} AND (LEFT(holder,32)={id} OR LOCATE({hold},state)>0)",
+                name(&claim.key)
+            )
+        });
+        format!(
+            "SELECT name FROM {} WHERE {}",
+            self.locks,
+            join(rows, " OR ")
+        )
+    }
+
     /// Reads the clock and these locks in one snapshot.
     ///
     /// The clock's row has no name. A lock has up to two rows: its [`COLUMNS`], and one without a version that has all
@@ -197,7 +213,8 @@ impl Statements {
 
     /// Writes a lock if its version is still `old`, and the time is before `deadline`.
     ///
-    /// It also matches its own version, so that it succeeds when it is resent after a lost reply.
+    /// When it is resent after a lost reply, it matches its own version and writes another one. The server logs no
+    /// write that changes nothing, and so would not wait for a replica to get the first copy.
     pub(crate) fn store(
         &self,
         key: &LockKey,
@@ -213,12 +230,13 @@ impl Statements {
             ..
         } = record;
         let (locks, name, version) = (&self.locks, name(key), new_version());
+        let next = new_version();
         let (holder, state) = (Hex(&record.holder), Hex(&record.state));
         let allowed = format!("{NOW}<{deadline} AND {WRITABLE}");
         match old {
             Some(old) => format!(
-                "UPDATE {locks} SET version={version},token={token},since={since},expires={expires},\
-                 permit_limit={permit_limit},holder={holder},state={state} \
+                "UPDATE {locks} SET version=IF(version={old},{version},{next}),token={token},since={since},\
+                 expires={expires},permit_limit={permit_limit},holder={holder},state={state} \
                  WHERE name={name} AND version IN ({old},{version}) AND {allowed}"
             ),
             None => format!(

@@ -78,6 +78,19 @@ pub(crate) fn verifying(options: MySqlConnectOptions, mode: MySqlSslMode) -> MyS
     }
 }
 
+/// Returns the names of the TLS parameters that are set, each with its path unless the PEM data was given directly.
+///
+/// sqlx has no getters for them, but prints them into a URL (`build_url` in `options/parse.rs`). That panics for some
+/// users and hosts, which are therefore replaced.
+pub(crate) fn tls_parameters(options: &MySqlConnectOptions) -> Vec<(String, Option<String>)> {
+    let url = options.clone().username("u").host("h").to_url_lossy();
+    let parameters = url.query_pairs();
+    parameters
+        .filter(|(name, _)| matches!(&**name, "ssl-ca" | "ssl-cert" | "ssl-key"))
+        .map(|(name, value)| (name.into(), value.strip_prefix("file: ").map(String::from)))
+        .collect()
+}
+
 fn invalid(error: &str) -> Error {
     Error::InvalidConfig {
         what: format!("the URL cannot be used: {error}"),

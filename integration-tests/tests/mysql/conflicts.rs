@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use integration_tests::{
-    claims::{claim, eventually, grant_of, granted, with_ttl},
+    claims::{again, claim, eventually, grant_of, granted, with_ttl},
     servers::mysql::MySqlServer,
 };
 use lock_core::{Attempt, DistributedLock, Release, Renewal};
@@ -125,6 +125,27 @@ async fn a_batch_is_answered_for_each_lock() {
     let done = Release::Released { holds: 0 };
     assert_eq!(releases, [done, Release::NotHeld, done]);
     assert_eq!(other.release(&held).await.unwrap(), done);
+}
+
+/// The trigger stands for a successor that takes the row before the store can read it again.
+#[tokio::test]
+async fn a_successor_hides_no_release_of_a_batch() {
+    let place = Place::shared();
+    let store = place.store().await;
+    let claims = ["taken", "reentered", "never held"].map(claim);
+    granted(&store, &claims[0]).await;
+    granted(&store, &claims[1]).await;
+    granted(&store, &again(&claims[1])).await;
+    place
+        .sql(
+            "CREATE TRIGGER PREFIX_successor BEFORE UPDATE ON PREFIX_lock FOR EACH ROW \
+             SET NEW.version = IF(NEW.name = 'taken', 1, NEW.version)",
+        )
+        .await;
+    let releases = join_all(claims.iter().map(|claim| store.release(claim))).await;
+    let releases: Vec<_> = releases.into_iter().map(Result::unwrap).collect();
+    let left = |holds| Release::Released { holds };
+    assert_eq!(releases, [left(0), left(1), Release::NotHeld]);
 }
 
 #[tokio::test]

@@ -1,9 +1,12 @@
 //! Merges requests into as few statements as possible, and splits the results.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use lock_core::{
-    Claim, LockKey, Membership, Mode, StoreError,
+    Claim, LockKey, Membership, Mode, StoreError, Ttl,
     backend::{Outcome, Tried},
 };
 use tokio::sync::oneshot;
@@ -41,7 +44,7 @@ impl Request {
 pub(super) struct Batch {
     pub(super) statements: Vec<String>,
     /// Whether it was sent before, on a connection that broke.
-    pub(super) is_repeated: bool,
+    is_repeated: bool,
     callers: Callers,
 }
 
@@ -127,20 +130,19 @@ impl Batch {
     fn shortcut(sql: &Statements, shortcut: Shortcut, mut requests: Vec<ShortcutRequest>) -> Self {
         // All sessions lock rows in the same order.
         requests.sort_unstable_by(|(a, ..), (b, ..)| a.key.as_str().cmp(b.key.as_str()));
-        let claims: Vec<_> = requests
-            .iter()
-            .map(|(claim, mode, _)| (claim, *mode))
-            .collect();
-        let version = new_version();
-        let mut statements = vec![match shortcut {
-            Shortcut::Grant(ttl) => sql.grant(&claims, ttl, version),
-            Shortcut::Renew(ttl) => sql.renew(&claims, ttl, version),
-            Shortcut::Release => sql.release(&claims, version),
-        }];
-        if shortcut != Shortcut::Release || claims.len() > 1 {
-            statements.push(sql.written(&claims, version));
-        }
+        let statements = shortcut_statements(sql, shortcut, &requests);
         Self::new(statements, Callers::Shortcut(shortcut, requests))
+    }
+
+    /// Prepares it to be sent again after its connection broke.
+    ///
+    /// A shortcut gets a new version. With the old one it would take the first copy's write for its own, although that
+    /// may still wait for a replica.
+    pub(super) fn repeat(&mut self, sql: &Statements) {
+        self.is_repeated = true;
+        if let Callers::Shortcut(shortcut, requests) = &self.callers {
+            self.statements = shortcut_statements(sql, *shortcut, requests);
+        }
     }
 
     fn queues(sql: &Statements, requests: Vec<(QueueChange, Reply<Executed>)>) -> Self {
@@ -173,8 +175,11 @@ impl Batch {
     pub(super) fn answer(self, mut outputs: Vec<Output>) -> bool {
         let is_repeated = self.is_repeated;
         match self.callers {
-            Callers::Shortcut(shortcut, requests) => {
-                answer_shortcut(shortcut, requests, &outputs, is_repeated)
+            Callers::Shortcut(Shortcut::Grant(ttl) | Shortcut::Renew(ttl), requests) => {
+                answer_leases(requests, ttl, &outputs, is_repeated);
+            }
+            Callers::Shortcut(Shortcut::Release, requests) => {
+                answer_releases(requests, &outputs, is_repeated);
             }
             Callers::Script {
                 has_probe, reply, ..
@@ -210,7 +215,8 @@ impl Batch {
         let is_repeated = self.is_repeated;
         match self.callers {
             Callers::Shortcut(_, requests) => {
-                let may_be_applied = is_repeated || done > 0;
+                // The write is the last statement but one, or the only one.
+                let may_be_applied = is_repeated || done > self.statements.len().saturating_sub(2);
                 for (.., reply) in requests {
                     let _ = reply.send(Ok(missed(may_be_applied)));
                 }
@@ -258,33 +264,63 @@ impl Batch {
     }
 }
 
+fn shortcut_statements(
+    sql: &Statements,
+    shortcut: Shortcut,
+    requests: &[ShortcutRequest],
+) -> Vec<String> {
+    let claims = Vec::from_iter(requests.iter().map(|(claim, mode, _)| (claim, *mode)));
+    let version = new_version();
+    match shortcut {
+        Shortcut::Grant(ttl) => vec![
+            sql.grant(&claims, ttl, version),
+            sql.written(&claims, version),
+        ],
+        Shortcut::Renew(ttl) => vec![
+            sql.renew(&claims, ttl, version),
+            sql.written(&claims, version),
+        ],
+        Shortcut::Release if claims.len() == 1 => vec![sql.release(&claims, version)],
+        Shortcut::Release => {
+            let holding = sql.holding(&claims);
+            vec![holding.clone(), sql.release(&claims, version), holding]
+        }
+    }
+}
+
 /// A grant rests on reading its own version, never on a count: an upsert counts 1 for a row that it has inserted, and
 /// also for one that it has left unchanged.
-fn answer_shortcut(
-    shortcut: Shortcut,
-    requests: Vec<ShortcutRequest>,
-    outputs: &[Output],
-    is_repeated: bool,
-) {
-    let count = outputs.first().map_or(0, |output| output.count as usize);
+fn answer_leases(requests: Vec<ShortcutRequest>, ttl: Ttl, outputs: &[Output], is_repeated: bool) {
     let written = outputs.iter().flat_map(|output| &output.rows);
     let written: HashMap<_, _> = written.map(|row| (row.bytes(0), row)).collect();
-    let is_release = shortcut == Shortcut::Release;
-    let has_released_all = is_release && count == requests.len();
-    // Another session may have changed a row between the write and the read.
-    let may_be_applied = is_repeated || count > written.len();
     for (claim, _, reply) in requests {
+        let member = |token| Outcome::Member(Membership::new(ttl, 1, token, claim.owner));
         let _ = reply.send(match written.get(claim.key.as_str().as_bytes()) {
-            None if !has_released_all => Ok(missed(may_be_applied)),
-            row => match (shortcut, row) {
-                (Shortcut::Grant(ttl) | Shortcut::Renew(ttl), Some(row)) => {
-                    let member =
-                        |token| Outcome::Member(Membership::new(ttl, 1, token, claim.owner));
-                    row.token(1).map(member).map(Tried::Done)
-                }
-                _ => Ok(Tried::Done(Outcome::Left(0))),
-            },
+            Some(row) => row.token(1).map(member).map(Tried::Done),
+            None => Ok(missed(is_repeated)),
         });
+    }
+}
+
+/// A successor replaces the version of a release at once, so a batch reads its holds before and after the write. Each
+/// hold that the write has ended has vanished between the two reads; if the numbers agree, no other one has.
+fn answer_releases(requests: Vec<ShortcutRequest>, outputs: &[Output], is_repeated: bool) {
+    fn names(output: &Output) -> HashSet<&[u8]> {
+        output.rows.iter().map(|row| row.bytes(0)).collect()
+    }
+    let count = outputs.iter().map(|it| it.count as usize).sum::<usize>();
+    let vanished = match outputs {
+        [before, _, after] => &names(before) - &names(after),
+        _ => HashSet::new(),
+    };
+    let (has_ended_all, is_exact) = (count == requests.len(), count == vanished.len());
+    for (claim, _, reply) in requests {
+        let has_vanished = vanished.contains(claim.key.as_str().as_bytes());
+        let _ = reply.send(Ok(if has_ended_all || is_exact && has_vanished {
+            Tried::Done(Outcome::Left(0))
+        } else {
+            missed(is_repeated || !is_exact && count > 0)
+        }));
     }
 }
 

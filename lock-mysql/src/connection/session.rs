@@ -11,22 +11,27 @@ use tokio::sync::watch;
 
 use crate::{
     MySqlLockBuilder,
-    error::{read_only, store_error},
+    error::{login_error, read_only, store_error},
     record::Row,
-    statements::{Statements, WRITABLE},
+    statements::Statements,
 };
 
 /// The largest `group_concat_max_len` that MariaDB accepts. A queue is read as one value.
 const MAX_VALUE_LEN: u32 = 1 << 30;
+
+/// The variables that forbid writes. Aurora's readers set only the second. The last two are MariaDB's and MySQL's
+/// names for the same flag, and `SHOW` skips the one that a server does not have.
+const READ_ONLY_FLAGS: &str =
+    "'read_only','innodb_read_only','tx_read_only','transaction_read_only'";
 
 /// What the handles of one store share.
 #[derive(Debug)]
 pub(crate) struct Connector {
     pub(crate) options: MySqlLockBuilder,
     pub(crate) statements: Statements,
-    /// Signaled when a connection reaches another server than the previous one.
+    /// Signaled when a write succeeds on another server than the previous one.
     pub(crate) server_changes: watch::Sender<()>,
-    /// The last server that accepted writes; empty after it has refused one.
+    /// The last server that accepted a write; empty after it has refused one.
     server: Mutex<Option<String>>,
     rotation: Rotation,
 }
@@ -39,7 +44,11 @@ pub(crate) struct Output {
     pub(crate) count: u64,
 }
 
-pub(super) struct Session(MySqlConnection);
+pub(super) struct Session {
+    connection: MySqlConnection,
+    /// The server's name, until a write has succeeded.
+    unproven: Option<String>,
+}
 
 impl Connector {
     pub(crate) fn new(options: MySqlLockBuilder) -> Self {
@@ -66,15 +75,22 @@ impl Connector {
             .disable_statement_logging();
         #[cfg(feature = "tls")]
         install_crypto_provider(&options);
-        let connected = options.connect().await.map_err(store_error);
-        let mut session = Session(self.rotation.login(connected)?);
+        let connected = options
+            .connect()
+            .await
+            .map_err(|error| login_error(error, &options));
+        let mut session = Session {
+            connection: self.rotation.login(connected)?,
+            unproven: None,
+        };
         counter!("distlock_connections_total", "store" => "mysql", "for" => "requests")
             .increment(1);
         // READ COMMITTED takes no gap locks, with which writes to different locks would deadlock.
         let setup = format!(
             "SET SESSION autocommit=1,innodb_lock_wait_timeout=1,lock_wait_timeout={},group_concat_max_len={};\
              SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED;\
-             SELECT {WRITABLE},CONCAT_WS(':',@@hostname,@@port,@@server_id)",
+             SELECT CONCAT_WS(':',@@hostname,@@port,@@server_id);\
+             SHOW VARIABLES WHERE Variable_name IN ({READ_ONLY_FLAGS})",
             self.options.operation_timeout.as_secs() + 1,
             MAX_VALUE_LEN,
         );
@@ -83,22 +99,26 @@ impl Connector {
             .run(setup, &mut outputs)
             .await
             .map_err(store_error)?;
-        let row = outputs.last().and_then(|output| output.rows.first());
-        let Some(row) = row.filter(|row| row.bytes(0) == b"1") else {
+        let mut rows = outputs.iter().flat_map(|output| &output.rows);
+        session.unproven = rows.next().map(|row| row.text(0));
+        if rows.any(|flag| !matches!(flag.bytes(1), b"OFF" | b"0")) {
             self.found_read_only();
             session.close().await;
             return Err(read_only());
-        };
-        let server = row.text(1);
-        if self
-            .server
-            .lock()
-            .replace(server.clone())
-            .is_some_and(|last| last != server)
-        {
-            self.server_changes.send_replace(());
         }
         Ok(session)
+    }
+
+    /// Notes that a session has written a row. The watchdog answers a change of the server without its backoff, so a
+    /// mere login must not signal one.
+    pub(super) fn has_written(&self, session: &mut Session) {
+        let Some(server) = session.unproven.take() else {
+            return;
+        };
+        let last = self.server.lock().replace(server.clone());
+        if last.is_some_and(|last| last != server) {
+            self.server_changes.send_replace(());
+        }
     }
 
     /// Makes the next server count as another one, even if it has the same name.
@@ -129,7 +149,9 @@ impl Session {
         sql: String,
         outputs: &mut Vec<Output>,
     ) -> Result<(), sqlx::Error> {
-        let mut results = self.0.fetch_many(sqlx::raw_sql(AssertSqlSafe(sql)));
+        let mut results = self
+            .connection
+            .fetch_many(sqlx::raw_sql(AssertSqlSafe(sql)));
         let mut rows = Vec::new();
         while let Some(result) = results.try_next().await? {
             match result {
@@ -150,8 +172,12 @@ impl Session {
         Ok(())
     }
 
+    pub(super) async fn ping(&mut self) -> Result<(), sqlx::Error> {
+        self.connection.ping().await
+    }
+
     /// Says goodbye, so that the server logs no aborted connection.
     pub(super) async fn close(self) {
-        let _ = self.0.close().await;
+        let _ = self.connection.close().await;
     }
 }

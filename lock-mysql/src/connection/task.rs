@@ -2,7 +2,7 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    io,
+    mem,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -15,7 +15,7 @@ use super::{
     batch::{Batch, Request, merge},
     session::{Connector, Session},
 };
-use crate::error::{Failure, store_error};
+use crate::error::{Failure, read_only, store_error};
 
 /// The most requests that are merged.
 const MAX_REQUESTS: usize = 256;
@@ -25,7 +25,7 @@ const MAX_PACKET: usize = 1 << 20;
 const SUSPECT_FOR: Duration = Duration::from_secs(60);
 /// After so long without a reply, a firewall may have dropped the connection silently.
 const QUIET: Duration = Duration::from_secs(5);
-/// How long such a connection may take to answer before it is replaced.
+/// How long such a connection may take to answer a ping. A write can take longer on a healthy connection.
 const QUIET_LIMIT: Duration = Duration::from_secs(1);
 
 pub(super) struct Task {
@@ -70,26 +70,34 @@ impl Task {
 
     /// Answers the batches, and leaves those that an error concerns. If it is dropped, so is the connection.
     async fn send_all(&mut self, batches: &mut VecDeque<Batch>) -> Result<(), StoreError> {
-        // The server or the network may have ended an idle connection long ago.
+        if self.answered_at.elapsed() >= QUIET
+            && let Some(mut session) = self.session.take()
+            && let Ok(Ok(())) = timeout(QUIET_LIMIT, session.ping()).await
+        {
+            self.session = Some(session);
+        }
+        // One new connection at most: the callers pause between their tries.
         let mut may_reconnect = self.session.is_some();
         while !batches.is_empty() {
             let mut session = match self.session.take() {
                 Some(session) => session,
-                None => {
-                    let session = self.connector.connect().await?;
-                    self.answered_at = Instant::now();
-                    session
-                }
+                None => self.connector.connect().await?,
             };
             batches.retain(|batch| !batch.is_canceled());
-            match self.send_packet(&mut session, batches).await {
-                Ok(true) => self.session = Some(session),
+            let error = match self.send_packet(&mut session, batches).await {
+                Ok(true) => {
+                    self.session = Some(session);
+                    continue;
+                }
                 Ok(false) => {
                     self.connector.found_read_only();
                     session.close().await;
+                    read_only()
                 }
-                Err(_) if may_reconnect => may_reconnect = false,
-                Err(error) => return Err(error),
+                Err(error) => error,
+            };
+            if !mem::take(&mut may_reconnect) {
+                return Err(error);
             }
         }
         Ok(())
@@ -113,14 +121,11 @@ impl Task {
             return Ok(true);
         }
         let mut outputs = Vec::new();
-        let running = session.run(sql, &mut outputs);
-        let result = if self.answered_at.elapsed() < QUIET {
-            running.await
-        } else {
-            let silent = |_| Err(io::Error::from(io::ErrorKind::TimedOut).into());
-            timeout(QUIET_LIMIT, running).await.unwrap_or_else(silent)
-        };
+        let result = session.run(sql, &mut outputs).await;
         self.answered_at = Instant::now();
+        if outputs.iter().any(|output| output.count > 0) {
+            self.connector.has_written(session);
+        }
         let (mut outputs, mut is_writable) = (outputs.into_iter(), true);
         while let Some(batch) =
             batches.pop_front_if(|batch| batch.statements.len() <= outputs.len())
@@ -140,7 +145,7 @@ impl Task {
         let (failure, error) = (Failure::of(&error), store_error(error));
         if failure == Failure::Broken {
             for batch in batches.iter_mut().take(sent) {
-                batch.is_repeated = true;
+                batch.repeat(&self.connector.statements);
             }
             return Err(error);
         }
