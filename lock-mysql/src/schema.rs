@@ -95,14 +95,15 @@ fn describe(table: &str) -> [String; 3] {
     let of_table = format!("WHERE TABLE_SCHEMA=DATABASE() AND TABLE_NAME='{table}'");
     [
         format!("SELECT COALESCE(ENGINE,TABLE_TYPE) FROM information_schema.TABLES {of_table}"),
-        // MariaDB shows a display width.
+        // MariaDB shows a display width, and creates a BLOB as LONGBLOB with `sql_mode=ORACLE`.
         format!(
-            "SELECT GROUP_CONCAT(COLUMN_NAME,' ',REPLACE(COLUMN_TYPE,'bigint(20)','bigint') \
+            "SELECT GROUP_CONCAT(COLUMN_NAME,' ',REPLACE(REPLACE(COLUMN_TYPE,'bigint(20)','bigint'),'longblob','blob') \
              ORDER BY ORDINAL_POSITION SEPARATOR ', ') FROM information_schema.COLUMNS {of_table}"
         ),
+        // With `sql_mode=EMPTY_STRING_IS_NULL`, an empty literal would be NULL.
         format!(
-            "SELECT GROUP_CONCAT(COLUMN_NAME,IF(SUB_PART IS NULL,'',' in part') ORDER BY SEQ_IN_INDEX SEPARATOR ', ') \
-             FROM information_schema.STATISTICS {of_table} AND INDEX_NAME='PRIMARY'"
+            "SELECT GROUP_CONCAT(IF(SUB_PART IS NULL,COLUMN_NAME,CONCAT(COLUMN_NAME,' in part')) \
+             ORDER BY SEQ_IN_INDEX SEPARATOR ', ') FROM information_schema.STATISTICS {of_table} AND INDEX_NAME='PRIMARY'"
         ),
     ]
 }

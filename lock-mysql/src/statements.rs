@@ -59,6 +59,13 @@ fn lease_end(ttl: Ttl) -> String {
     format!("{NOW}+{}", ttl.as_millis() + 1)
 }
 
+/// The condition for a live waiter. A lease that ends too far ahead was written before the clock was set back, maybe by
+/// a waiter that has died since. The margin is for heartbeats that began after this statement.
+fn is_alive() -> String {
+    let latest = 2 * WAITER_LEASE.as_millis();
+    format!("alive_until BETWEEN {NOW}+1 AND {NOW}+{latest}")
+}
+
 /// The waiters that leave and join the queue of a lock.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueChange {
@@ -123,8 +130,9 @@ impl Statements {
         format!(
             "INSERT INTO {locks} ({COLUMNS}) \
              SELECT {key},{version},{NOW_MICROS},{NOW}+1,{expires},0,{holder},{state} FROM {source} \
-             WHERE {WRITABLE} AND NOT EXISTS (SELECT 1 FROM {waiters} w WHERE w.name={key} AND w.alive_until>{NOW}) \
+             WHERE {WRITABLE} AND NOT EXISTS (SELECT 1 FROM {waiters} w WHERE w.name={key} AND w.{}) \
              ON DUPLICATE KEY UPDATE {}",
+            is_alive(),
             if_free.join(",")
         )
     }
@@ -201,12 +209,13 @@ impl Statements {
     ) -> String {
         let Self { locks, waiters } = self;
         let names = join(keys.map(name), ",");
+        let is_alive = is_alive();
         let details = if with_askers { ",since,HEX(asker)" } else { "" };
         format!(
             "SELECT {COLUMNS} FROM {locks} WHERE name IN ({names}) \
              UNION ALL SELECT name,NULL,0,0,0,0,NULL,\
              GROUP_CONCAT(CONCAT_WS(',',HEX(id),HEX(mode),place,alive_until{details}) SEPARATOR ' ') \
-             FROM {waiters} WHERE name IN ({names}) AND alive_until>{NOW} GROUP BY name \
+             FROM {waiters} WHERE name IN ({names}) AND {is_alive} GROUP BY name \
              UNION ALL SELECT NULL,{NOW_MICROS},{WRITABLE},0,0,0,NULL,NULL"
         )
     }
@@ -315,10 +324,11 @@ impl Statements {
             Hex(cursor),
             end.unwrap_or_default()
         );
+        let is_alive = is_alive();
         let first = format!("ORDER BY name LIMIT {limit}");
         format!(
             "(SELECT name FROM {locks} WHERE {range} AND expires>{NOW} {first}) \
-             UNION (SELECT DISTINCT name FROM {waiters} WHERE {range} AND alive_until>{NOW} {first}) {first}"
+             UNION (SELECT DISTINCT name FROM {waiters} WHERE {range} AND {is_alive} {first}) {first}"
         )
     }
 }

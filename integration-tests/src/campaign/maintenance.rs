@@ -155,7 +155,10 @@ fn url(servers: &Servers, names: &[Proxy], maintenance: Maintenance, acks: u8) -
     } else {
         servers.url_at(&names)
     };
-    if matches!((servers, maintenance), (Servers::Pair(_), Maintenance::BlueGreen)) {
+    if matches!(
+        (servers, maintenance),
+        (Servers::Pair(_), Maintenance::BlueGreen)
+    ) {
         return format!("{url}?target_session_attrs=read-write");
     }
     with_acks(servers, url, acks)

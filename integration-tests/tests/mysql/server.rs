@@ -2,30 +2,46 @@
 
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use integration_tests::{
-    claims::{PATIENCE, busy, claim, granted, queuing},
+    claims::{PATIENCE, busy, claim, granted, queuing, with_ttl},
+    clock::ShiftedClock,
+    proxy::Proxy,
     servers::mysql::MySqlServer,
 };
 use lock_core::{DistributedLock, Release, Renewal, Severity, StoreErrorKind::Transient};
 use tokio::time::timeout;
 
-use crate::support::{builder, refused};
+use crate::support::{Place, builder, refused};
 
 #[tokio::test]
 async fn session_defaults_change_nothing() {
-    let mode = if MySqlServer::is_mariadb() {
-        "--sql-mode=ANSI,TRADITIONAL,NO_BACKSLASH_ESCAPES,ONLY_FULL_GROUP_BY,SIMULTANEOUS_ASSIGNMENT"
+    let modes: &[_] = if MySqlServer::is_mariadb() {
+        &[
+            "ANSI,TRADITIONAL,NO_BACKSLASH_ESCAPES,ONLY_FULL_GROUP_BY,SIMULTANEOUS_ASSIGNMENT",
+            "ORACLE",
+            "EMPTY_STRING_IS_NULL",
+        ]
     } else {
-        "--sql-mode=ANSI,TRADITIONAL,NO_BACKSLASH_ESCAPES"
+        &["ANSI,TRADITIONAL,NO_BACKSLASH_ESCAPES"]
     };
     let server = MySqlServer::with(&[
-        mode,
         "--autocommit=0",
         "--transaction-isolation=SERIALIZABLE",
         "--character-set-server=latin1",
         "--group-concat-max-len=4",
         "--innodb-flush-log-at-trx-commit=2",
     ]);
+    for mode in modes {
+        let reset = "DROP TABLE IF EXISTS distlock_lock, distlock_waiter";
+        server
+            .sql(&format!("{reset}; SET GLOBAL sql_mode = '{mode}'"))
+            .await;
+        use_locks(&server).await;
+    }
+}
+
+async fn use_locks(server: &MySqlServer) {
     let connect = async || builder(&server.url()).connect().await.unwrap();
     let (store, other) = (connect().await, connect().await);
     let (first, second) = (claim("ключ"), queuing("ключ"));
@@ -41,6 +57,12 @@ async fn session_defaults_change_nothing() {
             Release::Released { holds: 0 }
         );
     }
+    let batch = ["a", "b", "c"].map(claim);
+    join_all(batch[1..].iter().map(|claim| granted(&store, claim))).await;
+    let releases = join_all(batch.iter().map(|claim| store.release(claim))).await;
+    let releases: Vec<_> = releases.into_iter().map(Result::unwrap).collect();
+    let done = Release::Released { holds: 0 };
+    assert_eq!(releases, [Release::NotHeld, done, done]);
     granted(&store, &first).await;
     store.close().await.unwrap();
     busy(&other, &claim("ключ")).await;
@@ -123,4 +145,67 @@ async fn a_read_only_server_grants_nothing_even_to_an_administrator() {
         Ok(Renewal::Renewed { .. })
     ));
     timeout(PATIENCE, changed).await.unwrap();
+}
+
+/// Aurora's readers have `innodb_read_only`, but not `read_only`.
+#[tokio::test]
+async fn other_read_only_modes_are_refused_at_login() {
+    let mut server = MySqlServer::start();
+    let flag = if MySqlServer::is_mariadb() {
+        "tx_read_only"
+    } else {
+        "transaction_read_only"
+    };
+    builder(&server.url()).connect().await.unwrap();
+    server.sql(&format!("SET GLOBAL {flag} = ON")).await;
+    refused(builder(&server.url()), Transient, "primary").await;
+    server.restart_read_only();
+    refused(builder(&server.url()), Transient, "primary").await;
+}
+
+/// A signal makes the watchdog renew at once, without its backoff.
+#[tokio::test]
+async fn a_server_that_refuses_writes_is_left_and_signals_no_change() {
+    let place = Place::shared();
+    let proxy = Proxy::start(place.server.address()).await.unwrap();
+    let url = format!("mysql://admin@{}/test", proxy.address());
+    let store = place.builder_at(&url).connect().await.unwrap();
+    let held = with_ttl(claim("k"), 600_000);
+    granted(&store, &held).await;
+    let mut changed = Box::pin(store.server_changed());
+    assert!(futures_util::poll!(&mut changed).is_pending());
+    // Read-only servers, offline mode, group replication, MySQL Router and ProxySQL.
+    for number in [1036, 1290, 1836, 1874, 3032, 3100, 2003, 9001] {
+        let refuse = format!(
+            "DROP TRIGGER IF EXISTS PREFIX_refuse; CREATE TRIGGER PREFIX_refuse BEFORE UPDATE ON PREFIX_lock \
+             FOR EACH ROW SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = {number}"
+        );
+        place.sql(&refuse).await;
+        let before = proxy.opened();
+        for _ in 0..3 {
+            let error = store.renew(&held).await.unwrap_err();
+            assert!(error.is_transient(), "{number}: {error}");
+        }
+        assert!((2..=3).contains(&(proxy.opened() - before)), "{number}");
+        assert!(futures_util::poll!(&mut changed).is_pending(), "{number}");
+    }
+    place.sql("DROP TRIGGER PREFIX_refuse").await;
+    store.renew(&held).await.unwrap();
+    timeout(PATIENCE, changed).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_clock_that_is_set_back_revives_no_dead_waiter() {
+    let clock = ShiftedClock::new();
+    let server = MySqlServer::on(&clock);
+    let connect = async || builder(&server.url()).connect().await.unwrap();
+    let (store, dying) = (connect().await, connect().await);
+    let held = claim("k");
+    granted(&store, &held).await;
+    busy(&dying, &queuing("k")).await;
+    dying.close().await.unwrap();
+    store.release(&held).await.unwrap();
+    clock.advance(-600_000);
+    assert_eq!(store.inspect(&held.key).await.unwrap(), None);
+    granted(&store, &claim("k")).await;
 }
