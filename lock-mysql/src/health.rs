@@ -5,27 +5,36 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use lock_core::{Finding, StoreError};
+use lock_core::{Finding, StoreError, backend::version_numbers};
+use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 
 use crate::{
     connection::Connection,
     schema,
     statements::{NOW_MICROS, Statements},
+    url::tls_parameters,
 };
 
 /// `SHOW` skips the variables that a server does not have.
 const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('version','innodb_flush_log_at_trx_commit',\
-    'log_bin','sync_binlog','wsrep_on','group_replication_group_name','group_replication_single_primary_mode')";
-const STATUS: &str = "SHOW GLOBAL STATUS WHERE Variable_name IN ('Slaves_connected','wsrep_cluster_size',\
-    'Rpl_semi_sync_master_status','Rpl_semi_sync_source_status')";
-/// MySQL has no `Slaves_connected`. Without the PROCESS permission, this counts nothing.
+    'log_bin','sync_binlog','wsrep_on','group_replication_group_name','group_replication_single_primary_mode',\
+    'rpl_semi_sync_master_enabled','rpl_semi_sync_source_enabled','rpl_semi_sync_master_wait_point',\
+    'rpl_semi_sync_source_wait_point')";
+const STATUS: &str = "SHOW GLOBAL STATUS WHERE Variable_name IN ('Slaves_connected','Slaves_running',\
+    'wsrep_cluster_size','Rpl_semi_sync_master_status','Rpl_semi_sync_source_status')";
+// MySQL has neither `Slaves_connected` nor `Slaves_running`. It shows these threads only with the PROCESS permission.
 const REPLICAS: &str = "SELECT 'binlog_dumps',COUNT(*) FROM information_schema.PROCESSLIST \
     WHERE COMMAND LIKE 'Binlog Dump%'";
+const APPLIERS: &str =
+    "SELECT 'system_threads',COUNT(*) FROM information_schema.PROCESSLIST WHERE USER='system user'";
+const SEES_THREADS: &str = "SELECT 'process_grants',COUNT(*) FROM information_schema.USER_PRIVILEGES \
+    WHERE PRIVILEGE_TYPE='PROCESS' AND REPLACE(GRANTEE,X'27',X'')=CURRENT_USER()";
 
 /// Runs all checks. None of them changes a row.
 pub(crate) async fn examine(connection: &Connection) -> Result<Vec<Finding>, StoreError> {
     let mut findings = of_server(connection).await?;
     findings.push(tables(connection).await?);
+    findings.extend(tls(&connection.connector.options.options()));
     let sent = SystemTime::now();
     let clock = connection.query(format!("SELECT {NOW_MICROS}")).await?;
     for row in clock.rows {
@@ -37,10 +46,15 @@ pub(crate) async fn examine(connection: &Connection) -> Result<Vec<Finding>, Sto
 
 /// Checks the version, durability and replication.
 pub(crate) async fn of_server(connection: &Connection) -> Result<Vec<Finding>, StoreError> {
-    let statements = [VARIABLES, STATUS, REPLICAS].map(String::from).into();
+    let statements = [VARIABLES, STATUS, REPLICAS, APPLIERS, SEES_THREADS]
+        .map(String::from)
+        .into();
     let outputs = connection.execute(None, statements).await?.outputs;
     let rows = outputs.iter().flat_map(|output| &output.rows);
-    let facts = Facts(rows.map(|row| (row.text(0), row.text(1))).collect());
+    let facts = Facts(
+        rows.map(|row| (row.text(0).to_lowercase(), row.text(1)))
+            .collect(),
+    );
     Ok(vec![
         facts.version(),
         facts.persistence(),
@@ -76,7 +90,29 @@ async fn tables(connection: &Connection) -> Result<Finding, StoreError> {
     }
 }
 
-/// Variables and counters by name.
+/// sqlx adds a given CA to the system roots (`net/tls/tls_rustls.rs` of sqlx-core 0.9).
+fn tls(options: &MySqlConnectOptions) -> Option<Finding> {
+    let has_ca = || {
+        tls_parameters(options)
+            .iter()
+            .any(|(name, _)| name == "ssl-ca")
+    };
+    match options.get_ssl_mode() {
+        MySqlSslMode::VerifyCa => Some(Finding::warning(
+            "tls",
+            "the server's name is not verified, and the system roots are trusted besides any given CA",
+            "a publicly signed certificate for any host is accepted; set ssl-mode=verify_identity",
+        )),
+        MySqlSslMode::VerifyIdentity if has_ca() => Some(Finding::note(
+            "tls",
+            "the system roots are trusted besides the given CA",
+            "a publicly signed certificate for the server's name is accepted too",
+        )),
+        _ => None,
+    }
+}
+
+/// Variables and counters by their lowercase names.
 struct Facts(HashMap<String, String>);
 
 impl Facts {
@@ -88,12 +124,27 @@ impl Facts {
         self.get(name).parse().unwrap_or(0)
     }
 
+    /// A variable of semisynchronous replication, under MariaDB's name or MySQL's.
+    fn semi_sync(&self, name: &str) -> &str {
+        let of = |role| self.get(&format!("rpl_semi_sync_{role}_{name}"));
+        of("master").max(of("source"))
+    }
+
+    fn is_mariadb(&self) -> bool {
+        self.get("version").contains("-MariaDB")
+    }
+
     fn version(&self) -> Finding {
         let version = self.get("version");
-        match version.split_once("-MariaDB") {
-            Some((number, _)) => Finding::ok("version", format!("MariaDB {number}")),
-            None => Finding::ok("version", format!("MySQL {version}")),
+        let (what, [major, minor]) = match version.split_once("-MariaDB") {
+            Some((number, _)) => (format!("MariaDB {number}"), [10, 11]),
+            None => (format!("MySQL {version}"), [8, 0]),
+        };
+        if version_numbers(version) >= [major, minor, 0] {
+            return Finding::ok("version", what);
         }
+        let meaning = format!("versions before {major}.{minor} are not supported");
+        Finding::warning("version", what, meaning)
     }
 
     fn persistence(&self) -> Finding {
@@ -118,33 +169,53 @@ impl Facts {
         let is_galera = self.get("wsrep_on") == "ON" && self.count("wsrep_cluster_size") > 1;
         let is_group = !self.get("group_replication_group_name").is_empty();
         let replicas = self
-            .count("Slaves_connected")
+            .count("slaves_connected")
             .max(self.count("binlog_dumps"));
-        let is_semi_synchronous = ["master", "source"]
-            .iter()
-            .any(|role| self.get(&format!("Rpl_semi_sync_{role}_status")) == "ON");
-        if is_galera || is_group && self.get("group_replication_single_primary_mode") == "OFF" {
-            Finding::warning(
-                "replication",
+        // Group replication and MariaDB have system threads on a primary too.
+        let is_replica = self.count("slaves_running") > 0
+            || !self.is_mariadb() && !is_group && self.count("system_threads") > 0;
+        let warning = |what: &str, meaning| Finding::warning("replication", what, meaning);
+        if is_replica {
+            warning(
+                "the server is a replica, but accepts writes",
+                "its primary can grant the same locks, which also breaks replication; connect to the primary, and set \
+                 read_only on replicas",
+            )
+        } else if is_galera
+            || is_group && self.get("group_replication_single_primary_mode") == "OFF"
+        {
+            warning(
                 "several nodes accept writes",
                 "a node whose clock is ahead expires leases early; synchronize their clocks, or send all clients to one",
             )
-        } else if replicas > 0 && is_semi_synchronous {
-            Finding::note(
-                "replication",
-                "replication is semisynchronous",
-                "a failover can lose locks after it has timed out and become asynchronous",
+        } else if self.semi_sync("status") == "ON" {
+            let mut meaning =
+                "a failover can lose locks after it has timed out and become asynchronous"
+                    .to_owned();
+            if self.semi_sync("wait_point") == "AFTER_COMMIT" {
+                meaning += "; set its wait point to AFTER_SYNC, so that no session sees a lock that no replica has";
+            }
+            Finding::note("replication", "replication is semisynchronous", meaning)
+        } else if self.semi_sync("enabled") == "ON" {
+            warning(
+                "semisynchronous replication has fallen back to asynchronous",
+                "a failover can lose the latest locks; check the replicas, and raise the timeout",
             )
         } else if replicas > 0 {
-            Finding::warning(
+            warning(
+                &format!("the server has {replicas} asynchronous replica(s)"),
+                "a failover can lose the latest locks; use semisynchronous replication with AFTER_SYNC, and fencing",
+            )
+        } else if !self.is_mariadb() && self.count("process_grants") == 0 {
+            Finding::note(
                 "replication",
-                format!("the server has {replicas} asynchronous replica(s)"),
-                "a failover can lose the latest locks; use semisynchronous replication and fencing",
+                "this user cannot see whether the server has or is a replica",
+                "to check that, GRANT PROCESS ON *.* to it",
             )
         } else {
             Finding::ok(
                 "replication",
-                "no asynchronous replica is visible to this user",
+                "the server has no asynchronous replica, and is none",
             )
         }
     }
@@ -160,7 +231,7 @@ mod tests {
         let pairs = list.split(' ').filter_map(|pair| pair.split_once('='));
         Facts(
             pairs
-                .map(|(name, value)| (name.into(), value.into()))
+                .map(|(name, value)| (name.to_lowercase(), value.into()))
                 .collect(),
         )
     }
@@ -169,15 +240,39 @@ mod tests {
     fn replicas_and_several_writers_are_reported() {
         let group = "group_replication_group_name=g group_replication_single_primary_mode";
         for (list, severity) in [
-            ("Slaves_connected=0 wsrep_on=OFF", Ok),
+            (
+                "version=10.11.6-MariaDB Slaves_connected=0 wsrep_on=OFF system_threads=2",
+                Ok,
+            ),
+            ("version=10.11.6-MariaDB Slaves_running=1", Warning),
+            ("process_grants=1", Ok),
+            ("process_grants=1 system_threads=2", Warning),
+            ("process_grants=0", Note),
+            (
+                "rpl_semi_sync_master_enabled=ON Rpl_semi_sync_master_status=OFF",
+                Warning,
+            ),
             ("Slaves_connected=1", Warning),
             ("binlog_dumps=2", Warning),
             ("binlog_dumps=2 Rpl_semi_sync_source_status=ON", Note),
             ("wsrep_on=ON wsrep_cluster_size=3", Warning),
-            (&format!("{group}=ON"), Ok),
+            (&format!("process_grants=1 system_threads=2 {group}=ON"), Ok),
             (&format!("{group}=OFF"), Warning),
         ] {
             assert_eq!(facts(list).replication().severity, severity, "{list}");
+        }
+    }
+
+    #[test]
+    fn unsupported_versions_are_reported() {
+        for (version, severity) in [
+            ("5.7.44-log", Warning),
+            ("8.0.36", Ok),
+            ("10.6.18-MariaDB", Warning),
+            ("11.4.2-MariaDB-log", Ok),
+        ] {
+            let finding = facts(&format!("version={version}")).version();
+            assert_eq!(finding.severity, severity, "{version}");
         }
     }
 

@@ -7,7 +7,7 @@ use integration_tests::{
     proxy::Proxy,
     servers::{authority::Authority, mysql::MySqlServer},
 };
-use lock_core::{DistributedLock, Release, StoreErrorKind::Permanent};
+use lock_core::{DistributedLock, Release, Severity, StoreErrorKind::Permanent};
 use lock_mysql::MySqlLock;
 use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
 
@@ -63,6 +63,8 @@ async fn locks_survive_a_crash_and_the_first_login_works_or_says_why_not() {
         plain.connect().await.unwrap();
     } else {
         refused(plain, Permanent, "`tls` feature").await;
+        let local = format!("{url}?ssl-mode=disabled&socket={}", server.socket());
+        refused(builder(&local), Permanent, "caching_sha2_password").await;
     }
     assert_eq!(busy(&store, &claim("k")).await.holder.unwrap().token, token);
 }
@@ -82,8 +84,27 @@ async fn tls_verifies_the_server() {
 
     let trusting = format!("ssl-ca={}", authority.certificate());
     let verified = at(format!("{trusting}&ssl-mode=verify_identity"));
-    granted(&verified.connect().await.unwrap(), &claim("k")).await;
-    busy(&at(trusting).connect().await.unwrap(), &claim("k")).await;
+    let verified = verified.connect().await.unwrap();
+    granted(&verified, &claim("k")).await;
+    let nameless = at(trusting).connect().await.unwrap();
+    busy(&nameless, &claim("k")).await;
+    for (store, severity) in [(verified, Severity::Note), (nameless, Severity::Warning)] {
+        let findings = store.examine().await.unwrap();
+        let tls = findings.iter().find(|it| it.subject == "tls").unwrap();
+        assert!(
+            tls.severity == severity && tls.to_string().contains("system roots"),
+            "{tls:?}"
+        );
+    }
+    refused(
+        at("ssl-ca=/missing/ca.pem".into()),
+        Permanent,
+        "/missing/ca.pem",
+    )
+    .await;
+    let identity = format!("ssl-cert={}&ssl-key=hunter2", authority.certificate());
+    let message = refused(at(identity), Permanent, "ssl-key").await;
+    assert!(!message.contains("hunter2"), "{message}");
     let doubting = at(format!("ssl-ca={}", stranger.certificate()));
     refused(doubting, Permanent, "cannot be trusted").await;
     refused(at("ssl-mode=disabled".into()), Permanent, "").await;
