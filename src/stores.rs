@@ -18,7 +18,7 @@ macro_rules! with_stores {
         $callback! {
             "redis", redis, lock_redis::RedisConfig, ["redis", "valkey", "unix", "redlock"];
             "postgres", postgres, lock_postgres::PostgresConfig, ["postgres"];
-            "mysql", mysql, lock_mysql::MySqlConfig, ["mysql", "mariadb"];
+            "mysql", mysql, lock_mysql::MySqlConfig, ["mysql", "mariadb", "trilogy"];
             "etcd", etcd, lock_etcd::EtcdConfig, ["etcd"];
             "zookeeper", zookeeper, lock_zookeeper::ZooKeeperConfig, ["zk"];
             "sqlite", sqlite, lock_sqlite::SqliteConfig, ["sqlite"];

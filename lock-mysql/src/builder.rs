@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use lock_core::{
     Error, Result,
-    backend::{Boxed, DEFAULT_PREFIX},
+    backend::{Boxed, DEFAULT_PREFIX, url::warn_ignored},
 };
 use serde::Deserialize;
 use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
@@ -32,6 +32,8 @@ use crate::{MySqlLock, settings};
 pub struct MySqlLockBuilder {
     server: Server,
     schema: Option<String>,
+    /// The parameters of the URL that have no effect.
+    pub(crate) ignored: Vec<String>,
     pub(crate) prefix: String,
     pub(crate) schema_mode: SchemaMode,
     pub(crate) operation_timeout: Duration,
@@ -64,6 +66,7 @@ impl MySqlLockBuilder {
         Self {
             server,
             schema: None,
+            ignored: Vec::new(),
             prefix: DEFAULT_PREFIX.to_owned(),
             schema_mode: SchemaMode::Ensure,
             operation_timeout: settings::OPERATION_TIMEOUT.default,
@@ -142,6 +145,7 @@ impl MySqlLockBuilder {
     /// If the future is dropped, the tables may have been created.
     pub async fn connect(self) -> Result<MySqlLock> {
         self.check()?;
+        warn_ignored("MySQL", &self.ignored);
         self.connect_boxed().await
     }
 

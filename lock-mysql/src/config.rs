@@ -100,6 +100,7 @@ impl StoreConfig for MySqlConfig {
             .poll_interval(self.poll_interval)
             .sweep_interval(self.sweep_interval)
             .keep_idle(self.keep_idle);
+        builder.ignored = url::ignored(target.url);
         if let Some(schema) = &self.schema {
             builder = builder.schema(schema);
         }

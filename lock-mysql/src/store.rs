@@ -34,15 +34,20 @@ impl MySqlLock {
     /// Returns a builder for the server at `url`.
     ///
     /// The URL is `mysql://USER:PASSWORD@HOST:PORT/DATABASE?OPTIONS`, with the options of sqlx;
-    /// `mariadb://` means the same. With the `tls` feature, the store uses TLS if the server offers
-    /// it. Set `ssl-ca` or `ssl-mode` to verify the server.
+    /// `mariadb://`, `mysql2://` and `trilogy://` mean the same. Harmless options of other drivers,
+    /// such as `pool` or `parseTime`, are ignored with a warning.
+    ///
+    /// With the `tls` feature, the store uses TLS if the server offers it.
+    /// Set `ssl-ca` or `ssl-mode` to verify the server.
     ///
     /// # Errors
     ///
     /// Returns [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) if `url` is malformed or
     /// has an unknown option.
     pub fn builder(url: &str) -> Result<MySqlLockBuilder> {
-        url::parse(url).map(Self::builder_with)
+        let mut builder = Self::builder_with(url::parse(url)?);
+        builder.ignored = url::ignored(url);
+        Ok(builder)
     }
 
     /// Returns a builder that takes its connection settings from an existing pool.

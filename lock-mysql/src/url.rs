@@ -10,7 +10,7 @@ use sqlx::{
 };
 use url::Url;
 
-pub(crate) const SCHEMES: &[&str] = &["mysql", "mariadb"];
+pub(crate) const SCHEMES: &[&str] = &["mysql", "mariadb", "mysql2", "trilogy"];
 
 /// The parameters that sqlx reads (`options/parse.rs` of sqlx-mysql 0.9). It ignores all others, so a misspelled
 /// `ssl-mode` would silently turn verification off.
@@ -32,28 +32,63 @@ const PARAMETERS: [&str; 15] = [
     "time-zone",
 ];
 
+/// Parameters of other drivers that affect neither the destination, nor the login, nor TLS.
+const IGNORED: [&str; 32] = [
+    // Rails
+    "encoding",
+    "pool",
+    "max_connections",
+    "reconnect",
+    "timeout",
+    "connect_timeout",
+    "read_timeout",
+    "write_timeout",
+    "checkout_timeout",
+    "idle_timeout",
+    "reaping_frequency",
+    "prepared_statements",
+    "advisory_locks",
+    "strict",
+    // Symfony and Laravel
+    "serverVersion",
+    "persistent",
+    "prefix",
+    "prefix_indexes",
+    "engine",
+    "sticky",
+    // Go
+    "parseTime",
+    "loc",
+    "readTimeout",
+    "writeTimeout",
+    "multiStatements",
+    "interpolateParams",
+    "maxAllowedPacket",
+    "clientFoundRows",
+    "columnsWithAlias",
+    "rejectReadOnly",
+    "checkConnLiveness",
+    "allowNativePasswords",
+];
+
 /// Parses a URL. It may contain a password, so no error repeats it.
 pub(crate) fn parse(url: &str) -> Result<MySqlConnectOptions> {
     let parts = Parts::split(url).filter(|_| has_scheme(url, SCHEMES));
     let parts = parts.ok_or_else(|| invalid("it does not start with mysql:// or mariadb://"))?;
+    let url = &parts.with_host(&host(&parts)?);
     // A URL that cannot be redacted may have a part of its password in place of the host or the database.
     if redact(url) == "…" || parts.fragment.is_some() {
         return Err(malformed());
     }
-    if parts.hosts().count() > 1 {
-        return Err(invalid(
-            "it names several hosts; use one address that always leads to the primary",
-        ));
-    }
     let url = Url::parse(url).map_err(|_| malformed())?;
     for (name, value) in url.query_pairs() {
-        if !PARAMETERS.contains(&&*name) {
+        if !PARAMETERS.contains(&&*name) && !IGNORED.contains(&&*name) {
             let (name, known) = (
                 parameter_name(&name, parts.query),
                 PARAMETERS[..6].join(", "),
             );
             return Err(invalid(&format!(
-                "the parameter `{name}` is unknown; did you mean one of {known}?"
+                "the parameter `{name}` is unknown; remove it, or use one of {known}"
             )));
         }
         if matches!(&*name, "ssl-mode" | "sslmode") && value.parse::<MySqlSslMode>().is_err() {
@@ -68,6 +103,41 @@ pub(crate) fn parse(url: &str) -> Result<MySqlConnectOptions> {
         return Ok(verifying(options, MySqlSslMode::VerifyCa));
     }
     Ok(options)
+}
+
+/// Returns the only host, in a form that the `url` crate accepts.
+fn host(parts: &Parts<'_>) -> Result<String> {
+    let hosts: Vec<_> = parts.hosts().collect();
+    let [host] = hosts[..] else {
+        return Err(invalid(
+            "it names several hosts; use one address that always leads to the primary",
+        ));
+    };
+    // Go writes `tcp(HOST:PORT)`.
+    let in_tcp = host
+        .strip_prefix("tcp(")
+        .and_then(|it| it.strip_suffix(')'));
+    let has_socket = parts
+        .query
+        .is_some_and(|it| it.split('&').any(|it| it.starts_with("socket=")));
+    Ok(match in_tcp.unwrap_or(host) {
+        "" if has_socket => "localhost",
+        host => host,
+    }
+    .to_owned())
+}
+
+/// Returns the parameters of a valid URL that have no effect.
+pub(crate) fn ignored(url: &str) -> Vec<String> {
+    let query = Parts::split(url).and_then(|parts| parts.query);
+    let names = query
+        .unwrap_or_default()
+        .split('&')
+        .filter_map(|it| it.split('=').next());
+    names
+        .filter(|name| IGNORED.contains(name))
+        .map(String::from)
+        .collect()
 }
 
 /// Turns on verification for options that have a CA. sqlx would ignore the CA in the weaker modes.
@@ -108,8 +178,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_schemes_name_a_server_and_a_database() {
-        for url in ["mysql://u:p%2Fw@h:1/d", "MariaDB://u@h:1/d?charset=utf8mb4"] {
+    fn all_forms_name_a_server_and_a_database() {
+        for url in [
+            "mysql://u:p%2Fw@h:1/d",
+            "trilogy://u@h:1/d?pool=5",
+            "mysql://u:p@tcp(h:1)/d",
+            "MariaDB://u@h:1/d?charset=utf8mb4",
+        ] {
             let options = parse(url).expect(url);
             let server = (options.get_host(), options.get_port());
             assert_eq!((server, options.get_database()), (("h", 1), Some("d")));
@@ -132,6 +207,11 @@ mod tests {
             ("mysql://u:1?hunter2@h/d", "percent-encoded"),
             ("mysql://u:1#hunter2@h/d", "percent-encoded"),
             ("mysql://u:hunter2@h/d?ssl_mode=required", "`ssl_mode`"),
+            (
+                "mysql://u:hunter2@tcp(h:1)/d?parseTime=true&tls=true",
+                "`tls`",
+            ),
+            ("mysql://u:hunter2@h/d?unix_socket=/s", "`unix_socket`"),
             ("mysql://u@h/d?password=hunter2", "`password`"),
             ("mysql://u@h/d?ssl-mode=hunter2", "verify_identity"),
         ] {

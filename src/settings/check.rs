@@ -144,13 +144,15 @@ fn check_url(key: &str, url: &str) -> Result<(), InvalidSetting> {
             Err(other) => other.to_string(),
         },
     };
+    // A parameter's name is shown only if no password can have ended early.
+    let names_parameter = message.contains("parameter `") && !message.contains("`…`");
     let hint = if url.starts_with(['"', '\'']) {
         "; remove the quotes around it"
     } else if url.contains("${") || url.contains("$(") {
         "; a variable in it was not replaced by its value"
     } else if url.starts_with(['/', '.']) {
         "; write a file as `sqlite:` and its path"
-    } else if has_password(url) {
+    } else if has_password(url) && !names_parameter {
         "; percent-encode special characters in a password, such as `/` as `%2F` and `#` as `%23`"
     } else {
         ""

@@ -98,6 +98,22 @@ async fn a_wrong_login_or_database_is_explained() {
 }
 
 #[tokio::test]
+async fn the_urls_of_other_frameworks_work() {
+    let place = Place::shared();
+    let (address, socket) = (place.server.address(), place.server.socket());
+    for url in [
+        format!("mysql2://admin@{address}/test?encoding=utf8mb4&pool=5&reconnect=true"),
+        format!("mysql://admin@{address}/test?serverVersion=8.0.32&charset=utf8mb4"),
+        format!("mysql://admin@tcp({address})/test?parseTime=true&loc=Local"),
+        format!("mysql://admin:@/test?socket={socket}"),
+    ] {
+        let mut config = distlock::LockConfig::new(&url);
+        config.prefix = Some(place.prefix.clone());
+        config.connect().await.expect(&url);
+    }
+}
+
+#[tokio::test]
 async fn a_foreign_table_is_left_alone() {
     let place = Place::shared();
     let create = "CREATE TABLE PREFIX_waiter (name VARCHAR(9) PRIMARY KEY); INSERT INTO PREFIX_waiter VALUES ('Ann')";
