@@ -59,6 +59,13 @@ fn lease_end(ttl: Ttl) -> String {
     format!("{NOW}+{}", ttl.as_millis() + 1)
 }
 
+/// The condition for a live waiter. A lease that ends too far ahead was written before the clock was set back, maybe by
+/// a waiter that has died since. The margin is for heartbeats that began after this statement.
+fn is_alive() -> String {
+    let latest = 2 * WAITER_LEASE.as_millis();
+    format!("alive_until BETWEEN {NOW}+1 AND {NOW}+{latest}")
+}
+
 /// The waiters that leave and join the queue of a lock.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueChange {
@@ -123,8 +130,9 @@ impl Statements {
         format!(
             "INSERT INTO {locks} ({COLUMNS}) \
              SELECT {key},{version},{NOW_MICROS},{NOW}+1,{expires},0,{holder},{state} FROM {source} \
-             WHERE {WRITABLE} AND NOT EXISTS (SELECT 1 FROM {waiters} w WHERE w.name={key} AND w.alive_until>{NOW}) \
+             WHERE {WRITABLE} AND NOT EXISTS (SELECT 1 FROM {waiters} w WHERE w.name={key} AND w.{}) \
              ON DUPLICATE KEY UPDATE {}",
+            is_alive(),
             if_free.join(",")
         )
     }
@@ -174,6 +182,22 @@ impl Statements {
         format!("SELECT name,token FROM {locks} WHERE name IN ({names}) AND version={version}")
     }
 
+    /// Returns the names of the locks whose rows have these holds, alone or among others.
+    pub(crate) fn holding(&self, claims: &[(&Claim, Mode)]) -> String {
+        let rows = claims.iter().map(|(claim, _)| {
+            let (id, hold) = (Hex(id_bytes(id(claim))), Hex(json(&claim.hold)));
+            format!(
+                "name={} AND (LEFT(holder,32)={id} OR LOCATE({hold},state)>0)",
+                name(&claim.key)
+            )
+        });
+        format!(
+            "SELECT name FROM {} WHERE {}",
+            self.locks,
+            join(rows, " OR ")
+        )
+    }
+
     /// Reads the clock and these locks in one snapshot.
     ///
     /// The clock's row has no name. A lock has up to two rows: its [`COLUMNS`], and one without a version that has all
@@ -185,19 +209,21 @@ impl Statements {
     ) -> String {
         let Self { locks, waiters } = self;
         let names = join(keys.map(name), ",");
+        let is_alive = is_alive();
         let details = if with_askers { ",since,HEX(asker)" } else { "" };
         format!(
             "SELECT {COLUMNS} FROM {locks} WHERE name IN ({names}) \
              UNION ALL SELECT name,NULL,0,0,0,0,NULL,\
              GROUP_CONCAT(CONCAT_WS(',',HEX(id),HEX(mode),place,alive_until{details}) SEPARATOR ' ') \
-             FROM {waiters} WHERE name IN ({names}) AND alive_until>{NOW} GROUP BY name \
+             FROM {waiters} WHERE name IN ({names}) AND {is_alive} GROUP BY name \
              UNION ALL SELECT NULL,{NOW_MICROS},{WRITABLE},0,0,0,NULL,NULL"
         )
     }
 
     /// Writes a lock if its version is still `old`, and the time is before `deadline`.
     ///
-    /// It also matches its own version, so that it succeeds when it is resent after a lost reply.
+    /// When it is resent after a lost reply, it matches its own version and writes another one. The server logs no
+    /// write that changes nothing, and so would not wait for a replica to get the first copy.
     pub(crate) fn store(
         &self,
         key: &LockKey,
@@ -213,12 +239,13 @@ impl Statements {
             ..
         } = record;
         let (locks, name, version) = (&self.locks, name(key), new_version());
+        let next = new_version();
         let (holder, state) = (Hex(&record.holder), Hex(&record.state));
         let allowed = format!("{NOW}<{deadline} AND {WRITABLE}");
         match old {
             Some(old) => format!(
-                "UPDATE {locks} SET version={version},token={token},since={since},expires={expires},\
-                 permit_limit={permit_limit},holder={holder},state={state} \
+                "UPDATE {locks} SET version=IF(version={old},{version},{next}),token={token},since={since},\
+                 expires={expires},permit_limit={permit_limit},holder={holder},state={state} \
                  WHERE name={name} AND version IN ({old},{version}) AND {allowed}"
             ),
             None => format!(
@@ -297,10 +324,11 @@ impl Statements {
             Hex(cursor),
             end.unwrap_or_default()
         );
+        let is_alive = is_alive();
         let first = format!("ORDER BY name LIMIT {limit}");
         format!(
             "(SELECT name FROM {locks} WHERE {range} AND expires>{NOW} {first}) \
-             UNION (SELECT DISTINCT name FROM {waiters} WHERE {range} AND alive_until>{NOW} {first}) {first}"
+             UNION (SELECT DISTINCT name FROM {waiters} WHERE {range} AND {is_alive} {first}) {first}"
         )
     }
 }
