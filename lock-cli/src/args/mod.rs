@@ -110,8 +110,9 @@ pub(crate) enum Command {
     },
     /// Switch the fencing tokens from the old store (`also`) to the new one
     ///
-    /// Run this once every process uses both stores, with their settings. It refuses while a lock is held only
-    /// in the old store, or if the new store's tokens are too small. Repeating it is harmless.
+    /// Run this once every process uses both stores, with their settings. It refuses while a process, a limit
+    /// or a shared lock depends on the old store, or if the new store's tokens are too small. Repeating it
+    /// repeats these checks.
     Move(commands::Move),
     /// Show the store and its settings, with the source of each
     ///

@@ -1,10 +1,10 @@
 //! `distlock move`, and what other commands show during a move.
 
-use distlock::{Both, Error, Finding, LockInfo, SwitchError};
+use distlock::{Both, Error, Finding, LockInfo, Severity, SwitchError};
 
 use crate::{
     args::commands::Move,
-    failure::{Failure, Kind},
+    failure::{Failure, Kind, warn},
     output,
     store::Store,
 };
@@ -18,6 +18,12 @@ pub(crate) async fn switch(options: &Move, store: &Store) -> Result<i32, Failure
     let name = store.settings.config.move_name.as_ref().ok_or_else(unset)?;
     let (client, both) = store.connect_both().await?;
     let both = both.ok_or_else(unset)?;
+    // These do not forbid the switch, since another application may already use the new store.
+    for finding in client.examine().await.unwrap_or_default() {
+        if finding.subject == "move" && finding.severity == Severity::Warning {
+            warn(store.json, finding);
+        }
+    }
     let switched = if options.check {
         check(&both).await
     } else {
@@ -74,7 +80,10 @@ pub(crate) async fn stores_of(both: &Both, lock: &LockInfo) -> Result<Vec<&'stat
 
 impl From<SwitchError> for Failure {
     fn from(error: SwitchError) -> Self {
-        let refused = Failure::new(Kind::Unhealthy, format!("the switch is unsafe: {error}"));
+        let refused = Failure::new(
+            Kind::Unhealthy,
+            format!("it is unsafe to drop the old store: {error}"),
+        );
         match error {
             SwitchError::Store(source) => Self::from(Error::Store {
                 operation: "switch the tokens",
@@ -82,6 +91,9 @@ impl From<SwitchError> for Failure {
                 source,
             }),
             SwitchError::HeldOnlyInOldStore { key, holder } => refused.about(&key, Some(*holder)),
+            SwitchError::AwaitedOnlyInOldStore { key, .. }
+            | SwitchError::Unverified { key, .. }
+            | SwitchError::LimitOnlyInOldStore { key, .. } => refused.about(&key, None),
             _ => refused,
         }
     }

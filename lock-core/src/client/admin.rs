@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 
 use crate::{
     Error, FencingToken, Finding, GroupInfo, LockClient, LockInfo, LockKey, LockPage, OwnerId,
-    Page, Result, types::key::check_text,
+    Page, Result, types::key::MOVE_RECORDS, types::key::check_text,
 };
 
 impl LockClient {
@@ -192,8 +192,8 @@ impl LockClient {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidKey`], [`Error::InvalidConfig`] if the limit is 0, or
-    /// [`Error::Store`].
+    /// Returns [`Error::InvalidKey`], [`Error::InvalidConfig`] if the limit is 0 or the key starts
+    /// with `distlock/moved/`, or [`Error::Store`].
     ///
     /// # Cancel safety
     ///
@@ -204,6 +204,11 @@ impl LockClient {
         Error: From<K::Error>,
     {
         let key = key.try_into()?;
+        if key.as_str().starts_with(MOVE_RECORDS) {
+            let what =
+                format!("the limit of {key} records a move, and fencing tokens depend on it");
+            return Err(Error::InvalidConfig { what });
+        }
         let limit = match limit.map(NonZeroU32::new) {
             Some(None) => {
                 return Err(Error::InvalidConfig {

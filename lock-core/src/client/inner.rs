@@ -40,6 +40,7 @@ pub(crate) struct Inner {
     pub(crate) admission: Arc<Admission>,
     /// Whether the store serves requests in the order in which they were sent.
     pub(super) in_order: bool,
+    pub(crate) has_two_stores: bool,
     pub(crate) random_ids: RandomIds,
     pub(crate) metrics: Arc<Metrics>,
     /// The store's longest lease.

@@ -139,6 +139,7 @@ impl LockClient {
                 reentry: ReentryTable::default(),
                 admission,
                 in_order: capabilities.in_order,
+                has_two_stores: capabilities.also.is_some(),
                 random_ids: RandomIds::default(),
                 max_ttl: capabilities.max_ttl,
                 max_ttl_setting: capabilities.max_ttl_setting,

@@ -48,6 +48,9 @@ pub struct Handoff {
     /// Whether an attempt that was given up may restore the hold after its release, which must then be repeated.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) attempt_in_flight: bool,
+    /// Whether the lock is held in two stores. Version 0.1.1 omits this even then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) in_two_stores: bool,
 }
 
 fn is_exclusive(mode: &Mode) -> bool {
@@ -76,6 +79,8 @@ impl LockClient {
     ///
     /// * [`Error::Lost`] if the lock is no longer held, or an exclusive lock is held with another
     ///   token.
+    /// * [`Error::InvalidConfig`] if only one of the two clients uses [two stores](crate::Both), and
+    ///   this one cannot continue the lock. The lock stays held.
     /// * [`Error::Store`] if the store fails.
     /// * [`Error::Closed`] if the client is draining or shut down.
     ///
@@ -89,8 +94,15 @@ impl LockClient {
         let failed = |error| Error::store("attach", &claim.key, error);
         inner.watchdog.start().map_err(failed)?;
 
+        // A renewal would find half of the lock gone, and release the other half.
+        if inner.has_two_stores && !handoff.in_two_stores {
+            let is_partly_held = inner.send(inner.store.is_partly_held(claim)).await;
+            if is_partly_held.map_err(failed)? {
+                return Err(handoff.held_in("only one store, but this client uses two"));
+            }
+        }
         let started = inner.clock.now();
-        let membership = match handoff.renew_and_check(inner).await.map_err(failed)? {
+        let membership = match handoff.renew_and_check(inner).await? {
             SharedRenewal::Renewed(membership) => membership,
             SharedRenewal::Gone { taken_over } => {
                 let key = claim.key.clone();
@@ -137,32 +149,42 @@ impl LockClient {
 
 impl Handoff {
     /// Renews the hold, and checks that it is the one that was detached.
-    async fn renew_and_check(&self, inner: &Inner) -> Result<SharedRenewal, StoreError> {
+    async fn renew_and_check(&self, inner: &Inner) -> Result<SharedRenewal> {
         let (claim, store) = (&self.claim, &inner.store);
+        let failed = |error| Error::store("attach", &claim.key, error);
         if !self.mode.is_exclusive() {
             let claims = [(claim.clone(), self.mode)];
             let renewal = async { store.renew_shared(&claims).await.remove(0) };
-            return inner.send(renewal).await;
+            return inner.send(renewal).await.map_err(failed);
         }
-        let (ttl, revocation) = match inner.send(store.renew(claim)).await? {
+        let (ttl, revocation) = match inner.send(store.renew(claim)).await.map_err(failed)? {
             Renewal::Renewed { ttl, revocation } => (ttl, revocation),
             Renewal::Gone { taken_over } => return Ok(SharedRenewal::Gone { taken_over }),
         };
-        let info = inner.send(store.inspect(&claim.key)).await?;
+        let info = inner
+            .send(store.inspect(&claim.key))
+            .await
+            .map_err(failed)?;
         let Some(holder) = info.and_then(|info| info.holder) else {
             // The lock has just been force-released, or another majority has answered than for the renewal.
-            return match inner.send(store.renew(claim)).await? {
+            return match inner.send(store.renew(claim)).await.map_err(failed)? {
                 Renewal::Gone { taken_over } => Ok(SharedRenewal::Gone { taken_over }),
-                Renewal::Renewed { .. } => Err(StoreError::transient(
+                Renewal::Renewed { .. } => Err(failed(StoreError::transient(
                     "the lock was renewed, but shows no holder",
-                )),
+                ))),
             };
         };
+        if holder.token != self.token && self.in_two_stores && !inner.has_two_stores {
+            return Err(
+                self.held_in("two stores, and this client lacks the one that issued its token")
+            );
+        }
         let holds = match Some(holder).filter(|holder| holder.token == self.token) {
             Some(holder) if holder.owner == claim.owner => Some(holder.holds),
             // An owner that also has a shared hold may be stored as a group.
             Some(holder) if holder.owner == OwnerId::GROUP => {
-                let members = inner.send(store.inspect_group(&claim.key)).await?.members;
+                let group = inner.send(store.inspect_group(&claim.key)).await;
+                let members = group.map_err(failed)?.members;
                 let own = members.iter().find(|member| member.owner == claim.owner);
                 own.map(|member| member.holds)
             }
@@ -175,5 +197,13 @@ impl Handoff {
             }),
             None => SharedRenewal::Gone { taken_over: true },
         })
+    }
+
+    fn held_in(&self, stores: &str) -> Error {
+        let key = self.key();
+        let what = format!(
+            "lock {key} is held in {stores}; attach it with the settings of the process that detached it"
+        );
+        Error::InvalidConfig { what }
     }
 }

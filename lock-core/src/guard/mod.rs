@@ -535,6 +535,7 @@ impl LockGuard {
             mode: self.held.mode(),
             downgrade_to: Some(self.shared).filter(|mode| *mode != Mode::READ),
             attempt_in_flight: self.held.attempt_in_flight,
+            in_two_stores: self.inner.has_two_stores,
         })
     }
 

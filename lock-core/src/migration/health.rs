@@ -49,6 +49,13 @@ impl Both {
             "no lock is granted while either is unavailable",
         ));
         findings.extend(self.unnamed_move(old.store.capabilities().tokens));
+        if !is_switched && let Some((key, asker)) = self.held_only_in_new_store().await? {
+            findings.push(Finding::warning(
+                "move",
+                format!("lock {key} is held only in the new store, by {asker}"),
+                "that process ignores `also`, and does not exclude processes that use only the old store",
+            ));
+        }
         findings.extend(self.mark.as_ref().map(|mark| {
             let name = &mark.name;
             if is_switched {

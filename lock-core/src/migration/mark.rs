@@ -4,18 +4,17 @@
 //! boundary uses that token. Every later grant uses its token in the new store, which must be above the
 //! boundary. So all processes agree on the token of a grant, however long it is held.
 //!
-//! The boundary is kept in two limit overrides, the only values that a store keeps without a lease. Whoever
-//! writes them holds the lock on the first key, and no grant is completed in the meantime.
+//! Whoever writes the boundary holds the lock on its key, and no grant is completed in the meantime.
+//!
+//! Once both stores have passed the boundary, the mark also gets a *seal*, a token of the new store. A grant whose
+//! token in the new store is above the seal uses that token, even if the old store has started to count again.
 
-use std::{num::NonZeroU32, sync::OnceLock, time::Duration};
+use std::{sync::OnceLock, time::Duration};
 
-use super::{Both, side::Side};
-use crate::{Error, FencingToken, LockKey, Result, StoreError, host::sleep};
+use super::{Both, record::Record};
+use crate::{DistributedLock, Error, FencingToken, Result, StoreError, host::sleep};
 
 const MAX_NAME_LEN: usize = 64;
-
-/// The bits of the boundary in each override. One is added, because a limit cannot be zero.
-const BITS: u32 = 30;
 
 /// How often and how long a grant waits for a switch in progress.
 const POLLS: u32 = 50;
@@ -29,34 +28,70 @@ pub(super) enum Tokens {
     Old,
     /// The boundary is being written. Grants that are already complete keep the old store's tokens.
     Switching,
-    Switched {
-        boundary: u64,
-    },
+    Switched(Switch),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Switch {
+    pub(super) boundary: u64,
+    /// The part of the new store's recorded offset that this process was not opened with.
+    missing_offset: u64,
+    pub(super) seal: Option<u64>,
 }
 
 impl Tokens {
-    /// Whether a grant that has `old` as its token in the old store uses that one.
-    pub(super) fn are_old(self, old: FencingToken) -> bool {
+    /// Whether a grant that has these tokens in the two stores uses that of the old one.
+    pub(super) fn are_old(self, new: FencingToken, old: FencingToken) -> bool {
         match self {
             Self::New => false,
             Self::Old | Self::Switching => true,
-            Self::Switched { boundary } => old.as_u64() <= boundary,
+            Self::Switched(Switch { boundary, seal, .. }) => {
+                let new = self.with_offset(new).as_u64();
+                old.as_u64() <= boundary && seal.is_none_or(|seal| new <= seal)
+            }
         }
     }
 
-    /// Whether a grant would get a token that an earlier grant may have exceeded.
+    /// Whether the grant's token in the new store applies, but an earlier grant may have exceeded it.
     pub(super) fn would_decrease(self, new: FencingToken, old: FencingToken) -> bool {
-        matches!(self, Self::Switched { boundary } if old.as_u64() > boundary && new.as_u64() <= boundary)
+        let is_behind = |switch: Switch| self.with_offset(new).as_u64() <= switch.boundary;
+        matches!(self, Self::Switched(switch) if is_behind(switch)) && !self.are_old(new, old)
+    }
+
+    /// Returns the token of a grant that has these tokens in the two stores.
+    ///
+    /// If the group in the new store is older than the switch, that is the boundary, which no earlier grant exceeds.
+    pub(super) fn of_grant(self, new: FencingToken, old: FencingToken) -> FencingToken {
+        match self {
+            _ if self.are_old(new, old) => old,
+            Self::Switched(Switch { boundary, .. }) if self.would_decrease(new, old) => {
+                FencingToken::new(boundary).unwrap_or(old)
+            }
+            _ => self.with_offset(new),
+        }
+    }
+
+    /// Returns a token of the new store as a process sees it that has the recorded offset.
+    pub(super) fn with_offset(self, new: FencingToken) -> FencingToken {
+        let Self::Switched(switch) = self else {
+            return new;
+        };
+        FencingToken::new(new.as_u64().saturating_add(switch.missing_offset)).unwrap_or(new)
+    }
+
+    pub(super) fn is_sealed(self) -> bool {
+        matches!(self, Self::Switched(Switch { seal: Some(_), .. }))
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Mark {
     pub(super) name: String,
-    /// Has the high bits of the boundary. Writing them commits the switch.
-    pub(super) key: LockKey,
-    low_key: LockKey,
-    boundary: OnceLock<u64>,
+    pub(super) boundary: Record,
+    pub(super) seal: Record,
+    /// What this process has read so far.
+    known_switch: OnceLock<Switch>,
+    known_seal: OnceLock<u64>,
 }
 
 impl Mark {
@@ -70,67 +105,51 @@ impl Mark {
         }
         Ok(Self {
             name: name.to_owned(),
-            key: LockKey::new(format!("distlock/moved/{name}"))?,
-            low_key: LockKey::new(format!("distlock/moved/{name}/low"))?,
-            boundary: OnceLock::new(),
+            boundary: Record::new(name),
+            seal: Record::new(&format!("{name}/seal")),
+            known_switch: OnceLock::new(),
+            known_seal: OnceLock::new(),
         })
     }
 
-    async fn read(&self, new: &Side) -> Result<Tokens, StoreError> {
-        if let Some(&boundary) = self.boundary.get() {
-            return Ok(Tokens::Switched { boundary });
-        }
-        let mark = new.named(new.store.inspect_group(&self.key)).await?;
-        let Some(high) = mark.limit else {
-            return Ok(if mark.members.is_empty() {
-                Tokens::Old
-            } else {
-                Tokens::Switching
-            });
+    async fn read(&self, new: &dyn DistributedLock) -> Result<Tokens, StoreError> {
+        let switch = match self.known_switch.get() {
+            Some(switch) => *switch,
+            None => {
+                let mark = new.inspect_group(&self.boundary.key).await?;
+                match mark.limit {
+                    None if mark.members.is_empty() => return Ok(Tokens::Old),
+                    None => return Ok(Tokens::Switching),
+                    Some(high) => {
+                        let boundary = self.boundary.read_rest(new, high).await?;
+                        let offset = Record::offset().read(new).await?.unwrap_or(0);
+                        *self.known_switch.get_or_init(|| Switch {
+                            boundary,
+                            missing_offset: offset.saturating_sub(new.capabilities().token_offset),
+                            seal: None,
+                        })
+                    }
+                }
+            }
         };
-        let Some(low) = new
-            .named(new.store.inspect_group(&self.low_key))
-            .await?
-            .limit
-        else {
-            let message = format!(
-                "the record of the switch is damaged: {} has no limit",
-                self.low_key
-            );
-            return Err(new.name_error(StoreError::permanent(message)));
-        };
-        let boundary = u64::from(high.get() - 1) << BITS | u64::from(low.get() - 1);
-        let boundary = *self.boundary.get_or_init(|| boundary);
-        Ok(Tokens::Switched { boundary })
-    }
-
-    /// Writes the low bits of the boundary, and returns the limit of [`Self::key`] that commits it.
-    pub(super) async fn prepare(
-        &self,
-        new: &Side,
-        boundary: u64,
-    ) -> Result<NonZeroU32, StoreError> {
-        if boundary >> (2 * BITS) != 0 {
-            return Err(StoreError::permanent(
-                "the old store's tokens are too large to switch",
-            ));
+        if self.known_seal.get().is_none()
+            && let Some(seal) = self.seal.read(new).await?
+        {
+            self.known_seal.get_or_init(|| seal);
         }
-        let [high, low] = [boundary >> BITS, boundary % (1 << BITS)]
-            .map(|bits| NonZeroU32::MIN.saturating_add(bits as u32));
-        new.named(new.store.set_limit(&self.low_key, Some(low)))
-            .await?;
-        Ok(high)
+        let seal = self.known_seal.get().copied();
+        Ok(Tokens::Switched(Switch { seal, ..switch }))
     }
 }
 
 impl Both {
-    /// Returns which tokens apply. Until the switch has been seen, this takes a request.
+    /// Returns which tokens apply. Until the seal has been seen, this takes a request.
     pub(super) async fn tokens(&self) -> Result<Tokens, StoreError> {
         let Some(mark) = &self.mark else {
             return Ok(Tokens::New);
         };
-        let tokens = mark.read(&self.new).await?;
-        if let Tokens::Switched { .. } = tokens {
+        let tokens = self.new.named(mark.read(&*self.new.store)).await?;
+        if let Tokens::Switched(_) = tokens {
             self.metrics.switched();
         }
         Ok(tokens)

@@ -7,10 +7,12 @@ mod mark;
 mod metrics;
 pub(crate) mod offset;
 mod probe;
+mod record;
 mod release;
 mod renew;
 mod requests;
 mod side;
+mod survey;
 pub(crate) mod switch;
 mod view;
 
@@ -23,7 +25,7 @@ use self::{admin::Change, mark::Mark, metrics::Metrics, requests::Requests, side
 use crate::{
     Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, GroupInfo,
     LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
-    SharedRenewal, Sharing, StoreError, TokenSource,
+    SharedRenewal, Sharing, StoreError, TokenOffset, TokenSource, store::dispatch,
 };
 
 /// A store that holds every lock in a new and an old store, for moving from one to the other.
@@ -77,7 +79,8 @@ impl Both {
     /// Combines two stores, after checking that they are not the same one.
     ///
     /// The check briefly acquires a random key in the new store. It is skipped if the client may not
-    /// do that. See [`Both`] for an example.
+    /// do that. Each store gets its [recorded offset](TokenOffset::apply_recorded). See [`Both`] for an
+    /// example.
     ///
     /// # Errors
     ///
@@ -109,6 +112,8 @@ impl Both {
                 "the new and the old store are the same: a lock in one appears in the other",
             ));
         }
+        let new = Side::new("new", TokenOffset::apply_recorded(new.store).await?);
+        let old = Side::new("old", TokenOffset::apply_recorded(old.store).await?);
         Ok(Self {
             metrics: Metrics::new(&new, &old),
             new,
@@ -127,8 +132,8 @@ impl Both {
     /// # Errors
     ///
     /// Returns [`Error::InvalidConfig`] if the name is not 1 to 64 ASCII letters, digits, `.`, `_` or
-    /// `-`, if the old store has no tokens, or if the new store does not support limit overrides, in
-    /// which the switch is recorded.
+    /// `-`, if the old store has no tokens, if the new store does not support limit overrides, in which
+    /// the switch is recorded, or if the new store has an offset that only the old store can need.
     pub fn with_move(mut self, name: &str) -> Result<Self> {
         let mark = Mark::new(name)?;
         if self.old.store.capabilities().tokens == TokenSource::None {
@@ -141,6 +146,13 @@ impl Both {
                 "`move` is set, but the new store cannot record the switch: it has no limit overrides",
             ));
         }
+        let [new, old] = [&self.new, &self.old].map(|side| side.store.capabilities());
+        if has_offset_of(&new, &old) {
+            return Err(invalid(
+                "`token_offset` applies to the new store, but this one must be the old store's: put it in \
+                 the `also` URL, as `?token_offset=N`",
+            ));
+        }
         self.mark = Some(Arc::new(mark));
         Ok(self)
     }
@@ -150,6 +162,15 @@ impl Both {
     pub fn check_move_name(name: &str) -> Result<()> {
         Mark::new(name).map(drop)
     }
+}
+
+/// Whether the offset of `new` is left over from the move to `old`, which version 0.1.1 did not record.
+///
+/// Only a clock's tokens call for so large an offset, and `old` counts from small numbers.
+fn has_offset_of(new: &Capabilities, old: &Capabilities) -> bool {
+    /// A clock's token in the year 2005.
+    const CLOCK_TOKEN: u64 = 1 << 50;
+    old.tokens == TokenSource::Revision && old.token_offset == 0 && new.token_offset >= CLOCK_TOKEN
 }
 
 fn invalid(what: &str) -> Error {
@@ -251,6 +272,15 @@ impl DistributedLock for Both {
     async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
         self.old.named(self.old.store.set_limit(key, limit)).await?;
         self.new.named(self.new.store.set_limit(key, limit)).await
+    }
+
+    async fn is_partly_held(&self, claim: &Claim) -> Result<bool, StoreError> {
+        let is_held = async |side: &Side| {
+            let holders = side.named(dispatch::holders(&*side.store, &claim.key));
+            holders.await.map(|owners| owners.contains(&claim.owner))
+        };
+        let (new, old) = try_join(is_held(&self.new), is_held(&self.old)).await?;
+        Ok(new != old)
     }
 
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {

@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
+use super::record::Record;
 use crate::{
-    Attempt, Busy, Claim, DistributedLock, Error, FencingToken, Finding, Holder, LockInfo, LockKey,
-    LockPage, Mode, Page, Result, SharedAttempt, SharedRenewal, StoreError,
+    Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, Holder,
+    LockInfo, LockKey, LockPage, Mode, Page, Result, SharedAttempt, SharedRenewal, Sharing,
+    StoreError,
     store::{Decorated, Decorator},
 };
 
@@ -14,6 +16,8 @@ use crate::{
 ///
 /// It lets a store continue above the tokens of [another one](crate::Both), or above its own after a
 /// restore from a backup. Every client of the store must use the same offset from then on.
+/// [`Both::switch_tokens`](crate::Both::switch_tokens) records it in the store, where
+/// [`apply_recorded`](Self::apply_recorded) finds it.
 ///
 /// # Examples
 ///
@@ -54,19 +58,65 @@ impl TokenOffset {
 
     /// Returns `store` with this offset added to its tokens.
     pub fn apply(self, store: Arc<dyn DistributedLock>) -> Arc<dyn DistributedLock> {
-        match self.0 {
-            0 => store,
-            offset => Arc::new(Decorated::new(store, Shift(offset))),
+        Shift::apply(store, self.0, self.0)
+    }
+
+    /// Returns `store` with the offset that a move has recorded in it, unless it already has a larger one.
+    ///
+    /// `distlock::open`, `LockConfig` and [`Both::open`](crate::Both::open) do this themselves. If the
+    /// store permanently refuses to show limit overrides, it is returned unchanged.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if the store is unreachable or the record is damaged.
+    ///
+    /// # Cancel safety
+    ///
+    /// This function is cancel safe.
+    pub async fn apply_recorded(
+        store: Arc<dyn DistributedLock>,
+    ) -> Result<Arc<dyn DistributedLock>> {
+        let (capabilities, record) = (store.capabilities(), Record::offset());
+        if capabilities.sharing != Sharing::Full {
+            return Ok(store);
         }
+        let recorded = match store.inspect_group(&record.key).await.map(|it| it.limit) {
+            Ok(Some(high)) => record.read_rest(&*store, high).await,
+            Err(error) if error.is_transient() => Err(error),
+            // A client may have only the permissions for exclusive locks.
+            Ok(None) | Err(_) => Ok(0),
+        };
+        let recorded = recorded.map_err(|source| Error::Store {
+            operation: "read the token offset",
+            key: None,
+            source,
+        })?;
+        let missing = recorded.saturating_sub(capabilities.token_offset);
+        Ok(Shift::apply(store, missing, 0))
     }
 }
 
 #[derive(Debug)]
-struct Shift(u64);
+struct Shift {
+    offset: u64,
+    /// How much of it comes from the settings.
+    configured: u64,
+}
 
 impl Shift {
+    fn apply(
+        store: Arc<dyn DistributedLock>,
+        offset: u64,
+        configured: u64,
+    ) -> Arc<dyn DistributedLock> {
+        match offset {
+            0 => store,
+            _ => Arc::new(Decorated::new(store, Self { offset, configured })),
+        }
+    }
+
     fn add(&self, token: &mut FencingToken) {
-        *token = FencingToken::new(token.as_u64().saturating_add(self.0)).unwrap_or(*token);
+        *token = FencingToken::new(token.as_u64().saturating_add(self.offset)).unwrap_or(*token);
     }
 
     fn add_to_holder(&self, holder: &mut Option<Holder>) {
@@ -85,7 +135,7 @@ impl Shift {
 
     /// Returns the store's own token, or `None` if it cannot have issued this one.
     fn subtract(&self, token: FencingToken) -> Option<FencingToken> {
-        FencingToken::new(token.as_u64().saturating_sub(self.0))
+        FencingToken::new(token.as_u64().saturating_sub(self.offset))
     }
 
     /// Translates the token that selects a grant; `None` if no grant can match.
@@ -96,6 +146,13 @@ impl Shift {
 
 #[async_trait]
 impl Decorator for Shift {
+    fn capabilities(&self, store: &dyn DistributedLock) -> Capabilities {
+        let mut capabilities = store.capabilities();
+        capabilities.token_offset += self.offset;
+        capabilities.configured_offset += self.configured;
+        capabilities
+    }
+
     async fn try_acquire(
         &self,
         store: &dyn DistributedLock,
@@ -206,9 +263,11 @@ impl Decorator for Shift {
 
     async fn examine(&self, store: &dyn DistributedLock) -> Result<Vec<Finding>, StoreError> {
         let mut findings = store.examine().await?;
+        findings.retain(|finding| finding.subject != "token offset");
+        let offset = self.capabilities(store).token_offset;
         findings.push(Finding::note(
             "token offset",
-            format!("{} is added to every token", self.0),
+            format!("{offset} is added to every token"),
             "every client of this store must use the same offset",
         ));
         Ok(findings)

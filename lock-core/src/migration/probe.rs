@@ -5,8 +5,10 @@ use std::sync::Arc;
 use super::side::Side;
 use crate::{
     Asker, Claim, FencingToken, HoldId, LockKey, Mode, OwnerId, SharedAttempt, StoreError,
-    StoreErrorKind, Ttl,
+    StoreErrorKind, Ttl, types::key::MOVE_RECORDS,
 };
+
+const PREFIX: &str = "distlock/probe/";
 
 const TTL: Ttl = match Ttl::from_millis(10_000) {
     Ok(ttl) => ttl,
@@ -29,14 +31,19 @@ pub(super) async fn is_same_store(new: &Side, old: &Side) -> Result<bool, StoreE
 }
 
 /// Returns the token of a new grant.
-pub(super) async fn token(side: &Side) -> Result<u64, StoreError> {
+pub(super) async fn token(side: &Side) -> Result<FencingToken, StoreError> {
     let (claim, token) = acquire_random(side).await?;
     side.release(&claim, Mode::Exclusive).await?;
-    Ok(token.as_u64())
+    Ok(token)
+}
+
+/// Whether a move itself locks `key`, in only one of its stores.
+pub(super) fn is_own_key(key: &LockKey) -> bool {
+    key.as_str().starts_with(PREFIX) || key.as_str().starts_with(MOVE_RECORDS)
 }
 
 async fn acquire_random(side: &Side) -> Result<(Claim, FencingToken), StoreError> {
-    let key = LockKey::new(format!("distlock/probe/{}", HoldId::random()));
+    let key = LockKey::new(format!("{PREFIX}{}", HoldId::random()));
     let claim = claim(
         side,
         key.unwrap_or_else(|_| unreachable!("it is short and printable")),

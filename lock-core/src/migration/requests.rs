@@ -17,7 +17,9 @@ fn id(claim: &Claim) -> Id {
 pub(super) enum Stage {
     /// It is queued in the new store.
     AwaitingNew,
-    /// The new store has granted it for `lease`, and it may be queued in the old store.
+    /// The new store has granted it, and the old store has not answered.
+    AskingOld,
+    /// The new store has granted it for `lease`, and the old store has granted or queued it.
     AwaitingOld { lease: Duration },
     /// A release of part of it is unconfirmed, and could still undo a later grant of the same hold.
     Undoing,

@@ -1,15 +1,16 @@
 //! Switching the fencing tokens from the old store to the new one.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use super::{
     Both,
-    mark::{Mark, Tokens},
+    mark::{Mark, Switch, Tokens},
     probe,
+    record::Record,
 };
 use crate::{
-    Claim, Holder, LockKey, Mode, Page, Renewal, SharedAttempt, StoreError, TokenSource,
-    host::sleep, store::dispatch,
+    Asker, Claim, Holder, LockKey, Mode, Renewal, SharedAttempt, StoreError, TokenSource,
+    host::sleep,
 };
 
 /// A second, in the tokens of a store that takes them from its clock.
@@ -24,6 +25,10 @@ const WEEK: u64 = 7 * 24 * 60 * 60 * SECOND;
 /// How often and how long the switch waits for both stores to pass the boundary.
 const POLLS: u32 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often it looks again at shared locks that have a token from before the switch.
+const GROUP_POLLS: u32 = 20;
+/// How many such locks an error message names.
+const MAX_NAMED: usize = 10;
 
 /// The reason why [`Both::switch_tokens`] did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +47,65 @@ pub enum SwitchError {
         key: LockKey,
         /// The holder in the old store.
         holder: Box<Holder>,
+    },
+    /// A process that uses only the old store waits for a lock. Nothing was changed.
+    #[error(
+        "lock {key} is awaited only in the old store, by {asker}: every process must use both stores first"
+    )]
+    #[non_exhaustive]
+    AwaitedOnlyInOldStore {
+        /// The lock's key.
+        key: LockKey,
+        /// The waiting process.
+        asker: Arc<Asker>,
+    },
+    /// A process briefly used a lock in the old store, and was never seen in the new one. Nothing was
+    /// changed.
+    #[error(
+        "lock {key} was used in the old store by {asker}, which was not seen in the new store: check \
+         that this process uses both stores, and try again"
+    )]
+    #[non_exhaustive]
+    Unverified {
+        /// The lock's key.
+        key: LockKey,
+        /// The process.
+        asker: Arc<Asker>,
+    },
+    /// The new store lacks a limit override of the old one. Nothing was changed.
+    #[error(
+        "lock {key} has the limit {limit} only in the old store: set or clear it with the settings of the move"
+    )]
+    #[non_exhaustive]
+    LimitOnlyInOldStore {
+        /// The lock's key.
+        key: LockKey,
+        /// The override in the old store.
+        limit: u32,
+    },
+    /// The switch is recorded, but a process without the old store would join these shared locks with
+    /// another token than their holders have.
+    #[error(
+        "the switch is recorded, but shared locks still have tokens from before it: {}; let all their \
+         holders release them, and try again",
+        name_locks(locks)
+    )]
+    #[non_exhaustive]
+    SharedAcrossSwitch {
+        /// The locks, each with one of its holders.
+        locks: Vec<(LockKey, Arc<Asker>)>,
+    },
+    /// The switch was recorded with a smaller [offset](crate::TokenOffset) than this process has.
+    #[error(
+        "`token_offset` is {configured}, but the switch was recorded with {recorded}: every process must \
+         have the same"
+    )]
+    #[non_exhaustive]
+    OffsetDiffers {
+        /// The offset of this process.
+        configured: u64,
+        /// The offset in the new store.
+        recorded: u64,
     },
     /// The new store's tokens are too small. Nothing was changed.
     #[error(
@@ -62,12 +126,20 @@ pub enum SwitchError {
     Store(#[from] StoreError),
 }
 
+fn name_locks(locks: &[(LockKey, Arc<Asker>)]) -> String {
+    let named = locks.iter().take(MAX_NAMED);
+    let named = named.map(|(key, asker)| format!("lock {key}, held by {asker}"));
+    let more = (locks.len() > MAX_NAMED).then(|| format!("{} more", locks.len() - MAX_NAMED));
+    Vec::from_iter(named.chain(more)).join("; ")
+}
+
 impl Both {
     /// Switches the fencing tokens of all processes from the old store's to the new store's.
     ///
     /// Call this when every process uses both stores. Once it has succeeded, processes can drop the old
-    /// store, and tokens keep increasing. It takes a few seconds, locks that are held keep their
-    /// tokens, and repeating it is harmless. The switch cannot be undone. See [`Both`] for an example.
+    /// store, and tokens keep increasing. It takes a few seconds, and locks that are held keep their
+    /// tokens. It also records the new store's [offset](crate::TokenOffset) there. The switch cannot be
+    /// undone, and repeating the call repeats its checks. See [`Both`] for an example.
     ///
     /// # Errors
     ///
@@ -75,36 +147,29 @@ impl Both {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the switch may have been recorded, and grants may be delayed for up to
+    /// If the future is dropped, the switch may have been recorded, and no lock may be granted for up to
     /// 10 s. Repeat the call.
     pub async fn switch_tokens(&self) -> Result<(), SwitchError> {
         let mark = self.mark.as_ref().ok_or(SwitchError::Unnamed)?;
-        let boundary = match self.tokens().await? {
-            Tokens::Switched { boundary } => boundary,
-            _ => {
-                self.check_switch().await?;
-                self.record_switch(mark).await?
-            }
-        };
-        for _ in 0..POLLS {
-            if probe::token(&self.old).await? > boundary
-                && probe::token(&self.new).await? > boundary
-            {
-                return Ok(());
-            }
-            sleep(POLL_INTERVAL).await;
+        if self.check_start().await?.is_none() {
+            self.record_switch(mark).await?;
         }
-        let message = format!(
-            "the switch is recorded, but the tokens of both stores have not passed {boundary} yet; check \
-             their clocks and `token_offset`, and try again"
-        );
-        Err(StoreError::transient(message).into())
+        let Tokens::Switched(switch) = self.tokens().await? else {
+            return Err(StoreError::transient("the new store has lost the switch").into());
+        };
+        let seal = self.pass_boundary(switch).await?;
+        if switch.seal.is_none() {
+            let new = &self.new;
+            new.named(mark.seal.write(&*new.store, seal)).await?;
+        }
+        self.check_groups(switch).await
     }
 
-    /// Checks whether [`switch_tokens`](Self::switch_tokens) would be safe now, without switching.
+    /// Runs the checks of [`switch_tokens`](Self::switch_tokens), without switching.
     ///
-    /// It briefly acquires a random key in each store. It cannot detect a process that uses only the
-    /// old store but holds no lock at the moment.
+    /// After the switch, it checks that processes can drop the old store. It briefly acquires a random
+    /// key in each store. It cannot detect a process that uses only the old store but neither holds nor
+    /// awaits a lock at the moment, or the limit override of a lock that is not in use.
     ///
     /// # Errors
     ///
@@ -115,23 +180,11 @@ impl Both {
     /// This method is cancel safe.
     pub async fn check_switch(&self) -> Result<(), SwitchError> {
         self.mark.as_ref().ok_or(SwitchError::Unnamed)?;
-        if !self.is_switched().await? {
-            self.next_boundary().await?;
-        }
-        let mut page = Page::default();
-        loop {
-            let listed = self
-                .old
-                .named(self.old.store.list("", page.clone()))
-                .await?;
-            for lock in listed.locks {
-                self.check_held_in_both(lock.key).await?;
-            }
-            page.cursor = listed.next;
-            if page.cursor.is_none() {
-                return Ok(());
-            }
-        }
+        let Some(switch) = self.check_start().await? else {
+            return Ok(());
+        };
+        self.pass_boundary(switch).await?;
+        self.check_groups(switch).await
     }
 
     /// Returns whether new grants have the new store's tokens, or will within seconds.
@@ -146,79 +199,118 @@ impl Both {
     pub async fn is_switched(&self) -> Result<bool, StoreError> {
         Ok(matches!(
             self.tokens().await?,
-            Tokens::New | Tokens::Switched { .. }
+            Tokens::New | Tokens::Switched(_)
         ))
     }
 
-    async fn check_held_in_both(&self, key: LockKey) -> Result<(), SwitchError> {
-        let (old, new) = (&self.old, &self.new);
-        let holder =
-            async || Ok::<_, StoreError>(old.inspect(&key).await?.and_then(|lock| lock.holder));
-        let Some(before) = holder().await? else {
-            return Ok(());
+    /// Runs the checks that precede any change, and returns the switch if it is already recorded.
+    async fn check_start(&self) -> Result<Option<Switch>, SwitchError> {
+        let switch = match self.tokens().await? {
+            Tokens::Switched(switch) => self.check_offset().await.map(|()| Some(switch))?,
+            _ => self.next_boundary().await.map(|_| None)?,
         };
-        let mut owners = old.named(dispatch::holders(&*old.store, &key)).await?;
-        let in_new = new.named(dispatch::holders(&*new.store, &key)).await?;
-        owners.retain(|owner| !in_new.contains(owner));
-        if owners.is_empty() {
-            return Ok(());
-        }
-        // A client of both stores acquires the old one last and releases it first. So an owner that held the
-        // old store before and after the new one was read does not use the new one.
-        let still_in_old = old.named(dispatch::holders(&*old.store, &key)).await?;
-        let is_still_held = owners.iter().any(|owner| still_in_old.contains(owner));
-        match holder().await? {
-            Some(holder) if is_still_held && holder.token == before.token => {
-                let holder = Box::new(holder);
-                Err(SwitchError::HeldOnlyInOldStore { key, holder })
-            }
+        self.check_processes().await?;
+        self.check_limits().await?;
+        Ok(switch)
+    }
+
+    async fn check_offset(&self) -> Result<(), SwitchError> {
+        let configured = self.new.store.capabilities().token_offset;
+        match self.recorded_offset().await? {
+            Some(recorded) if recorded < configured => Err(SwitchError::OffsetDiffers {
+                configured,
+                recorded,
+            }),
             _ => Ok(()),
         }
+    }
+
+    async fn recorded_offset(&self) -> Result<Option<u64>, StoreError> {
+        let (new, record) = (&self.new, Record::offset());
+        new.named(record.read(&*new.store)).await
+    }
+
+    /// Waits until both stores have passed the boundary, and returns a later token of the new store.
+    async fn pass_boundary(&self, switch: Switch) -> Result<u64, StoreError> {
+        let Switch { boundary, seal, .. } = switch;
+        for _ in 0..POLLS {
+            // After the seal, the old store's tokens no longer matter.
+            if seal.is_some() || probe::token(&self.old).await?.as_u64() > boundary {
+                let new = Tokens::Switched(switch).with_offset(probe::token(&self.new).await?);
+                if new.as_u64() > boundary {
+                    return Ok(new.as_u64());
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(StoreError::transient(format!(
+            "the switch is recorded, but the tokens of both stores have not passed {boundary} yet; check \
+             their clocks and `token_offset`, and try again"
+        )))
+    }
+
+    async fn check_groups(&self, switch: Switch) -> Result<(), SwitchError> {
+        let mut locks = Vec::new();
+        for _ in 0..GROUP_POLLS {
+            locks = self.groups_up_to(switch.boundary).await?;
+            if locks.is_empty() {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(SwitchError::SharedAcrossSwitch { locks })
     }
 
     /// Returns a boundary above all tokens that the old store has issued, if the new store will pass it.
     async fn next_boundary(&self) -> Result<u64, SwitchError> {
         let [old_has_clock, new_has_clock] = [&self.old, &self.new]
             .map(|side| side.store.capabilities().tokens == TokenSource::ServerClock);
-        let old = probe::token(&self.old).await?;
-        let new = probe::token(&self.new).await?;
+        let old = probe::token(&self.old).await?.as_u64();
+        let new = probe::token(&self.new).await?.as_u64();
         let boundary = old.saturating_add(if old_has_clock { MARGIN } else { 0 });
         if new > boundary || (new_has_clock && old.saturating_sub(new) <= MAX_LAG) {
             return Ok(boundary);
         }
+        // The setting takes effect only above what an earlier move has recorded.
+        let store = self.new.store.capabilities();
+        let recorded = store.token_offset - store.configured_offset;
         Err(SwitchError::TokensBehind {
             new,
             old,
-            raise_offset_by: old.saturating_sub(new).saturating_add(WEEK),
+            raise_offset_by: old.saturating_sub(new).saturating_add(recorded + WEEK),
         })
     }
 
-    /// Writes the mark while holding its lock, and returns the boundary.
-    async fn record_switch(&self, mark: &Mark) -> Result<u64, SwitchError> {
-        let claim = probe::claim(&self.new, mark.key.clone());
+    /// Writes the offset and the boundary while holding the boundary's lock.
+    async fn record_switch(&self, mark: &Mark) -> Result<(), SwitchError> {
+        let claim = probe::claim(&self.new, mark.boundary.key.clone());
         if let SharedAttempt::Busy(_) = self.new.acquire(&claim, Mode::Exclusive).await? {
             return Err(StoreError::transient("another process is switching the tokens").into());
         }
         // After an error the lease is left to expire, because the commit may still be in flight.
-        let boundary = self.write_mark(mark, &claim).await?;
+        self.write_mark(mark, &claim).await?;
         self.new.release(&claim, Mode::Exclusive).await?;
-        Ok(boundary)
+        Ok(())
     }
 
-    async fn write_mark(&self, mark: &Mark, claim: &Claim) -> Result<u64, SwitchError> {
-        if let Tokens::Switched { boundary } = self.tokens().await? {
-            return Ok(boundary);
+    async fn write_mark(&self, mark: &Mark, claim: &Claim) -> Result<(), SwitchError> {
+        if let Tokens::Switched(_) = self.tokens().await? {
+            return Ok(());
         }
-        let new = &self.new;
+        let (new, store) = (&self.new, &*self.new.store);
         let boundary = self.next_boundary().await?;
-        let commit = mark.prepare(new, boundary).await?;
-        if let Renewal::Gone { .. } = new.named(new.store.renew(claim)).await? {
+        let offset = store.capabilities().token_offset;
+        if self.recorded_offset().await? < Some(offset) {
+            new.named(Record::offset().write(store, offset)).await?;
+        }
+        let commit = new.named(mark.boundary.prepare(store, boundary)).await?;
+        if let Renewal::Gone { .. } = new.named(store.renew(claim)).await? {
             return Err(
                 StoreError::transient("the switch took too long, and was not recorded").into(),
             );
         }
-        new.named(new.store.set_limit(&mark.key, Some(commit)))
-            .await?;
-        Ok(boundary)
+        Ok(new
+            .named(store.set_limit(&mark.boundary.key, Some(commit)))
+            .await?)
     }
 }

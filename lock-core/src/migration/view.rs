@@ -10,7 +10,7 @@ const NEW_PAGES: char = 'n';
 const OLD_PAGES: char = 'o';
 
 /// How many locks of a page are looked up in the other store at once.
-const CONCURRENT_LOOKUPS: usize = 16;
+pub(super) const CONCURRENT_LOOKUPS: usize = 16;
 
 impl Both {
     /// Returns the lock as the new and as the old store has it, in that order.
@@ -90,7 +90,11 @@ pub(super) fn merge(
 ) -> Option<LockInfo> {
     let (new, old) = match (new, old) {
         (Some(new), Some(old)) => (new, old),
-        (new, old) => return new.or(old),
+        (Some(mut new), None) => {
+            new.holder = actual_holder(new.holder, None, tokens);
+            return Some(new);
+        }
+        (None, old) => return old,
     };
     Some(LockInfo {
         key: new.key,
@@ -109,17 +113,17 @@ pub(super) fn actual_holder(
 ) -> Option<Holder> {
     match (new, old) {
         (Some(new), Some(old)) if new.owner == old.owner => Some(Holder {
-            token: if tokens.are_old(old.token) {
-                old.token
-            } else {
-                new.token
-            },
+            token: tokens.of_grant(new.token, old.token),
             holds: new.holds.max(old.holds),
             remaining: new.remaining.min(old.remaining),
             revocation: new.revocation.or(old.revocation),
             ..new
         }),
-        (new, old) => old.or(new),
+        (Some(new), None) => Some(Holder {
+            token: tokens.with_offset(new.token),
+            ..new
+        }),
+        (_, old) => old,
     }
 }
 

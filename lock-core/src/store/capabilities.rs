@@ -26,6 +26,12 @@ pub struct Capabilities {
     pub max_ttl_setting: Option<&'static str>,
     /// The source of fencing tokens.
     pub tokens: TokenSource,
+    /// The [offset](crate::TokenOffset) that is added to them.
+    #[serde(skip)]
+    pub(crate) token_offset: u64,
+    /// The part of that offset that comes from the settings, and not from the store's record.
+    #[serde(skip)]
+    pub(crate) configured_offset: u64,
     /// The failures that a granted lock survives.
     pub durability: Durability,
     /// The supported kinds of shared lock.
@@ -58,6 +64,8 @@ impl Capabilities {
             max_ttl: Ttl::MAX,
             max_ttl_setting: None,
             tokens,
+            token_offset: 0,
+            configured_offset: 0,
             durability,
             sharing: Sharing::default(),
             in_order: false,

@@ -219,6 +219,12 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         Err(cannot_share())
     }
 
+    /// Returns whether only one store of a [pair](crate::Both) has this owner's lock. Does not modify it.
+    #[doc(hidden)]
+    async fn is_partly_held(&self, _claim: &Claim) -> Result<bool, StoreError> {
+        Ok(false)
+    }
+
     /// Opens another handle to the same store, with separate connections, for use on another
     /// runtime.
     ///

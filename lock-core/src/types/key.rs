@@ -4,6 +4,9 @@ use std::{convert::Infallible, fmt, str::FromStr, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
+/// The prefix of the keys whose limit overrides record a move between stores.
+pub(crate) const MOVE_RECORDS: &str = "distlock/moved/";
+
 /// The name of a lock: 1 to 255 bytes of UTF-8 without control characters.
 ///
 /// Every store compares keys byte for byte, so `a`, `A` and `a/b` are unrelated locks. Cloning is

@@ -3,9 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use lock_core::{
-    Both, Clock, DistributedLock, Error, FencingToken, LockClient, LockGuard, LockKey, LostReason,
-    Majority, ManualClock, MemoryLock, Moment, Page, Severity, StoreErrorKind, SwitchError,
-    TokenOffset, Wait,
+    Both, Capabilities, Clock, DistributedLock, Error, FencingToken, LockClient, LockGuard,
+    LockKey, LostReason, Majority, ManualClock, MemoryLock, Moment, Page, Severity, StoreErrorKind,
+    SwitchError, TokenOffset, TokenSource, Wait,
+    store::{Decorated, Decorator},
 };
 
 use crate::common::{Fault, Faulty, MS, eventually, is_free};
@@ -292,11 +293,35 @@ async fn a_move_that_cannot_work_is_refused() {
     assert!(TokenOffset::new(TokenOffset::MAX + 1).is_err());
 }
 
+/// Makes a store report that it counts its tokens, as etcd does.
+#[derive(Debug)]
+struct Counting;
+
+impl Decorator for Counting {
+    fn capabilities(&self, store: &dyn DistributedLock) -> Capabilities {
+        let mut capabilities = store.capabilities();
+        capabilities.tokens = TokenSource::Revision;
+        capabilities
+    }
+}
+
+#[tokio::test]
+async fn an_unrecorded_offset_that_is_left_from_the_previous_move_is_refused() {
+    let offset = TokenOffset::new(1_800_000_000_000_000).unwrap();
+    let new = offset.apply(Arc::new(MemoryLock::new()));
+    let old = Arc::new(Decorated::new(Arc::new(MemoryLock::new()), Counting));
+    let both = Both::open(new.clone(), old.clone()).await.unwrap();
+    let refused = both.with_move("second").unwrap_err();
+    assert!(refused.to_string().contains("`also` URL"), "{refused}");
+    let both = Both::open(new, offset.apply(old)).await.unwrap();
+    both.with_move("second").unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_switch_is_refused_while_a_lock_is_held_only_in_the_old_store() {
     let pair = Pair::new(Duration::ZERO);
     let (both, old) = (pair.both().await, client(pair.old.handle()));
-    let _member = client(both.clone()).read(KEY).await.unwrap();
+    let member = client(both.clone()).read(KEY).await.unwrap();
     for request in [old.read(KEY), old.write("other")] {
         let straggler = request.await.unwrap();
         let refused = both.switch_tokens().await.unwrap_err();
@@ -306,6 +331,7 @@ async fn the_switch_is_refused_while_a_lock_is_held_only_in_the_old_store() {
         assert!(!both.is_switched().await.unwrap());
         straggler.release().await.unwrap();
     }
+    member.release().await.unwrap();
     pair.switch(&both).await.unwrap();
     assert!(both.is_switched().await.unwrap());
 }
@@ -368,7 +394,11 @@ async fn a_grant_keeps_its_token_across_the_switch() {
         Moment::from_nanos(1000 * guard.token().as_u64()) < pair.clocks[0].now() - LONG / 2
     };
     assert!(old_token(&outer) && old_token(&reader));
-    pair.switch(&pair.both().await).await.unwrap();
+    let withheld = pair.switch(&pair.both().await).await.unwrap_err();
+    assert!(
+        matches!(&withheld, SwitchError::SharedAcrossSwitch { locks, .. } if locks.len() == 1),
+        "{withheld}"
+    );
 
     let other = pair.client().await;
     let inner = other.owner_from(owner.id()).lock(KEY).await.unwrap();

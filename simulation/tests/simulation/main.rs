@@ -7,6 +7,7 @@ mod admission;
 mod deadline;
 mod edges;
 mod late_requests;
+mod migration;
 mod release;
 mod renew;
 mod scenarios;

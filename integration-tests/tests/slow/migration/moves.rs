@@ -46,17 +46,23 @@ async fn move_through(urls: &[String]) {
             config
         };
         let open = async |new: &str| with_both(new).open_both().await.unwrap().unwrap();
-        let new = match open(new).await.check_switch().await {
+        let with_offset = match open(new).await.check_switch().await {
             Err(SwitchError::TokensBehind {
                 raise_offset_by, ..
             }) => format!("{new}?token_offset={raise_offset_by}"),
-            Ok(()) | Err(SwitchError::HeldOnlyInOldStore { .. }) => new.clone(),
+            Err(
+                SwitchError::HeldOnlyInOldStore { .. }
+                | SwitchError::AwaitedOnlyInOldStore { .. }
+                | SwitchError::Unverified { .. },
+            ) => new.clone(),
+            Ok(()) => panic!("the check has overlooked the outdated clients"),
             Err(error) => panic!("{error}"),
         };
-        fleet.deploy(&with_both(&new)).await;
-        open(&new).await.switch_tokens().await.unwrap();
-        fleet.deploy(&LockConfig::new(&new)).await;
-        old = new;
+        fleet.deploy(&with_both(&with_offset)).await;
+        open(&with_offset).await.switch_tokens().await.unwrap();
+        // The store has recorded the offset.
+        fleet.deploy(&LockConfig::new(new)).await;
+        old = new.clone();
     }
     let mut grants = fleet.finished;
     for client in fleet.clients {

@@ -1,0 +1,80 @@
+//! A number that a store keeps without a lease. Limit overrides are the only such values, so it is split over two.
+
+use std::num::NonZeroU32;
+
+use crate::{DistributedLock, LockKey, StoreError, types::key::MOVE_RECORDS};
+
+/// The bits of the number in each override. One is added, because a limit cannot be zero.
+const BITS: u32 = 30;
+
+#[derive(Debug)]
+pub(super) struct Record {
+    /// Has the high bits. Writing them commits the record.
+    pub(super) key: LockKey,
+    low_key: LockKey,
+}
+
+impl Record {
+    /// `name` must be short and printable.
+    pub(super) fn new(name: &str) -> Self {
+        let [key, low_key] = ["", "/low"].map(|suffix| {
+            LockKey::new(format!("{MOVE_RECORDS}{name}{suffix}"))
+                .unwrap_or_else(|_| unreachable!("the name is short and printable"))
+        });
+        Self { key, low_key }
+    }
+
+    /// The record of a store's token offset. No move can have this name.
+    pub(super) fn offset() -> Self {
+        Self::new("@offset")
+    }
+
+    pub(super) async fn read(
+        &self,
+        store: &dyn DistributedLock,
+    ) -> Result<Option<u64>, StoreError> {
+        match store.inspect_group(&self.key).await?.limit {
+            Some(high) => self.read_rest(store, high).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the number, given the limit of [`Self::key`].
+    pub(super) async fn read_rest(
+        &self,
+        store: &dyn DistributedLock,
+        high: NonZeroU32,
+    ) -> Result<u64, StoreError> {
+        let Some(low) = store.inspect_group(&self.low_key).await?.limit else {
+            return Err(StoreError::permanent(format!(
+                "the record of a move is damaged: {} has no limit",
+                self.low_key
+            )));
+        };
+        Ok(u64::from(high.get() - 1) << BITS | u64::from(low.get() - 1))
+    }
+
+    pub(super) async fn write(
+        &self,
+        store: &dyn DistributedLock,
+        number: u64,
+    ) -> Result<(), StoreError> {
+        let high = self.prepare(store, number).await?;
+        store.set_limit(&self.key, Some(high)).await
+    }
+
+    /// Writes the low bits, and returns the limit of [`Self::key`] that commits the record.
+    pub(super) async fn prepare(
+        &self,
+        store: &dyn DistributedLock,
+        number: u64,
+    ) -> Result<NonZeroU32, StoreError> {
+        if number >> (2 * BITS) != 0 {
+            return Err(StoreError::permanent("the tokens are too large to switch"));
+        }
+        let [high, low] = [number >> BITS, number % (1 << BITS)]
+            .map(|bits| NonZeroU32::MIN.saturating_add(bits as u32));
+        store.set_limit(&self.low_key, Some(low)).await?;
+        Ok(high)
+    }
+}

@@ -1,0 +1,384 @@
+//! Switching stores: what the switch refuses, which tokens follow it, and how long a failure blocks others.
+
+use std::{cell::Cell, num::NonZeroU32, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use lock_core::{
+    Both, DistributedLock, Error, Handoff, LockClient, LockKey, SwitchError, TokenOffset, Wait,
+    backend::CLAIM_WINDOW,
+};
+use simulation::{Engine, Fault, MS, Process, SECOND, Server, now, run, sleep};
+
+use crate::support::{spawn, within};
+
+const LONG: Duration = Duration::from_secs(600);
+/// A day, in tokens.
+const DAY: u64 = 86_400_000_000;
+
+type Store = Arc<dyn DistributedLock>;
+
+fn servers() -> [Server; 2] {
+    ["new", "old"].map(|name| Server::new(name, Engine::Memory))
+}
+
+fn shifted(server: &Server, offset: u64) -> Store {
+    TokenOffset::new(offset).unwrap().apply(server.connect())
+}
+
+async fn pair_of(new: Store, old: Store) -> Both {
+    Both::open(new, old).await.unwrap().with_move("m").unwrap()
+}
+
+async fn pair(new: &Server, old: &Server) -> Both {
+    pair_of(new.connect(), old.connect()).await
+}
+
+fn client(both: &Both) -> LockClient {
+    LockClient::new(Arc::new(both.clone()))
+}
+
+fn key() -> LockKey {
+    LockKey::new("k").unwrap()
+}
+
+async fn token(locks: &LockClient) -> u64 {
+    let token = locks.run("k", async |guard| guard.token().as_u64());
+    token.await.unwrap()
+}
+
+/// Starts tasks that acquire the lock without a pause, and do not keep it.
+fn keep_busy(locks: &LockClient, tasks: usize) {
+    for _ in 0..tasks {
+        let lock = locks.clone();
+        spawn(async move { while lock.lock("k").label("busy").run(async |_| ()).await.is_ok() {} });
+    }
+}
+
+async fn assert_refused(both: &Both, expected: &[&str]) {
+    for refused in [both.check_switch().await, both.switch_tokens().await] {
+        let message = refused.unwrap_err().to_string();
+        assert!(expected.iter().all(|it| message.contains(it)), "{message}");
+    }
+}
+
+#[test]
+fn the_switch_is_refused_while_an_outdated_process_keeps_a_lock_busy() {
+    run(async || {
+        let [new, old] = servers();
+        let both = pair(&new, &old).await;
+        old.set_latency(10 * MS);
+        keep_busy(&LockClient::new(old.connect()), 2);
+        sleep(100 * MS).await;
+        assert_refused(&both, &["lock k", "busy ("]).await;
+    });
+}
+
+#[test]
+fn the_switch_is_approved_while_an_updated_process_keeps_a_lock_busy() {
+    for tasks in [1, 8] {
+        run(move || async move {
+            let [new, old] = servers();
+            let both = pair(&new, &old).await;
+            old.set_latency(10 * MS);
+            keep_busy(&client(&both), tasks);
+            for _ in 0..5 {
+                sleep(7 * MS).await;
+                both.check_switch().await.unwrap();
+            }
+            both.switch_tokens().await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn every_run_of_the_switch_refuses_an_outdated_waiter_and_holder() {
+    for is_switched in [false, true] {
+        run(move || async move {
+            let [new, old] = servers();
+            let both = pair(&new, &old).await;
+            if is_switched {
+                both.switch_tokens().await.unwrap();
+            }
+            let leader = client(&both).acquire("k").await.unwrap();
+            let standby = LockClient::new(old.connect()).lock("k").label("standby");
+            let standby = spawn(standby.wait(Wait::Forever).acquire());
+            sleep(10 * MS).await;
+            assert_refused(&both, &["lock k", "standby ("]).await;
+            leader.release().await.unwrap();
+            let _leader = standby.await.unwrap().unwrap();
+            assert_refused(&both, &["lock k is held only", "standby ("]).await;
+            assert_eq!(both.is_switched().await.unwrap(), is_switched);
+        });
+    }
+}
+
+#[test]
+fn the_switch_is_refused_while_only_the_old_store_has_an_override() {
+    run(async || {
+        let [new, old] = servers();
+        let both = pair(&new, &old).await;
+        let (locks, outdated) = (client(&both), LockClient::new(old.connect()));
+        outdated.set_limit("k", Some(1)).await.unwrap();
+        let _permit = locks.semaphore("k", 5).await.unwrap();
+        assert_refused(&both, &["lock k", "limit"]).await;
+        locks.set_limit("k", Some(1)).await.unwrap();
+        both.check_switch().await.unwrap();
+    });
+}
+
+#[test]
+fn a_process_without_the_old_store_is_reported_before_the_switch() {
+    run(async || {
+        let [new, old] = servers();
+        let both = pair(&new, &old).await;
+        let is_reported = async || {
+            let findings = both.examine().await.unwrap();
+            findings.iter().any(|it| it.what.contains("early ("))
+        };
+        let _updated = client(&both).lock("other").label("early").await.unwrap();
+        assert!(!is_reported().await);
+        let early = LockClient::new(new.connect()).lock("k").label("early");
+        let _early = early.await.unwrap();
+        assert!(is_reported().await);
+        both.switch_tokens().await.unwrap();
+        assert!(!is_reported().await);
+    });
+}
+
+#[test]
+fn a_group_that_spans_the_switch_withholds_approval_and_still_admits() {
+    run(async || {
+        let [new, old] = servers();
+        let both = pair(&new, &old).await;
+        let (locks, updated) = (client(&both), LockClient::new(new.connect()));
+        let first = locks.semaphore("k", 10).label("first").await.unwrap();
+        both.switch_tokens().await.unwrap_err();
+        assert_refused(&both, &["lock k", "first ("]).await;
+
+        let second = updated.semaphore("k", 10).await.unwrap();
+        let before = first.token();
+        first.release().await.unwrap();
+        let third = locks.semaphore("k", 10).wait(SECOND).await.unwrap();
+        let joined = third.token();
+        third.renew(LONG).await.unwrap();
+        assert!(joined >= before && third.token() == joined);
+        assert_refused(&both, &["lock k"]).await;
+
+        second.release().await.unwrap();
+        third.release().await.unwrap();
+        both.switch_tokens().await.unwrap();
+        assert!(token(&updated).await > joined.as_u64());
+    });
+}
+
+#[test]
+fn tokens_rise_when_the_old_stores_tokens_fall_after_the_switch() {
+    run(async || {
+        let [new, old] = servers();
+        let both = pair_of(shifted(&new, 2 * DAY), shifted(&old, DAY)).await;
+        both.switch_tokens().await.unwrap();
+        let before = token(&client(&both)).await;
+
+        let both = pair_of(shifted(&new, 2 * DAY), old.connect()).await;
+        let locks = client(&both);
+        let owner = locks.owner();
+        let guard = owner.lock("k").await.unwrap();
+        assert!(guard.token().as_u64() > before);
+        let shown = locks.inspect("k").await.unwrap().unwrap().holder.unwrap();
+        assert_eq!(shown.token, guard.token());
+        both.switch_tokens().await.unwrap();
+    });
+}
+
+#[test]
+fn a_request_from_before_the_switch_gets_no_fallen_token() {
+    run(async || {
+        let [new, old] = servers();
+        let both = pair_of(shifted(&new, 2 * DAY), shifted(&old, DAY)).await;
+        let before = token(&client(&both)).await;
+        // It gets the new store at once. Its old store has smaller tokens, and answers after the switch.
+        let reset = Server::new("reset", Engine::Memory);
+        let locks = client(&pair_of(shifted(&new, 2 * DAY), reset.connect()).await);
+        let mut delay = Some(Fault::Delayed(1800 * MS));
+        reset.set_faults(move |_| delay.take());
+        let waiter = spawn(async move { token(&locks).await });
+        let started = now();
+        both.switch_tokens().await.unwrap();
+        assert!(now() - started < 1800 * MS);
+        assert!(waiter.await.unwrap() > before);
+    });
+}
+
+#[test]
+fn the_store_records_its_offset_for_running_processes_and_the_next_move() {
+    run(async || {
+        let [second, first] = servers();
+        let running = client(&pair_of(second.connect(), shifted(&first, DAY)).await);
+        let mut tokens = vec![token(&running).await];
+        let operator = pair_of(shifted(&second, 2 * DAY), shifted(&first, DAY)).await;
+        operator.switch_tokens().await.unwrap();
+        tokens.extend([token(&client(&operator)).await, token(&running).await]);
+
+        let mistaken = pair_of(shifted(&second, 3 * DAY), shifted(&first, DAY)).await;
+        assert_refused(&mistaken, &["token_offset"]).await;
+
+        let third = Server::new("third", Engine::Memory);
+        tokens.push(token(&client(&pair(&third, &second).await)).await);
+
+        // A move back to the store proposes a setting that is enough without its record.
+        let back = async |offset| {
+            let both = Both::open(shifted(&second, offset), shifted(&third, 30 * DAY)).await;
+            both.unwrap()
+                .with_move("back")
+                .unwrap()
+                .check_switch()
+                .await
+        };
+        let Err(SwitchError::TokensBehind {
+            raise_offset_by, ..
+        }) = back(0).await
+        else {
+            panic!("the tokens are behind");
+        };
+        assert!((37 * DAY - DAY / 24..37 * DAY + DAY / 24).contains(&raise_offset_by));
+        back(raise_offset_by).await.unwrap();
+        assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
+    });
+}
+
+#[test]
+fn a_client_cannot_change_the_record_of_a_move() {
+    run(async || {
+        let [new, old] = servers();
+        pair(&new, &old).await.switch_tokens().await.unwrap();
+        let locks = LockClient::new(new.connect());
+        for limit in [None, Some(1)] {
+            let refused = locks.set_limit("distlock/moved/m", limit).await;
+            assert!(matches!(refused, Err(Error::InvalidConfig { .. })));
+        }
+        assert!(pair(&new, &old).await.is_switched().await.unwrap());
+    });
+}
+
+#[test]
+fn a_mark_of_the_previous_release_is_completed() {
+    run(async || {
+        let [new, old] = servers();
+        let both = pair_of(shifted(&new, 2 * DAY), shifted(&old, DAY)).await;
+        let boundary = token(&client(&both)).await;
+        for (key, bits) in [("m/low", boundary % (1 << 30)), ("m", boundary >> 30)] {
+            let key = LockKey::new(format!("distlock/moved/{key}")).unwrap();
+            let limit = NonZeroU32::new(bits as u32 + 1);
+            new.connect().set_limit(&key, limit).await.unwrap();
+        }
+        both.check_switch().await.unwrap();
+        both.switch_tokens().await.unwrap();
+        let both = pair_of(shifted(&new, 2 * DAY), old.connect()).await;
+        assert!(token(&client(&both)).await > boundary);
+    });
+}
+
+#[test]
+fn a_waiter_leaves_the_new_store_to_others_while_the_old_one_fails() {
+    for fault in [Fault::Refused, Fault::RequestLost] {
+        for operation_timeout in [300 * MS, 5 * SECOND] {
+            run(move || async move {
+                let [new, old] = servers();
+                let locks = LockClient::builder(Arc::new(pair(&new, &old).await));
+                let locks = locks.operation_timeout(operation_timeout).build().unwrap();
+                old.set_faults(move |_| Some(fault));
+                let standby = spawn(locks.lock("k").ttl(LONG).wait(Wait::Forever).acquire());
+                sleep(CLAIM_WINDOW + 10 * MS).await;
+                for _ in 0..300 {
+                    assert_eq!(new.view(&key()).members, []);
+                    sleep(100 * MS).await;
+                }
+                old.set_faults(|_| None);
+                assert_eq!(standby.await.unwrap().unwrap().ttl(), LONG);
+                assert!(new.view(&key()).members[0].remaining > LONG - SECOND);
+            });
+        }
+    }
+}
+
+#[test]
+fn an_old_store_that_is_slower_than_the_claim_window_still_grants() {
+    run(async || {
+        let [new, old] = servers();
+        let locks = client(&pair(&new, &old).await);
+        old.set_latency(CLAIM_WINDOW * 3 / 4);
+        let _guard = locks.acquire("k").await.unwrap();
+    });
+}
+
+#[test]
+fn a_dead_waiter_blocks_the_new_store_for_one_claim_window() {
+    run(async || {
+        let [new, old] = servers();
+        let _holder = LockClient::new(old.connect()).acquire("k").await.unwrap();
+        let (process, stores) = (Process::start(), (new.clone(), old.clone()));
+        process.spawn(async move {
+            let locks = client(&pair(&stores.0, &stores.1).await);
+            let _guard = locks.lock("k").ttl(LONG).await.unwrap();
+        });
+        sleep(10 * SECOND).await;
+        assert_eq!(new.view(&key()).members.len(), 1);
+        process.crash();
+        let is_free = async || new.view(&key()).members.is_empty();
+        within(CLAIM_WINDOW + 10 * MS, "the lease expires", is_free).await;
+    });
+}
+
+#[test]
+fn processes_with_swapped_stores_do_not_deadlock() {
+    run(async || {
+        let [a, b] = servers();
+        let sides = [client(&pair(&a, &b).await), client(&pair(&b, &a).await)];
+        let last_grant = Cell::new(now());
+        let work = async |index: usize| {
+            for round in 0..20 {
+                let lock = sides[index % 2].lock("k").wait(Wait::Forever);
+                let lock = if round % 3 == 0 { lock.limit(1) } else { lock };
+                lock.run(async |_| sleep(5 * MS).await).await.unwrap();
+                let idle = now() - last_grant.replace(now());
+                assert!(idle < SECOND, "{idle:?}");
+            }
+        };
+        join_all((0..6).map(work)).await;
+    });
+}
+
+#[test]
+fn a_handoff_to_other_stores_is_refused_and_keeps_the_lock() {
+    run(async || {
+        let [new, old] = servers();
+        let both = pair(&new, &old).await;
+        let locks = client(&both);
+        let [after, before] = [&new, &old].map(|server| LockClient::new(server.connect()));
+        let assert_kept = async |handoff: Handoff, from: &LockClient, to: &LockClient| {
+            let refused = to.attach(&handoff, None).await;
+            assert!(
+                matches!(refused, Err(Error::InvalidConfig { .. })),
+                "{refused:?}"
+            );
+            let guard = from.attach(&handoff, None).await.unwrap();
+            guard.release().await.unwrap();
+        };
+        for single in [&before, &after] {
+            for request in [single.write("k"), single.read("k")] {
+                assert_kept(request.await.unwrap().detach().unwrap(), single, &locks).await;
+            }
+        }
+        let held = locks.acquire("k").await.unwrap();
+        both.switch_tokens().await.unwrap();
+        assert_kept(held.detach().unwrap(), &locks, &after).await;
+
+        // The previous release does not say how many stores it uses.
+        let handoff = locks.acquire("k").await.unwrap().detach().unwrap();
+        let mut released = serde_json::to_value(handoff).unwrap();
+        let members = released.as_object_mut().unwrap();
+        members.retain(|name, _| ["claim", "token"].contains(&name.as_str()));
+        let handoff = serde_json::from_value(released).unwrap();
+        let _guard = locks.attach(&handoff, None).await.unwrap();
+    });
+}
