@@ -122,6 +122,36 @@ async fn distlock_and_another_program_exclude_each_other() {
         refused.store_error().unwrap().kind(),
         StoreErrorKind::NotSupported
     );
+    assert!(refused.to_string().contains("redis+plain"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_key_of_any_type_is_another_programs_lock() {
+    let fleet = Fleet::new();
+    let locks = fleet.client().await;
+    for (command, key) in [("HSET", "hash"), ("ZADD", "set")] {
+        fleet.foreign(command, key, &["1", "theirs"]);
+        let refused = locks.try_acquire(key).await;
+        assert!(matches!(refused, Err(Error::Busy { .. })), "{refused:?}");
+        let holder = locks.inspect(key).await.unwrap().unwrap().holder.unwrap();
+        assert_eq!(holder.asker.label(), Some("another program"));
+        locks.force_release(key, None).await.unwrap_err();
+        assert_eq!(fleet.foreign("DEL", key, &[]), "1");
+        locks.run(key, async |_| ()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_short_wait_gets_a_free_key_that_longer_ones_leave_to_other_programs() {
+    let fleet = Fleet::new();
+    let locks = fleet.client().await;
+    // A run of grants that began long ago, and whose pause does not end during the test.
+    fleet.foreign("SET", "k:distlock-run", &["1", "PX", "600000"]);
+    let guard = locks.lock("k").wait(ms(100)).await.unwrap();
+
+    let refused = locks.lock("k").wait(ms(100)).await;
+    assert!(matches!(refused, Err(Error::Timeout { .. })), "{refused:?}");
+    guard.release().await.unwrap();
 }
 
 #[tokio::test]

@@ -184,7 +184,10 @@ impl<'a> Acquisition<'a> {
                 Some(_) => HoldId::from_u128(self.inner.random_ids.next()),
             },
             ttl: self.first_ttl,
-            queue: self.deadlines.wait != Wait::No,
+            // A store without FIFO order may keep a free lock from waiters for longer than a short wait. Such a
+            // call queues only once it has found the lock busy.
+            queue: self.deadlines.wait != Wait::No
+                && (self.inner.is_fifo || !self.deadlines.is_short()),
             asker: self.asker.clone(),
         }
     }

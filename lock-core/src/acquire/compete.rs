@@ -145,6 +145,12 @@ impl<'a> Acquisition<'a> {
                 Some(guard) => return Ok(Reply::Granted(guard)),
                 None => StoreError::transient("the reply came after the lease had ended"),
             },
+            Ok(SharedAttempt::Busy(_))
+                if !pending.claim().queue && self.deadlines.wait != Wait::No =>
+            {
+                pending.start_over_as_waiter();
+                return Ok(Reply::Other(Event::Started));
+            }
             Ok(SharedAttempt::Busy(busy)) => {
                 return Ok(Reply::Other(Box::pin(self.busy(pending, busy)).await?));
             }

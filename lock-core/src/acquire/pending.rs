@@ -134,6 +134,12 @@ impl<'a> Pending<'a> {
         self.claim = self.claim.successor();
     }
 
+    /// Like [`start_over`](Self::start_over), with a request that queues.
+    pub(crate) fn start_over_as_waiter(&mut self) {
+        self.start_over();
+        self.claim.queue = true;
+    }
+
     /// Withdraws the claim now if one release within `limit` is enough. Otherwise the watchdog does it, on
     /// drop.
     pub(crate) async fn give_up(&mut self, limit: Duration) {

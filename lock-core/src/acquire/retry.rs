@@ -44,7 +44,7 @@ impl Deadlines {
     }
 
     /// Whether the call is owed one full attempt at each lock, whenever that begins.
-    fn is_short(self) -> bool {
+    pub(super) fn is_short(self) -> bool {
         match self.wait {
             Wait::No => true,
             Wait::AtMost(wait) => wait < SHORT_WAIT,

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::{
     Asker, Claim, Clock, DistributedLock, Error, LockKey, Mode, Moment, Release, Renewal, Result,
-    StoreError, Ttl,
+    StoreError, StoreErrorKind, Ttl,
     admission::Admission,
     backend::timeout,
     client::{
@@ -41,6 +41,7 @@ pub(crate) struct Inner {
     /// Whether the store serves requests in the order in which they were sent.
     pub(super) in_order: bool,
     pub(crate) has_two_stores: bool,
+    pub(crate) is_fifo: bool,
     pub(crate) random_ids: RandomIds,
     pub(crate) metrics: Arc<Metrics>,
     /// The store's longest lease.
@@ -83,10 +84,22 @@ impl Inner {
 
     /// Refuses a mode that the store does not have, before anything is sent.
     pub(crate) fn check_mode(&self, key: &LockKey, mode: Mode) -> Result<()> {
-        if mode.is_exclusive() || self.store.capabilities().sharing.allows(mode) {
+        if mode.is_exclusive() {
             return Ok(());
         }
-        Err(Error::store("acquire", key, cannot_share()))
+        let capabilities = self.store.capabilities();
+        let error = match capabilities.also {
+            _ if capabilities.sharing.allows(mode) => return Ok(()),
+            None => cannot_share(),
+            Some(old) => StoreError::new(
+                StoreErrorKind::NotSupported,
+                format!(
+                    "{} and {old} (`also`) cannot both grant a lock in this mode",
+                    capabilities.store
+                ),
+            ),
+        };
+        Err(Error::store("acquire", key, error))
     }
 
     /// Whether this is a copy in a forked child process, which has no watchdog.

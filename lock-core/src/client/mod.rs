@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 pub(crate) use self::inner::Inner;
 use crate::{
-    Acquire, Asker, Capabilities, Clock, DistributedLock, Error, LockClientBuilder, LockGuard,
-    LockKey, Owner, OwnerId, Result, RunError, SystemClock,
+    Acquire, Asker, Capabilities, Clock, DistributedLock, Error, Fairness, LockClientBuilder,
+    LockGuard, LockKey, Owner, OwnerId, Result, RunError, SystemClock,
     admission::Admission,
     client::{builder::Options, random_ids::RandomIds, reentry::ReentryTable, shutdown::Lifecycle},
     metrics::Metrics,
@@ -139,6 +139,7 @@ impl LockClient {
                 reentry: ReentryTable::default(),
                 admission,
                 in_order: capabilities.in_order,
+                is_fifo: capabilities.fairness == Fairness::Fifo,
                 has_two_stores: capabilities.also.is_some(),
                 random_ids: RandomIds::default(),
                 max_ttl: capabilities.max_ttl,

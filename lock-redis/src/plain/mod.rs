@@ -240,8 +240,7 @@ impl DistributedLock for PlainLock {
         let mut scan = redis::cmd("SCAN");
         scan.arg(page.cursor.as_deref().unwrap_or("0"))
             .arg(("MATCH", pattern));
-        scan.arg(("COUNT", page.limit.clamp(1000, 5000)))
-            .arg(("TYPE", "string"));
+        scan.arg(("COUNT", page.limit.clamp(1000, 5000)));
         let reply = self.connection.call(&scan).await?;
         let Some([next, Value::Array(names)]) = reply.as_sequence() else {
             return Err(unexpected_reply(&reply));

@@ -1,7 +1,13 @@
 -- A plain lock is a string with an expiry. The value that distlock writes is
 -- `distlock:OWNER:TOKEN:SINCE:HOLD,HOLD,`, where SINCE is the start, in milliseconds, of the current run of
--- back-to-back grants. Any other value belongs to another program and is never changed.
-local value = redis.call('GET', KEYS[1])
+-- back-to-back grants. Any other value, of any type, belongs to another program and is never changed.
+local value = redis.pcall('GET', KEYS[1])
+if type(value) == 'table' then
+  if not string.find(value.err, 'WRONGTYPE', 1, true) then
+    return value
+  end
+  value = 'not a string'
+end
 local owner, token, since, holds = string.match(value or '', '^distlock:(%x+):(%d+):(%d+):([%x,]+)$')
 
 local function count()
