@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, ops::Range, time::Duration};
 
-use crate::{Scenario, Topology, faults::FAULT_KINDS};
+use crate::{Scenario, Topology, faults::FAULT_KINDS, moves::MOVE_EVENTS};
 
 /// With fewer runs, a kind of fault may be missing by chance.
 const ENOUGH_RUNS: u64 = 40;
@@ -33,14 +33,19 @@ impl Batch {
             }
         }
         if batch.runs >= ENOUGH_RUNS {
-            batch.check_power();
+            batch.check_power(topology);
         }
         batch
     }
 
-    fn check_power(&mut self) {
+    fn check_power(&mut self, topology: Topology) {
+        let moves = MOVE_EVENTS.iter().filter(|_| topology == Topology::Both);
         let count = |event| self.counts.get(event).copied().unwrap_or(0);
-        for kind in FAULT_KINDS.iter().filter(|kind| count(**kind) == 0) {
+        for kind in FAULT_KINDS
+            .iter()
+            .chain(moves)
+            .filter(|kind| count(**kind) == 0)
+        {
             self.failures
                 .push(format!("void: `{kind}` never took effect"));
         }

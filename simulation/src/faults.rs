@@ -8,12 +8,14 @@ use crate::{
     Fault, MS, Process, Request, SECOND, Server, Topology, check,
     executor::at,
     fleet::{Fleet, Instance},
-    known, now,
-    plan::Move,
+    now,
     random::{below, between, chance, pick, up_to},
     record::{count, trace},
     sleep, sleep_until,
 };
+
+/// A failover loses the changes of at most this time.
+pub(crate) const MAX_LOST: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disturbance {
@@ -204,17 +206,23 @@ pub(crate) fn restart(fleet: &Rc<Fleet>, instance: Instance, limit: Duration) {
 }
 
 fn lose_data(fleet: &Fleet, server: &Server) {
-    let has_mark = fleet.plan.step == Some(Move::Switching) && server.to_string() == "new";
-    if has_mark && known::FAILOVER_LOSES_THE_TOKEN_SWITCH {
-        return;
-    }
+    let mark = fleet.settings_of(0).mark();
+    let has_mark = || {
+        mark.as_ref()
+            .is_some_and(|key| server.view(key).limit.is_some())
+    };
+    let had_mark = has_mark();
     let lost = if fleet.plan.topology == Topology::Majority {
         check::votes_lost();
         server.wipe(fleet.plan.max_ttl())
     } else {
         check::data_lost();
-        server.fail_over(between(MS, 2 * SECOND))
+        server.fail_over(between(MS, MAX_LOST))
     };
+    if had_mark && !has_mark() {
+        count("moves: lost switch");
+        check::switch_lost();
+    }
     if lost > 0 {
         count("fault: data loss");
     }

@@ -2,14 +2,16 @@
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
-use lock_core::{Both, DistributedLock, LockClient, Majority, backend::CLAIM_WINDOW};
+use lock_core::{
+    Both, DistributedLock, LockClient, LockKey, Majority, TokenOffset, backend::CLAIM_WINDOW,
+};
 
 use crate::{
     Drift, Engine, MS, Process, SECOND, Server, Topology, Wrapper,
     executor::at,
     now,
     plan::{Move, Plan},
-    random::{below, up_to},
+    random::{below, pick, up_to},
     record::trace,
     sleep, workload,
 };
@@ -20,6 +22,54 @@ pub(crate) struct Fleet {
     wrapper: Wrapper,
     /// The running instances, by their slots. A restarted instance keeps its slot.
     instances: RefCell<BTreeMap<usize, Instance>>,
+    slots: RefCell<Vec<Slot>>,
+}
+
+#[derive(Clone, Copy)]
+struct Slot {
+    /// The settings of its process, which may be starting or draining.
+    current: Settings,
+    /// The settings of its next process.
+    next: Settings,
+}
+
+/// The settings of a move. Stores are indexes of servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Settings {
+    pub(crate) url: usize,
+    pub(crate) also: Option<usize>,
+    pub(crate) name: Option<u32>,
+    pub(crate) offset: u64,
+}
+
+impl Settings {
+    pub(crate) fn only(url: usize) -> Self {
+        Self {
+            url,
+            also: None,
+            name: None,
+            offset: 0,
+        }
+    }
+
+    fn at_start(step: Option<Move>, slot: usize) -> Self {
+        let both = |name| Self {
+            also: Some(1),
+            name,
+            ..Self::only(0)
+        };
+        match step {
+            Some(Move::Beginning) if slot % 2 == 1 => Self::only(1),
+            Some(Move::Beginning | Move::Switching) => both(Some(0)),
+            Some(Move::Ending) if slot % 2 == 0 => both(None),
+            _ => Self::only(0),
+        }
+    }
+
+    /// Returns the key whose limit override commits the token switch.
+    pub(crate) fn mark(self) -> Option<LockKey> {
+        LockKey::new(format!("distlock/moved/{}", self.name?)).ok()
+    }
 }
 
 #[derive(Clone)]
@@ -33,16 +83,29 @@ impl Fleet {
     pub(crate) fn start(plan: Plan, wrapper: Wrapper) -> Rc<Self> {
         let (names, engine): (&[_], _) = match plan.topology {
             Topology::Rows => (&["sql"], Engine::Rows),
-            Topology::Both => (&["new", "old"], Engine::Memory),
+            Topology::Both if plan.servers == 2 => (&["new", "old"], Engine::Memory),
             _ => (&["s0", "s1", "s2", "s3", "s4"], Engine::Memory),
         };
+        // Stores whose tokens are far apart need an offset.
+        let max_offset = match plan.step {
+            Some(Move::Whole) => pick(&[200 * MS, 3 * SECOND, 3600 * SECOND]),
+            _ => 200 * MS,
+        };
+        let slot = |slot| {
+            let current = Settings::at_start(plan.step, slot);
+            Slot {
+                current,
+                next: current,
+            }
+        };
         let server = |name: &&'static str| {
-            let server = Server::with_drift(name, engine, drift(&plan, 200 * MS, 500));
+            let server = Server::with_drift(name, engine, drift(&plan, max_offset, 500));
             server.set_latency(plan.latency / 2 + up_to(plan.latency / 2));
             server
         };
         let fleet = Rc::new(Self {
             servers: names[..plan.servers].iter().map(server).collect(),
+            slots: RefCell::new((0..plan.processes).map(slot).collect()),
             plan,
             wrapper,
             instances: RefCell::default(),
@@ -56,10 +119,11 @@ impl Fleet {
     fn boot(self: &Rc<Self>, slot: usize, delay: Duration) {
         // With the servers' drift, that is just within the client's margin of 1%.
         let process = Process::with_drift(drift(&self.plan, 3600 * SECOND, 9000));
-        let fleet = self.clone();
+        let (fleet, settings) = (self.clone(), self.slots.borrow()[slot].next);
+        self.slots.borrow_mut()[slot].current = settings;
         process.spawn(async move {
             sleep(delay).await;
-            let builder = LockClient::builder((fleet.wrapper)(fleet.open(slot).await));
+            let builder = LockClient::builder((fleet.wrapper)(fleet.open(settings).await));
             let builder = builder
                 .ttl(fleet.plan.ttl)
                 .strict_fifo(fleet.plan.strict_fifo);
@@ -74,34 +138,39 @@ impl Fleet {
         });
     }
 
-    /// The index of the only server that a slot uses during a move, if it does not use both.
-    fn only_server(&self, slot: usize) -> Option<usize> {
-        match self.plan.step? {
-            Move::Beginning if slot % 2 == 1 => Some(1),
-            Move::Ending if slot % 2 == 1 => Some(0),
-            _ => None,
-        }
+    pub(crate) fn settings_of(&self, slot: usize) -> Settings {
+        self.slots.borrow()[slot].current
     }
 
-    async fn open(&self, slot: usize) -> Arc<dyn DistributedLock> {
+    /// Sets the settings that the slot's next process starts with.
+    pub(crate) fn configure(&self, slot: usize, settings: Settings) {
+        self.slots.borrow_mut()[slot].next = settings;
+    }
+
+    async fn open(&self, settings: Settings) -> Arc<dyn DistributedLock> {
         match self.plan.topology {
             Topology::Majority => {
                 let stores = self.servers.iter().map(Server::connect);
                 Arc::new(Majority::new(stores).expect("enough stores"))
             }
-            Topology::Both if self.only_server(slot).is_none() => Arc::new(self.open_both().await),
-            _ => self.servers[self.only_server(slot).unwrap_or(0)].connect(),
+            Topology::Both if settings.also.is_some() => Arc::new(self.open_both(settings).await),
+            Topology::Both => retry(|| TokenOffset::apply_recorded(self.connect(settings))).await,
+            Topology::Single | Topology::Rows => self.connect(settings),
         }
     }
 
-    pub(crate) async fn open_both(&self) -> Both {
-        loop {
-            match Both::open(self.servers[0].connect(), self.servers[1].connect()).await {
-                Ok(both) if self.plan.step == Some(Move::Ending) => return both,
-                Ok(both) => return both.with_move("move").expect("a valid name"),
-                Err(_) => sleep(200 * MS).await,
-            }
+    pub(crate) async fn open_both(&self, settings: Settings) -> Both {
+        let old = &self.servers[settings.also.expect("two stores")];
+        let both = retry(|| Both::open(self.connect(settings), old.connect())).await;
+        match settings.name {
+            Some(name) => both.with_move(&name.to_string()).expect("a valid name"),
+            None => both,
         }
+    }
+
+    fn connect(&self, settings: Settings) -> Arc<dyn DistributedLock> {
+        let offset = TokenOffset::new(settings.offset).expect("a valid offset");
+        offset.apply(self.servers[settings.url].connect())
     }
 
     pub(crate) fn instances(&self) -> Vec<Instance> {
@@ -111,7 +180,7 @@ impl Fleet {
     /// Returns a random instance that uses the same stores as the one in `slot`.
     pub(crate) fn peer_of(&self, slot: usize) -> Option<Instance> {
         let mut peers = self.instances();
-        peers.retain(|it| self.only_server(it.slot) == self.only_server(slot));
+        peers.retain(|it| self.settings_of(it.slot) == self.settings_of(slot));
         (!peers.is_empty()).then(|| peers.swap_remove(below(peers.len())))
     }
 
@@ -131,6 +200,15 @@ impl Fleet {
             });
         }
         self.boot(slot, up_to(SECOND));
+    }
+}
+
+async fn retry<T, F: Future<Output = lock_core::Result<T>>>(open: impl Fn() -> F) -> T {
+    loop {
+        match open().await {
+            Ok(opened) => return opened,
+            Err(_) => sleep(200 * MS).await,
+        }
     }
 }
 

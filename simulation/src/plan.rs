@@ -21,7 +21,7 @@ pub enum Topology {
     Rows,
     /// `Majority` over three or five servers.
     Majority,
-    /// `Both` over two servers.
+    /// `Both` over two servers, during one step of a move or through whole moves.
     Both,
 }
 
@@ -34,6 +34,8 @@ pub(crate) enum Move {
     Switching,
     /// Some use only the new store.
     Ending,
+    /// The fleet goes through all steps, again and again, among three servers.
+    Whole,
 }
 
 #[derive(Debug)]
@@ -80,8 +82,20 @@ fn mix<T: Copy>(all: &[T]) -> Vec<T> {
 impl Plan {
     pub(crate) fn choose(topology: Topology) -> Self {
         let ttl = MS * pick(&[500, 1000, 1000, 2000, 2000, 5000, 10_000, 30_000]);
+        let steps = [Move::Beginning, Move::Switching, Move::Ending];
+        let step = (topology == Topology::Both).then(|| {
+            if chance(0.5) {
+                Move::Whole
+            } else {
+                pick(&steps)
+            }
+        });
+        let is_whole = step == Some(Move::Whole);
+        // Whole moves take longer, under the same load.
+        let stretch = if is_whole { 4 } else { 1 };
         let faults_from = 2 * SECOND + between(SECOND, 2 * ttl + SECOND);
-        let fault_period = faults_from..faults_from + between(5 * SECOND, 30 * SECOND + 2 * ttl);
+        let fault_period =
+            faults_from..faults_from + between(5 * SECOND, 30 * SECOND + 2 * ttl) * stretch;
         // A late request, the longest lease that it can start, and the client's longest backoffs.
         let recovered_at = fault_period.end + 4 * ttl + 25 * SECOND;
         let end = recovered_at + 5 * SECOND + ttl;
@@ -91,11 +105,10 @@ impl Plan {
         jobs.push(Kind::Guard);
         Self {
             topology,
-            step: (topology == Topology::Both)
-                .then(|| pick(&[Move::Beginning, Move::Switching, Move::Ending])),
+            step,
             servers: match topology {
                 Topology::Single | Topology::Rows => 1,
-                Topology::Both => 2,
+                Topology::Both => 2 + usize::from(is_whole),
                 Topology::Majority => pick(&[3, 3, 5]),
             },
             latency: between(MS / 20, (ttl / 200).min(15 * MS)),
@@ -113,9 +126,9 @@ impl Plan {
             large_burst_share: pick(&[0.0, 0.05, 0.4]),
             max_hold: between(MS, ttl / 2),
             long_share: pick(&[0.0, 0.01, 0.05, 0.3]),
-            max_pause: end * (processes * workers) as u32 / 60,
+            max_pause: end * (processes * workers) as u32 / (60 * stretch),
             disturbances: mix(Disturbance::ALL),
-            max_fault_gap: between(SECOND / 2, 8 * SECOND),
+            max_fault_gap: between(SECOND / 2, 8 * SECOND) * stretch,
             fault_period,
             recovered_at,
             end,

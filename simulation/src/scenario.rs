@@ -14,10 +14,10 @@ use crate::{
     check::{self, Rules},
     faults,
     fleet::Fleet,
-    now,
+    moves, now,
     plan::{Move, Plan},
     random::{chance, pick, up_to},
-    record::{self, count, trace},
+    record::{self, trace},
     simulate, sleep, sleep_until, workload,
 };
 
@@ -60,7 +60,7 @@ async fn main(topology: Topology, wrapper: Wrapper) {
             Duration::ZERO..plan.fault_period.start,
             plan.recovered_at..Duration::MAX,
         ],
-        has_one_queue: plan.step != Some(Move::Beginning),
+        has_one_queue: !matches!(plan.step, Some(Move::Beginning | Move::Whole)),
         regroups_readers: matches!(topology, Topology::Majority | Topology::Both),
         has_voters: topology == Topology::Majority,
         max_disagreement: plan.max_ttl() * u32::from(topology == Topology::Majority),
@@ -70,8 +70,10 @@ async fn main(topology: Topology, wrapper: Wrapper) {
     let plan = &fleet.plan;
     here.spawn(check::watch_servers(fleet.servers.clone(), keys.clone()));
     here.spawn(faults::disturb(fleet.clone()));
-    if plan.step == Some(Move::Switching) {
-        here.spawn(switch_tokens(fleet.clone()));
+    match plan.step {
+        Some(Move::Switching) => drop(here.spawn(moves::switch_tokens(fleet.clone()))),
+        Some(Move::Whole) => drop(here.spawn(moves::keep_moving(fleet.clone()))),
+        _ => {}
     }
 
     // A job may wait for every other one, and each may hold its lock several times.
@@ -100,18 +102,5 @@ async fn main(topology: Topology, wrapper: Wrapper) {
                 "liveness: an idle client drains with {report:?}"
             ));
         }
-    }
-}
-
-/// Does what `distlock move` does, until it succeeds or the fault period is over.
-async fn switch_tokens(fleet: Rc<Fleet>) {
-    let period = &fleet.plan.fault_period;
-    sleep_until(period.start + up_to(period.end - period.start)).await;
-    let both = fleet.open_both().await;
-    while period.contains(&now()) {
-        if both.switch_tokens().await.is_ok() {
-            return count("token switches");
-        }
-        sleep(SECOND).await;
     }
 }

@@ -302,6 +302,7 @@ impl History {
             let since = earlier.job_started.min(holder.job_started);
             if (token < earlier.token || token == earlier.token && !may_repeat)
                 && !self.is_excused_since(key, since)
+                && self.tokens_disagree_until < Some(since)
             {
                 let (call, earlier) = (holder.call, earlier.token);
                 violated(

@@ -50,6 +50,8 @@ struct History {
     keys: BTreeMap<LockKey, KeyState>,
     /// When a failover last lost changes, which can cause two holders.
     data_lost_at: Option<Duration>,
+    /// Until when processes may disagree on tokens, because a failover has lost the record of a token switch.
+    tokens_disagree_until: Option<Duration>,
     /// When a voter last lost its data, which can only cost a holder its lock.
     votes_lost_at: Option<Duration>,
     /// When the last fault of each process's requests ends.
@@ -163,6 +165,17 @@ pub(crate) fn data_lost() {
     with(|history| history.data_lost_at = Some(now()));
 }
 
+/// Suspends the checks of tokens until the operator has repeated the switch, as the manual demands.
+pub(crate) fn switch_lost() {
+    with(|history| history.tokens_disagree_until = Some(Duration::MAX));
+}
+
+pub(crate) fn switch_confirmed() {
+    with(|history| {
+        history.tokens_disagree_until = history.tokens_disagree_until.map(|it| it.min(now()))
+    });
+}
+
 pub(crate) fn votes_lost() {
     with(|history| history.votes_lost_at = Some(now()));
 }
@@ -228,7 +241,8 @@ impl Job {
     pub(crate) fn expect(&self, key: &LockKey, is_true: bool, clause: &str, what: &str) {
         let is_excused = with(|history| {
             let started = history.jobs[self.id()].started;
-            history.is_excused_since(key, started) || history.votes_lost_at >= Some(started)
+            history.is_excused_since(key, started)
+                || history.votes_lost_at.max(history.tokens_disagree_until) >= Some(started)
         });
         if !is_true && !is_excused {
             violated(clause, format_args!("{key}: {what}"));
