@@ -5,7 +5,7 @@ use integration_tests::{
     claims::eventually,
     servers::{postgres::PostgresServer, redis::RedisServer},
 };
-use sqlx::{Connection, PgConnection};
+use sqlx::{Connection, PgPool};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -38,11 +38,13 @@ async fn a_plain_url_locks_the_key_of_its_template() {
     );
 }
 
-async fn restock(locks: &LockClient, db: &mut PgConnection) -> Result<(), BoxError> {
+async fn restock(locks: &LockClient, db: &PgPool) -> Result<(), BoxError> {
     locks
         .lock("stock")
         .run_fallible(async |_| {
             let mut transaction = db.begin().await?;
+            let timeout = sqlx::query("SET LOCAL lock_timeout = '30s'");
+            timeout.execute(&mut *transaction).await?;
             // The other program's key expression, in its database.
             let advisory = sqlx::query("SELECT pg_advisory_xact_lock(hashtext($1))");
             advisory.bind("stock").execute(&mut *transaction).await?;
@@ -67,7 +69,8 @@ fn the_manual_has_this_recipe() {
 async fn the_recipe_waits_for_an_advisory_lock() {
     let server = PostgresServer::start();
     server.sql("CREATE TABLE stock AS SELECT 0 AS count").await;
-    let (mut foreign, mut db) = (server.admin().await, server.admin().await);
+    let mut foreign = server.admin().await;
+    let db = PgPool::connect(&server.url()).await.unwrap();
     let lock = sqlx::raw_sql("SELECT pg_advisory_lock(hashtext('stock'))");
     lock.execute(&mut foreign).await.unwrap();
     let count = async || server.value::<i32>("SELECT count FROM stock").await;
@@ -79,6 +82,25 @@ async fn the_recipe_waits_for_an_advisory_lock() {
         assert_eq!(count().await, 0);
         foreign.close().await.unwrap();
     };
-    tokio::join!(restock(&locks, &mut db), release).0.unwrap();
+    tokio::join!(restock(&locks, &db), release).0.unwrap();
     assert_eq!(count().await, 1);
+}
+
+#[tokio::test]
+async fn the_recipe_keeps_no_advisory_lock_after_a_cancellation() {
+    let server = PostgresServer::start();
+    let mut foreign = server.admin().await;
+    let db = PgPool::connect(&server.url()).await.unwrap();
+    let lock = sqlx::raw_sql("SELECT pg_advisory_lock(hashtext('stock'))");
+    lock.execute(&mut foreign).await.unwrap();
+    let requests = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'";
+    let are = async |count: i64| server.value::<i64>(requests).await == count;
+
+    let locks = distlock::connect("memory:").await.unwrap();
+    tokio::select! {
+        done = restock(&locks, &db) => panic!("it did not wait: {done:?}"),
+        () = eventually("it waits", async || are(2).await) => {}
+    }
+    foreign.close().await.unwrap();
+    eventually("the advisory lock is free", async || are(0).await).await;
 }

@@ -1,6 +1,9 @@
 //! Switching stores from the command line, from one SQLite file to another.
 
-use std::process::{Command, Output};
+use std::{
+    fs,
+    process::{Command, Output},
+};
 
 use serde_json::{Value, json};
 
@@ -23,6 +26,55 @@ fn with_both(mut command: Command) -> Command {
 fn parsed(output: &Output) -> Value {
     assert!(output.status.success(), "{output:?}");
     serde_json::from_slice(&output.stdout).unwrap()
+}
+
+/// Runs the commands of the runbook in order, with a file in place of each server.
+#[test]
+fn the_runbook_works_as_printed() {
+    let page = include_str!("../../../../docs/switching-stores.md");
+    let (_, runbook) = page.split_once("\n## Runbook\n").unwrap();
+    let runbook = runbook.split_once("\n## ").unwrap().0;
+    let runbook = runbook
+        .replace("redis://cache", "sqlite:old.db")
+        .replace("postgres://db/shop", "sqlite:new.db");
+    assert!(!runbook.contains("://"));
+
+    let place = Place::new();
+    let distlock = |args: &str| {
+        let ended = output(place.distlock(args).env_remove("DISTLOCK_URL"));
+        assert!(
+            ended.status.success() && ended.stderr.is_empty(),
+            "{args}: {ended:?}"
+        );
+        String::from_utf8(ended.stdout).unwrap()
+    };
+    let (mut settings, mut tokens, mut commands) = ("", Vec::new(), 0);
+    for block in runbook.split("```").skip(1).step_by(2) {
+        if let Some(file) = block.strip_prefix("toml\n# ") {
+            let (name, text) = file.split_once('\n').unwrap();
+            fs::write(place.path(name), text).unwrap();
+            settings = name;
+        }
+        for command in block.split("\n$ distlock ").skip(1) {
+            let (line, printed) = command.split_once('\n').unwrap_or((command, ""));
+            let stdout = distlock(line.split('#').next().unwrap());
+            assert!(
+                printed.is_empty() || stdout.trim() == printed.trim(),
+                "{line}: {stdout}"
+            );
+            commands += 1;
+        }
+        let token = distlock(&format!(
+            "--config {settings} run k -- printenv DISTLOCK_TOKEN"
+        ));
+        tokens.push(token.trim().parse::<u64>().unwrap());
+    }
+    assert_eq!(commands, runbook.matches("\n$ ").count());
+    assert!(
+        commands > 5 && tokens.is_sorted_by(|a, b| a < b),
+        "{tokens:?}"
+    );
+    assert!(distlock("--config new.toml --json inspect exports").contains(r#""limit":4"#));
 }
 
 #[test]
@@ -71,6 +123,20 @@ fn the_runbook_keeps_tokens_increasing() {
         with_both(print_token()).env("DISTLOCK_TOKEN_OFFSET", offset),
     ));
     tokens.push(token(print_token().env("DISTLOCK_TOKEN_OFFSET", offset)));
+
+    // The store has recorded the offset, for a process that lacks it and for the next move.
+    assert_eq!(
+        code(&mut place.distlock("limit distlock/moved/m1 --clear")),
+        205
+    );
+    tokens.push(token(&mut print_token()));
+    let next_move = [
+        ("DISTLOCK_URL", "sqlite:next.db"),
+        ("DISTLOCK_ALSO", "sqlite:locks.db"),
+        ("DISTLOCK_MOVE", "m2"),
+        ("DISTLOCK_TOKEN_OFFSET", offset),
+    ];
+    tokens.push(token(print_token().envs(next_move)));
     assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
 }
 
