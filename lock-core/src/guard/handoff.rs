@@ -94,11 +94,11 @@ impl LockClient {
         let failed = |error| Error::store("attach", &claim.key, error);
         inner.watchdog.start().map_err(failed)?;
 
-        // A renewal would find half of the lock gone, and release the other half.
+        // Otherwise the renewal could find half of the lock missing, and release the other half.
         if inner.has_two_stores && !handoff.in_two_stores {
-            let is_partly_held = inner.send(inner.store.is_partly_held(claim)).await;
-            if is_partly_held.map_err(failed)? {
-                return Err(handoff.held_in("only one store, but this client uses two"));
+            let is_adopted = inner.send(inner.store.adopt(claim, handoff.mode)).await;
+            if !is_adopted.map_err(failed)? {
+                return Err(handoff.held_in("one store, and this client cannot add its other one"));
             }
         }
         let started = inner.clock.now();

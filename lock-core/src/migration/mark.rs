@@ -117,19 +117,21 @@ impl Mark {
             Some(switch) => *switch,
             None => {
                 let mark = new.inspect_group(&self.boundary.key).await?;
-                match mark.limit {
+                let boundary = match mark.limit {
+                    Some(high) => self.boundary.read_rest(new, high).await?,
+                    None => None,
+                };
+                let boundary = match boundary {
+                    Some(boundary) => boundary,
                     None if mark.members.is_empty() => return Ok(Tokens::Old),
                     None => return Ok(Tokens::Switching),
-                    Some(high) => {
-                        let boundary = self.boundary.read_rest(new, high).await?;
-                        let offset = Record::offset().read(new).await?.unwrap_or(0);
-                        *self.known_switch.get_or_init(|| Switch {
-                            boundary,
-                            missing_offset: offset.saturating_sub(new.capabilities().token_offset),
-                            seal: None,
-                        })
-                    }
-                }
+                };
+                let offset = Record::offset().read(new).await?.unwrap_or(0);
+                *self.known_switch.get_or_init(|| Switch {
+                    boundary,
+                    missing_offset: offset.saturating_sub(new.capabilities().token_offset),
+                    seal: None,
+                })
             }
         };
         if self.known_seal.get().is_none()

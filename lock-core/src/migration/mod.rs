@@ -25,7 +25,7 @@ use self::{admin::Change, mark::Mark, metrics::Metrics, requests::Requests, side
 use crate::{
     Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, GroupInfo,
     LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
-    SharedRenewal, Sharing, StoreError, TokenOffset, TokenSource, store::dispatch,
+    SharedRenewal, Sharing, StoreError, TokenOffset, TokenSource,
 };
 
 /// A store that holds every lock in a new and an old store, for moving from one to the other.
@@ -170,7 +170,9 @@ impl Both {
 fn has_offset_of(new: &Capabilities, old: &Capabilities) -> bool {
     /// A clock's token in the year 2005.
     const CLOCK_TOKEN: u64 = 1 << 50;
-    old.tokens == TokenSource::Revision && old.token_offset == 0 && new.token_offset >= CLOCK_TOKEN
+    old.tokens == TokenSource::Revision
+        && old.token_offset == 0
+        && new.configured_offset >= CLOCK_TOKEN
 }
 
 fn invalid(what: &str) -> Error {
@@ -274,13 +276,8 @@ impl DistributedLock for Both {
         self.new.named(self.new.store.set_limit(key, limit)).await
     }
 
-    async fn is_partly_held(&self, claim: &Claim) -> Result<bool, StoreError> {
-        let is_held = async |side: &Side| {
-            let holders = side.named(dispatch::holders(&*side.store, &claim.key));
-            holders.await.map(|owners| owners.contains(&claim.owner))
-        };
-        let (new, old) = try_join(is_held(&self.new), is_held(&self.old)).await?;
-        Ok(new != old)
+    async fn adopt(&self, claim: &Claim, mode: Mode) -> Result<bool, StoreError> {
+        self.extend_to_both(claim, mode).await
     }
 
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {

@@ -68,7 +68,7 @@ impl TokenOffset {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Store`] if the store is unreachable or the record is damaged.
+    /// Returns [`Error::Store`] if the store is unreachable.
     ///
     /// # Cancel safety
     ///
@@ -84,14 +84,16 @@ impl TokenOffset {
             Ok(Some(high)) => record.read_rest(&*store, high).await,
             Err(error) if error.is_transient() => Err(error),
             // A client may have only the permissions for exclusive locks.
-            Ok(None) | Err(_) => Ok(0),
+            Ok(None) | Err(_) => Ok(None),
         };
         let recorded = recorded.map_err(|source| Error::Store {
             operation: "read the token offset",
             key: None,
             source,
         })?;
-        let missing = recorded.saturating_sub(capabilities.token_offset);
+        let missing = recorded
+            .unwrap_or(0)
+            .saturating_sub(capabilities.token_offset);
         Ok(Shift::apply(store, missing, 0))
     }
 }

@@ -1,4 +1,6 @@
 //! A number that a store keeps without a lease. Limit overrides are the only such values, so it is split over two.
+//!
+//! A failover between the two writes can lose the first. Such a record counts as missing, and is written again.
 
 use std::num::NonZeroU32;
 
@@ -34,7 +36,7 @@ impl Record {
         store: &dyn DistributedLock,
     ) -> Result<Option<u64>, StoreError> {
         match store.inspect_group(&self.key).await?.limit {
-            Some(high) => self.read_rest(store, high).await.map(Some),
+            Some(high) => self.read_rest(store, high).await,
             None => Ok(None),
         }
     }
@@ -44,14 +46,9 @@ impl Record {
         &self,
         store: &dyn DistributedLock,
         high: NonZeroU32,
-    ) -> Result<u64, StoreError> {
-        let Some(low) = store.inspect_group(&self.low_key).await?.limit else {
-            return Err(StoreError::permanent(format!(
-                "the record of a move is damaged: {} has no limit",
-                self.low_key
-            )));
-        };
-        Ok(u64::from(high.get() - 1) << BITS | u64::from(low.get() - 1))
+    ) -> Result<Option<u64>, StoreError> {
+        let low = store.inspect_group(&self.low_key).await?.limit;
+        Ok(low.map(|low| u64::from(high.get() - 1) << BITS | u64::from(low.get() - 1)))
     }
 
     pub(super) async fn write(
@@ -60,7 +57,14 @@ impl Record {
         number: u64,
     ) -> Result<(), StoreError> {
         let high = self.prepare(store, number).await?;
-        store.set_limit(&self.key, Some(high)).await
+        store.set_limit(&self.key, Some(high)).await?;
+        if self.read(store).await? != Some(number) {
+            return Err(StoreError::transient(format!(
+                "the record {} was lost or replaced",
+                self.key
+            )));
+        }
+        Ok(())
     }
 
     /// Writes the low bits, and returns the limit of [`Self::key`] that commits the record.
@@ -74,6 +78,10 @@ impl Record {
         }
         let [high, low] = [number >> BITS, number % (1 << BITS)]
             .map(|bits| NonZeroU32::MIN.saturating_add(bits as u32));
+        // The high bits of an incomplete record would commit the new low bits.
+        if store.inspect_group(&self.low_key).await?.limit.is_none() {
+            store.set_limit(&self.key, None).await?;
+        }
         store.set_limit(&self.low_key, Some(low)).await?;
         Ok(high)
     }

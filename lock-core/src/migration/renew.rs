@@ -1,9 +1,9 @@
 //! Renewing a lock in both stores. It is lost if either has lost it.
 
-use futures_util::future::{join, join_all, join3};
+use futures_util::future::{join, join_all, join3, try_join};
 
-use super::{Both, acquire::combine, side::Side};
-use crate::{Claim, Mode, Renewal, SharedRenewal, StoreError, store::dispatch};
+use super::{Both, acquire::combine, mark::Tokens, side::Side};
+use crate::{Claim, Mode, Renewal, SharedAttempt, SharedRenewal, StoreError, store::dispatch};
 
 impl Both {
     pub(super) async fn renew_exclusive(
@@ -80,6 +80,31 @@ impl Both {
             }
         });
         join_all(results).await
+    }
+
+    /// Acquires a hold that only one store has in the other store too. Returns whether a renewal can follow.
+    pub(super) async fn extend_to_both(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<bool, StoreError> {
+        let (in_new, in_old) =
+            try_join(self.new.renews(claim, mode), self.old.renews(claim, mode)).await?;
+        if in_new == in_old {
+            return Ok(true);
+        }
+        // Every process uses the store whose tokens apply, so a hold there has excluded all of them.
+        let missing = match self.tokens().await? {
+            Tokens::Old if in_old => &self.new,
+            tokens if in_new && tokens.is_sealed() => &self.old,
+            _ => return Ok(false),
+        };
+        let claim = Claim {
+            queue: false,
+            ..claim.clone()
+        };
+        let attempt = missing.acquire(&claim, mode).await?;
+        Ok(matches!(attempt, SharedAttempt::Admitted(_)))
     }
 
     /// Pairs the results of the new and the old store.

@@ -2,8 +2,9 @@
 
 use std::{fmt, sync::Arc};
 
+use super::renew::no_result;
 use crate::{
-    Claim, DistributedLock, LockInfo, LockKey, Mode, Release, SharedAttempt, StoreError,
+    Claim, DistributedLock, LockInfo, LockKey, Mode, Release, Renewal, SharedAttempt, StoreError,
     store::dispatch,
 };
 
@@ -35,6 +36,22 @@ impl Side {
     ) -> Result<SharedAttempt, StoreError> {
         self.named(dispatch::acquire(&*self.store, claim, mode))
             .await
+    }
+
+    /// Renews a hold, and returns whether the store has it.
+    pub(super) async fn renews(&self, claim: &Claim, mode: Mode) -> Result<bool, StoreError> {
+        let renewal = if mode.is_exclusive() {
+            self.store.renew(claim).await
+        } else {
+            let renewal = self
+                .store
+                .renew_shared(&[(claim.clone(), mode)])
+                .await
+                .pop();
+            renewal.map_or_else(|| Err(no_result()), |it| it.map(Renewal::from))
+        };
+        let renewal = renewal.map_err(|error| self.name_error(error))?;
+        Ok(matches!(renewal, Renewal::Renewed { .. }))
     }
 
     pub(super) async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {

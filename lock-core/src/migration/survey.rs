@@ -19,6 +19,8 @@ use crate::{
 
 /// An owner that is in this many samples of the old store, and in none of the new store, does not use the new one.
 const CONCLUSIVE: u32 = 3;
+/// A process that is in this many samples of the old store is not given more time to show up in the new one.
+const PERSISTENT: u32 = 8;
 const MAX_SAMPLES: u32 = 50;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(40);
 
@@ -43,10 +45,14 @@ impl Both {
         let (mut updated_owners, mut updated_processes) = (BTreeSet::new(), BTreeSet::new());
         // Each with the number of samples that it was in.
         let mut suspects = BTreeMap::<_, (User, u32)>::new();
+        let mut sightings = BTreeMap::<_, u32>::new();
         for sample in 1..=MAX_SAMPLES {
             let (new, mut old) = try_join(users(&self.new), users(&self.old)).await?;
             updated_processes.extend(new.values().map(User::process));
             updated_owners.extend(new.into_keys());
+            for process in BTreeSet::from_iter(old.values().map(User::process)) {
+                *sightings.entry(process).or_default() += 1;
+            }
             suspects.retain(|id, (user, samples)| match old.remove(id) {
                 Some(current) => {
                     (*user, *samples) = (current, *samples + 1);
@@ -67,7 +73,8 @@ impl Both {
                     None => SwitchError::AwaitedOnlyInOldStore { key, asker },
                 });
             }
-            if sample >= CONCLUSIVE && suspects.is_empty() {
+            let is_persistent = |(user, _): &(User, u32)| sightings[&user.process()] >= PERSISTENT;
+            if sample >= CONCLUSIVE && suspects.values().all(is_persistent) {
                 break;
             }
             sleep(SAMPLE_INTERVAL).await;

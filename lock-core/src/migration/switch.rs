@@ -304,6 +304,10 @@ impl Both {
             new.named(Record::offset().write(store, offset)).await?;
         }
         let commit = new.named(mark.boundary.prepare(store, boundary)).await?;
+        // A later failover that loses the offset also loses the prepared half of the boundary.
+        if self.recorded_offset().await? < Some(offset) {
+            return Err(StoreError::transient("the new store has lost the offset").into());
+        }
         if let Renewal::Gone { .. } = new.named(store.renew(claim)).await? {
             return Err(
                 StoreError::transient("the switch took too long, and was not recorded").into(),

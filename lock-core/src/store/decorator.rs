@@ -336,8 +336,8 @@ impl<D: Decorator> DistributedLock for Decorated<D> {
         self.decorator.set_limit(&*self.store, key, limit).await
     }
 
-    async fn is_partly_held(&self, claim: &Claim) -> Result<bool, StoreError> {
-        self.store.is_partly_held(claim).await
+    async fn adopt(&self, claim: &Claim, mode: Mode) -> Result<bool, StoreError> {
+        self.store.adopt(claim, mode).await
     }
 
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {

@@ -219,10 +219,12 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         Err(cannot_share())
     }
 
-    /// Returns whether only one store of a [pair](crate::Both) has this owner's lock. Does not modify it.
+    /// Prepares a [pair](crate::Both) to renew a hold that a client of one store may have acquired.
+    ///
+    /// Returns `false` if the pair cannot continue the hold, which then stays as it is.
     #[doc(hidden)]
-    async fn is_partly_held(&self, _claim: &Claim) -> Result<bool, StoreError> {
-        Ok(false)
+    async fn adopt(&self, _claim: &Claim, _mode: Mode) -> Result<bool, StoreError> {
+        Ok(true)
     }
 
     /// Opens another handle to the same store, with separate connections, for use on another

@@ -26,6 +26,8 @@ pub(super) struct Holds {
     by_call: BTreeMap<usize, HoldState>,
     newest: Option<Granted>,
     newest_exclusive: Option<Granted>,
+    /// The newest exclusive grant that was downgraded.
+    downgraded: Option<Granted>,
     fence: FenceGate,
     writes: u64,
 }
@@ -120,8 +122,10 @@ impl Hold {
     /// Records that the holder relies only on `mode` from now on.
     pub(crate) fn downgrade(&self, mode: Mode) {
         with(|history| {
-            if let Some(hold) = history.key(&self.key).holds.by_call.get_mut(&self.call) {
+            let holds = &mut history.key(&self.key).holds;
+            if let Some(hold) = holds.by_call.get_mut(&self.call) {
                 hold.holder.mode = mode;
+                holds.downgraded = holds.newest_exclusive;
             }
         });
     }
@@ -300,9 +304,15 @@ impl History {
             let continues = is_reentrant || !self.is_calm_since(earlier.job_started);
             let may_repeat = !is_exclusive || earlier.owner == holder.owner && continues;
             let since = earlier.job_started.min(holder.job_started);
+            // The manual excepts those who join a lock that was held across a token switch and then downgraded.
+            let spans_switch = |it: Granted| {
+                it.token == earlier.token && Some(it.job_started) < self.switch_confirmed_at
+            };
+            let joins_downgraded = !is_exclusive && holds.downgraded.is_some_and(spans_switch);
             if (token < earlier.token || token == earlier.token && !may_repeat)
                 && !self.is_excused_since(key, since)
                 && self.tokens_disagree_until < Some(since)
+                && !joins_downgraded
             {
                 let (call, earlier) = (holder.call, earlier.token);
                 violated(

@@ -52,6 +52,7 @@ struct History {
     data_lost_at: Option<Duration>,
     /// Until when processes may disagree on tokens, because a failover has lost the record of a token switch.
     tokens_disagree_until: Option<Duration>,
+    switch_confirmed_at: Option<Duration>,
     /// When a voter last lost its data, which can only cost a holder its lock.
     votes_lost_at: Option<Duration>,
     /// When the last fault of each process's requests ends.
@@ -172,6 +173,7 @@ pub(crate) fn switch_lost() {
 
 pub(crate) fn switch_confirmed() {
     with(|history| {
+        history.switch_confirmed_at = Some(now());
         history.tokens_disagree_until = history.tokens_disagree_until.map(|it| it.min(now()))
     });
 }

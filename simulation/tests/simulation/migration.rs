@@ -7,7 +7,7 @@ use lock_core::{
     Both, DistributedLock, Error, Handoff, LockClient, LockKey, SwitchError, TokenOffset, Wait,
     backend::CLAIM_WINDOW,
 };
-use simulation::{Engine, Fault, MS, Process, SECOND, Server, now, run, sleep};
+use simulation::{Engine, Fault, MS, Process, SECOND, Server, now, run, simulate, sleep};
 
 use crate::support::{spawn, within};
 
@@ -279,6 +279,27 @@ fn a_mark_of_the_previous_release_is_completed() {
 }
 
 #[test]
+fn a_failover_at_any_point_of_the_switch_is_repaired_by_repeating_it() {
+    for delay in (80..140).map(|it| it * MS) {
+        let switch = async move {
+            let [new, old] = servers();
+            let open = async |offset| pair_of(shifted(&new, offset), shifted(&old, DAY)).await;
+            let (operator, server) = (open(2 * DAY).await, new.clone());
+            let before = token(&client(&operator)).await;
+            spawn(async move {
+                sleep(delay).await;
+                server.fail_over(2 * MS);
+            });
+            operator.switch_tokens().await.ok();
+            sleep(11 * SECOND).await;
+            open(2 * DAY).await.switch_tokens().await.unwrap();
+            assert!(token(&client(&open(0).await)).await > before + DAY / 2);
+        };
+        simulate(0, false, switch).0.unwrap();
+    }
+}
+
+#[test]
 fn a_waiter_leaves_the_new_store_to_others_while_the_old_one_fails() {
     for fault in [Fault::Refused, Fault::RequestLost] {
         for operation_timeout in [300 * MS, 5 * SECOND] {
@@ -349,7 +370,7 @@ fn processes_with_swapped_stores_do_not_deadlock() {
 }
 
 #[test]
-fn a_handoff_to_other_stores_is_refused_and_keeps_the_lock() {
+fn a_handoff_to_other_stores_succeeds_or_keeps_the_lock() {
     run(async || {
         let [new, old] = servers();
         let both = pair(&new, &old).await;
@@ -364,14 +385,31 @@ fn a_handoff_to_other_stores_is_refused_and_keeps_the_lock() {
             let guard = from.attach(&handoff, None).await.unwrap();
             guard.release().await.unwrap();
         };
-        for single in [&before, &after] {
-            for request in [single.write("k"), single.read("k")] {
-                assert_kept(request.await.unwrap().detach().unwrap(), single, &locks).await;
+        let assert_adopted = async |from: &LockClient| {
+            for request in [from.write("k"), from.read("k")] {
+                let handoff = request.await.unwrap().detach().unwrap();
+                let guard = locks.attach(&handoff, None).await.unwrap();
+                assert_eq!(guard.token(), handoff.token());
+                let holders = || [&new, &old].map(|it| it.view(&key()).members.len());
+                assert_eq!(holders(), [1, 1]);
+                guard.release().await.unwrap();
+                let stale = locks.attach(&handoff, None).await;
+                assert!(matches!(stale, Err(Error::Lost { .. })), "{stale:?}");
+                assert_eq!(holders(), [0, 0]);
             }
-        }
-        let held = locks.acquire("k").await.unwrap();
+        };
+        let detached = async |from: &LockClient| from.acquire("k").await.unwrap().detach().unwrap();
+        assert_adopted(&before).await;
+        assert_kept(detached(&after).await, &after, &locks).await;
+        let (handoff, rival) = (detached(&before).await, after.acquire("k").await.unwrap());
+        assert_kept(handoff, &before, &locks).await;
+        rival.release().await.unwrap();
+
+        let held = detached(&locks).await;
         both.switch_tokens().await.unwrap();
-        assert_kept(held.detach().unwrap(), &locks, &after).await;
+        assert_kept(held, &locks, &after).await;
+        assert_adopted(&after).await;
+        assert_kept(detached(&before).await, &before, &locks).await;
 
         // The previous release does not say how many stores it uses.
         let handoff = locks.acquire("k").await.unwrap().detach().unwrap();
