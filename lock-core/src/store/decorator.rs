@@ -336,6 +336,10 @@ impl<D: Decorator> DistributedLock for Decorated<D> {
         self.decorator.set_limit(&*self.store, key, limit).await
     }
 
+    async fn adopt(&self, claim: &Claim, mode: Mode) -> Result<bool, StoreError> {
+        self.store.adopt(claim, mode).await
+    }
+
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
         self.decorator.examine(&*self.store).await
     }

@@ -219,6 +219,14 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         Err(cannot_share())
     }
 
+    /// Prepares a [pair](crate::Both) to renew a hold that a client of one store may have acquired.
+    ///
+    /// Returns `false` if the pair cannot continue the hold, which then stays as it is.
+    #[doc(hidden)]
+    async fn adopt(&self, _claim: &Claim, _mode: Mode) -> Result<bool, StoreError> {
+        Ok(true)
+    }
+
     /// Opens another handle to the same store, with separate connections, for use on another
     /// runtime.
     ///
