@@ -5,15 +5,14 @@ use std::{fmt, num::NonZeroU32, pin::pin, sync::Arc};
 use async_trait::async_trait;
 use etcd_client::Client;
 use lock_core::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
-    LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
-    SharedRenewal, StoreError,
+    Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
+    LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError,
+    backend::{Holds, Operations, RenewalResult, Renewed},
 };
 use tokio::time::timeout;
 
 use crate::{
     builder::EtcdLockBuilder,
-    error::unexpected_reply,
     handle::{Handle, claims::ABANDONED_AFTER},
     health,
     ops::view,
@@ -80,38 +79,33 @@ impl EtcdLock {
     }
 }
 
-#[async_trait]
-impl DistributedLock for EtcdLock {
-    fn capabilities(&self) -> Capabilities {
-        self.handle.shared.capabilities.clone()
+impl Operations for EtcdLock {
+    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+        if mode.is_exclusive() {
+            return Ok(self.handle.attempt(claim).await?.into_shared(claim.owner));
+        }
+        // Boxed, so that the future of an exclusive attempt stays small.
+        Box::pin(self.handle.attempt_in_group(claim, mode)).await
     }
 
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        self.handle.attempt(claim).await
+    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        match holds {
+            Holds::Exclusive(claims) => Renewed::all(self.handle.renew_all(claims).await),
+            Holds::Shared(claims) => Renewed::all(self.handle.renew_members(claims).await),
+        }
     }
 
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        let mut answers = self.renew_all(std::slice::from_ref(claim)).await;
-        answers.pop().unwrap_or_else(|| Err(unexpected_reply()))
-    }
-
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
         self.handle.release(claim).await
     }
+}
 
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.handle.attempt_in_group(claim, mode).await
-    }
+#[async_trait]
+impl DistributedLock for EtcdLock {
+    lock_core::adapt_operations!();
 
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<std::result::Result<SharedRenewal, StoreError>> {
-        self.handle.renew_members(claims).await
+    fn capabilities(&self) -> Capabilities {
+        self.handle.shared.capabilities.clone()
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
@@ -137,10 +131,6 @@ impl DistributedLock for EtcdLock {
         while timeout(ABANDONED_AFTER / 3, &mut notified).await.is_err() {
             shared.claims.find(&name.id);
         }
-    }
-
-    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
-        self.handle.renew_all(claims).await
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {

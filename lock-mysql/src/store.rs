@@ -5,10 +5,9 @@ use std::{num::NonZeroU32, sync::Arc};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use lock_core::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
-    LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
-    SharedRenewal, StoreError, Ttl,
-    backend::{Change, Outcome, timeout},
+    Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
+    LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError, Ttl,
+    backend::{Change, Holds, Operations, Outcome, RenewalResult, Renewed, timeout},
 };
 use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
 
@@ -71,30 +70,10 @@ impl MySqlLock {
     fn ttl(&self, claim: &Claim) -> Ttl {
         claim.ttl.max(self.capabilities.min_ttl)
     }
-
-    async fn renew_in(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, StoreError> {
-        self.engine.renew(claim, mode, self.ttl(claim)).await
-    }
 }
 
-#[async_trait]
-impl DistributedLock for MySqlLock {
-    fn capabilities(&self) -> Capabilities {
-        self.capabilities.clone()
-    }
-
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        Ok(self
-            .try_acquire_shared(claim, Mode::Exclusive)
-            .await?
-            .into())
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
+impl Operations for MySqlLock {
+    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
         let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
         Ok(match self.engine.change(&claim.key, enter).await? {
             Outcome::Member(membership) => SharedAttempt::Admitted(membership),
@@ -103,34 +82,32 @@ impl DistributedLock for MySqlLock {
         })
     }
 
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        Ok(self.renew_in(claim, Mode::Exclusive).await?.into())
-    }
-
-    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
         // Concurrent renewals share a statement.
-        join_all(claims.iter().map(|claim| self.renew(claim))).await
-    }
-
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        join_all(
-            claims
+        let renewals = Vec::from_iter(
+            holds
                 .iter()
-                .map(|(claim, mode)| self.renew_in(claim, *mode)),
-        )
-        .await
+                .map(|(claim, mode)| self.engine.renew(claim, mode, self.ttl(claim))),
+        );
+        Renewed::all(join_all(renewals).await)
     }
 
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
         let release = self.engine.leave(claim).await?;
         // The watchdog releases the guards that were dropped.
         if let Some(origin) = &self.origin {
             origin.poll_now(&claim.key);
         }
         Ok(release)
+    }
+}
+
+#[async_trait]
+impl DistributedLock for MySqlLock {
+    lock_core::adapt_operations!();
+
+    fn capabilities(&self) -> Capabilities {
+        self.capabilities.clone()
     }
 
     async fn wait(&self, claim: &Claim, _busy: &Busy) {

@@ -4,10 +4,9 @@ use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use lock_core::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, GroupInfo,
-    LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
-    SharedRenewal, StoreError,
-    backend::{Modes, jitter},
+    Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, GroupInfo, LockInfo,
+    LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError,
+    backend::{Holds, Modes, Operations, RenewalResult, Renewed, jitter},
 };
 use sqlx::{PgPool, postgres::PgConnectOptions};
 use tokio::{select, time::sleep};
@@ -118,43 +117,49 @@ impl PostgresLock {
     }
 }
 
-#[async_trait]
-impl DistributedLock for PostgresLock {
-    fn capabilities(&self) -> Capabilities {
-        self.capabilities.clone()
-    }
+/// Renewals are not urgent, and a short delay lets others join their batch.
+fn batch_delay(claim: &Claim) -> Duration {
+    (claim.ttl.as_duration() / 50).min(Duration::from_millis(600))
+}
 
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        Ok(self.acquire_in(claim, Mode::Exclusive).await?.into())
-    }
-
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        self.extend(claim, Delay::None).await
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.can_share()?;
+impl Operations for PostgresLock {
+    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+        if !mode.is_exclusive() {
+            self.can_share()?;
+        }
         self.acquire_in(claim, mode).await
     }
 
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let renewals = claims.iter().map(async |(claim, mode)| {
-            self.can_share()?;
-            self.renew_member(claim, *mode).await
-        });
-        futures_util::future::join_all(renewals).await
+    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        let renew = |(claim, mode)| async move {
+            if let Holds::Shared(_) = holds {
+                self.can_share()?;
+                return Ok(Renewed::from(self.renew_member(claim, mode).await?));
+            }
+            let pause = batch_delay(claim);
+            Ok(self.extend(claim, Delay::SinceLast(pause)).await?.into())
+        };
+        futures_util::future::join_all(Vec::from_iter(holds.iter().map(renew))).await
     }
 
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.can_share()?;
-        self.release_in(claim, Mode::READ).await
+    async fn renew_now(&self, claim: &Claim) -> RenewalResult {
+        Ok(self.extend(claim, Delay::None).await?.into())
+    }
+
+    async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
+        if !mode.is_exclusive() {
+            self.can_share()?;
+        }
+        self.release_in(claim, mode).await
+    }
+}
+
+#[async_trait]
+impl DistributedLock for PostgresLock {
+    lock_core::adapt_operations!();
+
+    fn capabilities(&self) -> Capabilities {
+        self.capabilities.clone()
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
@@ -172,21 +177,8 @@ impl DistributedLock for PostgresLock {
         self.limit(key, limit).await
     }
 
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.release_in(claim, Mode::Exclusive).await
-    }
-
     async fn wait(&self, claim: &Claim, _busy: &Busy) {
         self.waiters.notified(claim.hold).await;
-    }
-
-    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
-        // They share a batch, and a short delay lets others join it: renewals are not urgent.
-        let renewals = claims.iter().map(async |claim| {
-            let pause = (claim.ttl.as_duration() / 50).min(Duration::from_millis(600));
-            self.extend(claim, Delay::SinceLast(pause)).await
-        });
-        futures_util::future::join_all(renewals).await
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {

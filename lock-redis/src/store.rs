@@ -5,9 +5,9 @@ use std::{fmt, num::NonZeroU32, sync::Arc};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use lock_core::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
-    LockInfo, LockKey, LockPage, Majority, Mode, OwnerId, Page, Release, Renewal, Result,
-    SharedAttempt, SharedRenewal, StoreError, backend::Modes,
+    Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
+    LockKey, LockPage, Majority, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError,
+    backend::{Holds, Modes, Operations, RenewalResult, Renewed},
 };
 use redis::Client;
 
@@ -153,14 +153,6 @@ impl RedisLock {
             }
         }
     }
-
-    async fn release_in(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
-        let release = |node: Arc<Node>| async move { node.release_in(claim, mode).await };
-        match &self.0 {
-            Deployment::Server(node) => Ok(release(node.clone()).await?),
-            Deployment::Cluster(cluster) => Box::pin(cluster.release(claim, release)).await,
-        }
-    }
 }
 
 /// Logs the warnings.
@@ -170,22 +162,50 @@ fn warn(found: &Capabilities, server: &dyn fmt::Debug) {
     }
 }
 
+impl Operations for RedisLock {
+    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+        let attempt = |node: Arc<Node>| async move { node.acquire_in(claim, mode).await };
+        self.with_node(&claim.key, Repeat::Always, attempt).await
+    }
+
+    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        match (&self.0, holds) {
+            (Deployment::Server(node), Holds::Exclusive(claims)) => {
+                Renewed::all(node.renew_all(claims).await)
+            }
+            (Deployment::Server(node), Holds::Shared(claims)) => {
+                let renewals = claims
+                    .iter()
+                    .map(|(claim, mode)| node.renew_member(claim, *mode));
+                Renewed::all(join_all(renewals).await)
+            }
+            (Deployment::Cluster(cluster), Holds::Exclusive(claims)) => {
+                Renewed::all(cluster.renew_all(claims).await)
+            }
+            (Deployment::Cluster(cluster), Holds::Shared(claims)) => {
+                Renewed::all(cluster.renew_shared(claims).await)
+            }
+        }
+    }
+
+    async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
+        let release = |node: Arc<Node>| async move { node.release_in(claim, mode).await };
+        match &self.0 {
+            Deployment::Server(node) => Ok(release(node.clone()).await?),
+            Deployment::Cluster(cluster) => Box::pin(cluster.release(claim, release)).await,
+        }
+    }
+}
+
 #[async_trait]
 impl DistributedLock for RedisLock {
+    lock_core::adapt_operations!();
+
     fn capabilities(&self) -> Capabilities {
         match &self.0 {
             Deployment::Server(node) => node.capabilities().clone(),
             Deployment::Cluster(cluster) => cluster.capabilities().clone(),
         }
-    }
-
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        let attempt =
-            |node: Arc<Node>| async move { node.acquire_in(claim, Mode::Exclusive).await };
-        Ok(self
-            .with_node(&claim.key, Repeat::Always, attempt)
-            .await?
-            .into())
     }
 
     async fn try_acquire_above(
@@ -197,44 +217,6 @@ impl DistributedLock for RedisLock {
         let attempt =
             |node: Arc<Node>| async move { node.try_acquire_above(claim, mode, token).await };
         self.with_node(&claim.key, Repeat::Always, attempt).await
-    }
-
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        let renew = |node: Arc<Node>| async move { node.renew(claim).await };
-        self.with_node(&claim.key, Repeat::Always, renew).await
-    }
-
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.release_in(claim, Mode::Exclusive).await
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        let attempt = |node: Arc<Node>| async move { node.acquire_in(claim, mode).await };
-        self.with_node(&claim.key, Repeat::Always, attempt).await
-    }
-
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        match &self.0 {
-            Deployment::Server(node) => {
-                let renewed = claims
-                    .iter()
-                    .map(|(claim, mode)| node.renew_member(claim, *mode));
-                let answers = join_all(renewed).await;
-                answers.into_iter().map(|answer| Ok(answer?)).collect()
-            }
-            Deployment::Cluster(cluster) => cluster.renew_shared(claims).await,
-        }
-    }
-
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.release_in(claim, Mode::READ).await
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
@@ -256,16 +238,6 @@ impl DistributedLock for RedisLock {
         match &self.0 {
             Deployment::Server(node) => node.wait(claim, busy).await,
             Deployment::Cluster(cluster) => cluster.wait(claim, busy).await,
-        }
-    }
-
-    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
-        match &self.0 {
-            Deployment::Server(node) => {
-                let answers = node.renew_all(claims).await;
-                answers.into_iter().map(|answer| Ok(answer?)).collect()
-            }
-            Deployment::Cluster(cluster) => cluster.renew_all(claims).await,
         }
     }
 

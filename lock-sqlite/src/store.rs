@@ -9,9 +9,9 @@ use std::{
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use lock_core::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
-    LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
-    SharedRenewal, StoreError, backend::Modes,
+    Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
+    LockKey, LockPage, Mode, OwnerId, Page, Release, SharedAttempt, StoreError,
+    backend::{Holds, Modes, Operations, RenewalResult, Renewed},
 };
 
 use crate::{
@@ -50,44 +50,43 @@ impl SqliteLock {
     }
 }
 
-#[async_trait]
-impl DistributedLock for SqliteLock {
-    fn capabilities(&self) -> Capabilities {
-        self.capabilities.clone()
-    }
-
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        Ok(self.acquire_in(claim, Mode::Exclusive).await?.into())
-    }
-
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        Ok(self.renew_distinct(&[claim]).await?.remove(0))
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.can_share().await?;
+impl Operations for SqliteLock {
+    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+        if !mode.is_exclusive() {
+            self.can_share().await?;
+        }
         self.acquire_in(claim, mode).await
     }
 
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
+    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        let claims = match holds {
+            Holds::Exclusive(claims) => return Renewed::all(self.renew_batches(claims).await),
+            Holds::Shared(claims) => claims,
+        };
         if let Err(error) = self.can_share().await {
             return vec![Err(error); claims.len()];
         }
         // Concurrent renewals of one lock share a read and a write.
-        let renewals = claims.iter();
-        join_all(renewals.map(|(claim, mode)| self.renew_member(claim, *mode))).await
+        let renewals = claims
+            .iter()
+            .map(|(claim, mode)| self.renew_member(claim, *mode));
+        Renewed::all(join_all(renewals).await)
     }
 
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.can_share().await?;
-        self.release_in(claim, Mode::READ).await
+    async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
+        if !mode.is_exclusive() {
+            self.can_share().await?;
+        }
+        self.release_in(claim, mode).await
+    }
+}
+
+#[async_trait]
+impl DistributedLock for SqliteLock {
+    lock_core::adapt_operations!();
+
+    fn capabilities(&self) -> Capabilities {
+        self.capabilities.clone()
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
@@ -104,16 +103,8 @@ impl DistributedLock for SqliteLock {
         self.limit(key, limit).await
     }
 
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.release_in(claim, Mode::Exclusive).await
-    }
-
     async fn wait(&self, claim: &Claim, _busy: &Busy) {
         self.wait_for_turn(claim).await;
-    }
-
-    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
-        self.renew_batches(claims).await
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {

@@ -12,10 +12,9 @@ use std::{
 use async_trait::async_trait;
 use futures_util::future::{join, join_all};
 use lock_core::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
-    LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
-    SharedRenewal, StoreError,
-    backend::{KeyBatcher, timeout},
+    Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
+    LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError,
+    backend::{Holds, KeyBatcher, Operations, RenewalResult, Renewed, timeout},
 };
 
 use crate::{
@@ -121,38 +120,35 @@ async fn within<T>(
     })
 }
 
-#[async_trait]
-impl DistributedLock for ZooKeeperLock {
-    fn capabilities(&self) -> Capabilities {
-        self.shared.capabilities.clone()
-    }
-
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        let attempt = self.shared.attempt(claim, Mode::Exclusive);
-        Ok(self.within_limit(attempt).await?.into())
-    }
-
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        self.repeatable(|| self.shared.renew(claim, Mode::Exclusive))
-            .await
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
+impl Operations for ZooKeeperLock {
+    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
         self.within_limit(self.shared.attempt(claim, mode)).await
     }
 
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let renewals = claims.iter();
-        let renewals = renewals
-            .map(|(claim, mode)| self.repeatable(|| self.shared.renew_member(claim, *mode)));
-        join_all(renewals).await
+    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        // A session pipelines the requests.
+        let renew = |(claim, mode)| {
+            self.repeatable(move || async move {
+                Ok(match holds {
+                    Holds::Exclusive(_) => Renewed::from(self.shared.renew(claim, mode).await?),
+                    Holds::Shared(_) => self.shared.renew_member(claim, mode).await?.into(),
+                })
+            })
+        };
+        join_all(Vec::from_iter(holds.iter().map(renew))).await
+    }
+
+    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
+        self.within_limit(self.shared.release(claim)).await
+    }
+}
+
+#[async_trait]
+impl DistributedLock for ZooKeeperLock {
+    lock_core::adapt_operations!();
+
+    fn capabilities(&self) -> Capabilities {
+        self.shared.capabilities.clone()
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
@@ -165,15 +161,6 @@ impl DistributedLock for ZooKeeperLock {
 
     async fn set_limit(&self, key: &LockKey, limit: Option<NonZeroU32>) -> Result<(), StoreError> {
         self.within_limit(self.shared.set_limit(key, limit)).await
-    }
-
-    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
-        // A session sends them one after the other, without waiting for answers.
-        join_all(claims.iter().map(|claim| self.renew(claim))).await
-    }
-
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.within_limit(self.shared.release(claim)).await
     }
 
     async fn wait(&self, claim: &Claim, _busy: &Busy) {

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use integration_tests::{claims::with_ttl, servers::postgres::PostgresServer};
+use integration_tests::{
+    claims::{again, with_ttl},
+    servers::postgres::PostgresServer,
+};
 use lock_core::{Claim, DistributedLock, Mode, OwnerId, Release};
 use lock_postgres::{Pooler, SynchronousCommit};
 
@@ -102,7 +105,7 @@ async fn neither_a_release_nor_a_repeated_grant_bypasses_a_synchronous_standby()
     let store = builder.connect().await.unwrap();
     let holder = single(claim("released", 30_000));
     granted(store.try_acquire(&holder).await.unwrap());
-    let reader = claim("upgraded", 600_000);
+    let reader = claim("shared", 600_000);
     let shared = store.try_acquire_shared(&reader, Mode::READ).await;
     shared.unwrap();
     place.server.configure("synchronous_standby_names", "*");
@@ -113,11 +116,14 @@ async fn neither_a_release_nor_a_repeated_grant_bypasses_a_synchronous_standby()
     assert!(error.is_transient(), "{error}");
 
     // The second request terminates the first one's session, which makes its commit visible.
-    let exclusive = claim("k", 30_000);
-    // An upgrade within a longer lease changes nothing when it is repeated.
-    let upgrade = with_ttl(integration_tests::claims::again(&reader), 30_000);
-    for request in [&exclusive, &exclusive, &upgrade, &upgrade] {
-        let error = store.try_acquire(request).await.unwrap_err();
+    let exclusive = (claim("k", 30_000), Mode::Exclusive);
+    // A second hold within a longer lease changes nothing when it is repeated.
+    let reentrant = (with_ttl(again(&reader), 30_000), Mode::READ);
+    for (request, mode) in [&exclusive, &exclusive, &reentrant, &reentrant] {
+        let error = match mode {
+            Mode::Exclusive => store.try_acquire(request).await.unwrap_err(),
+            _ => store.try_acquire_shared(request, *mode).await.unwrap_err(),
+        };
         assert!(error.is_transient(), "{error}");
     }
 }

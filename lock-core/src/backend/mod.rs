@@ -1,6 +1,7 @@
 //! What the stores of this workspace share. It may change with every release, so other stores must not
 //! use it.
 
+mod adapter;
 mod batcher;
 pub mod config;
 mod grant;
@@ -34,6 +35,7 @@ pub use time::{backoff, jitter};
 pub use crate::host::{Elapsed, timeout};
 #[cfg(feature = "simulation")]
 pub use crate::host::{Host, enter as enter_host};
+pub use crate::store::operations::{Holds, Operations, RenewalResult, Renewed};
 
 /// A future that is compiled only in the crate that creates it. An `async fn` is compiled again in each crate
 /// that awaits it, with everything that it awaits.

@@ -9,12 +9,6 @@ pub(super) struct Answers<T> {
     majority: usize,
 }
 
-/// Whether a store, or a majority of them, still has a hold.
-pub(super) enum Verdict<R> {
-    Held(R),
-    Gone { taken_over: bool },
-}
-
 impl<T> Answers<T> {
     pub(super) fn new(by_store: Vec<Result<T, StoreError>>) -> Self {
         let majority = by_store.len() / 2 + 1;
@@ -31,28 +25,6 @@ impl<T> Answers<T> {
             return Err(self.failure());
         }
         Ok(self)
-    }
-
-    /// Counts the stores that still have a hold; `read` gives each store's verdict.
-    pub(super) fn held<R>(
-        self,
-        read: impl Fn(&T) -> Verdict<R>,
-    ) -> Result<Verdict<Vec<R>>, StoreError> {
-        let (mut held, mut gone) = (Vec::new(), Vec::new());
-        for verdict in self.given().map(read) {
-            match verdict {
-                Verdict::Held(renewal) => held.push(renewal),
-                Verdict::Gone { taken_over } => gone.push(taken_over),
-            }
-        }
-        if held.len() >= self.majority {
-            Ok(Verdict::Held(held))
-        } else if self.leaves_no_majority(gone.len()) {
-            let taken_over = gone.contains(&true);
-            Ok(Verdict::Gone { taken_over })
-        } else {
-            Err(self.failure())
-        }
     }
 
     /// Whether fewer than a majority remain without `count` stores.

@@ -8,18 +8,22 @@ mod renew;
 mod view;
 mod voters;
 
-use std::{fmt, slice, sync::Arc};
+use std::{fmt, sync::Arc};
 
-use answers::no_answer;
 use async_trait::async_trait;
 use disputes::Disputes;
 use futures_util::future::{join_all, select_all, try_join_all};
 use voters::Voters;
 
 use crate::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, Durability, Error, FencingToken, Finding,
-    GroupInfo, LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
-    SharedRenewal, Sharing, StoreError, host::sleep, store::cannot_share,
+    Busy, Capabilities, Claim, DistributedLock, Durability, Error, FencingToken, Finding,
+    GroupInfo, LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, SharedAttempt, Sharing,
+    StoreError,
+    host::sleep,
+    store::{
+        cannot_share,
+        operations::{Holds, Operations, RenewalResult},
+    },
 };
 
 /// A store that holds a lock while a majority of independent stores grant it, as in the Redlock
@@ -100,34 +104,8 @@ impl Majority {
     }
 }
 
-#[async_trait]
-impl DistributedLock for Majority {
-    fn capabilities(&self) -> Capabilities {
-        self.capabilities.clone()
-    }
-
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        Ok(self.attempt(claim, Mode::Exclusive).await?.into())
-    }
-
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        let mut answers = self.renew_all(slice::from_ref(claim)).await;
-        answers.pop().unwrap_or_else(|| Err(no_answer()))
-    }
-
-    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
-        self.renew_exclusive(claims).await
-    }
-
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.release_in(claim, Mode::Exclusive).await
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
+impl Operations for Majority {
+    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
         if self.capabilities.sharing.allows(mode) {
             self.attempt(claim, mode).await
         } else {
@@ -135,15 +113,21 @@ impl DistributedLock for Majority {
         }
     }
 
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        self.renew_members(claims).await
+    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        self.renew_everywhere(holds).await
     }
 
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.release_in(claim, Mode::READ).await
+    async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
+        self.release_in(claim, mode).await
+    }
+}
+
+#[async_trait]
+impl DistributedLock for Majority {
+    crate::adapt_operations!();
+
+    fn capabilities(&self) -> Capabilities {
+        self.capabilities.clone()
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {

@@ -1,79 +1,31 @@
 //! Renewing locks in all stores, and restoring the votes that a holder has lost.
 
-use std::slice;
-
 use super::{
     Majority,
-    answers::{Answers, Verdict, agreed, no_answer},
+    answers::{Answers, agreed, no_answer},
     voters::Voters,
 };
 use crate::{
     Claim, DistributedLock, FencingToken, Mode, OwnerId, Renewal, SharedRenewal, StoreError, host,
-    store::dispatch,
+    store::{
+        dispatch,
+        operations::{Holds, RenewalResult, Renewed},
+    },
 };
 
 impl Majority {
-    pub(super) async fn renew_exclusive(
-        &self,
-        claims: &[Claim],
-    ) -> Vec<Result<Renewal, StoreError>> {
-        let renewals = self.renew_each(claims.len(), |store| store.renew_all(claims));
-        let read = |answer: &Renewal| match answer.clone() {
-            Renewal::Renewed { ttl, revocation } => Verdict::Held((ttl, revocation)),
-            Renewal::Gone { taken_over } => Verdict::Gone { taken_over },
-        };
-        let renewals = renewals.await.into_iter().zip(claims);
-        let results = renewals.map(|(answers, claim)| {
-            Ok(match self.held(claim, Mode::Exclusive, answers, read)? {
-                Verdict::Held(renewed) => {
-                    let ttl = renewed.iter().map(|(ttl, _)| *ttl).min();
-                    Renewal::Renewed {
-                        ttl: ttl.unwrap_or(self.capabilities.min_ttl),
-                        revocation: renewed.into_iter().find_map(|(_, request)| request),
-                    }
-                }
-                Verdict::Gone { taken_over } => Renewal::Gone { taken_over },
-            })
-        });
-        results.collect()
+    pub(super) async fn renew_everywhere(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        let answers = self.renew_each(holds).await;
+        let results = holds.iter().zip(answers);
+        results
+            .map(|((claim, mode), answers)| self.count_votes(claim, mode, answers))
+            .collect()
     }
 
-    pub(super) async fn renew_members(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let renewals = self.renew_each(claims.len(), |store| store.renew_shared(claims));
-        let read = |answer: &SharedRenewal| match answer.clone() {
-            SharedRenewal::Renewed(membership) => Verdict::Held(membership),
-            SharedRenewal::Gone { taken_over } => Verdict::Gone { taken_over },
-        };
-        let renewals = renewals.await.into_iter().zip(claims);
-        let results = renewals.map(|(answers, (claim, mode))| {
-            Ok(match self.held(claim, *mode, answers, read)? {
-                Verdict::Held(renewed) => {
-                    // A store that missed the grant may have the group with a larger token.
-                    let oldest = renewed.iter().min_by_key(|membership| membership.token);
-                    let agreed = agreed(&renewed, self.voters.majority()).or(oldest.cloned());
-                    SharedRenewal::Renewed(agreed.ok_or_else(no_answer)?)
-                }
-                Verdict::Gone { taken_over } => SharedRenewal::Gone { taken_over },
-            })
-        });
-        results.collect()
-    }
-
-    /// Renews many holds at every store; the replies for each hold.
-    async fn renew_each<'a, T: Clone, F>(
-        &'a self,
-        count: usize,
-        request: impl Fn(&'a dyn DistributedLock) -> F,
-    ) -> Vec<Answers<T>>
-    where
-        F: Future<Output = Vec<Result<T, StoreError>>>,
-    {
-        let request = &request;
+    /// Renews the holds in every store, and returns the replies for each hold.
+    async fn renew_each(&self, holds: Holds<'_>) -> Vec<Answers<Renewed>> {
         let answers = self.voters.ask_patiently(|_, store| async move {
-            let answers = request(store).await;
+            let answers = dispatch::renew(store, holds).await;
             match answers.iter().find_map(|answer| answer.as_ref().err()) {
                 // A store that fails for all holds has not answered: `ask` then waits for the others.
                 Some(error) if answers.iter().all(Result::is_err) => Err(error.clone()),
@@ -82,7 +34,7 @@ impl Majority {
         });
         let answers = answers.await.by_store.into_iter();
         let mut by_store: Vec<_> = answers.map(|it| it.map(Vec::into_iter)).collect();
-        let of_claim = (0..count).map(|_| {
+        let of_claim = holds.iter().map(|_| {
             let answers = by_store.iter_mut().map(|answers| match answers {
                 Ok(answers) => answers.next().unwrap_or_else(|| Err(no_answer())),
                 Err(error) => Err(error.clone()),
@@ -92,30 +44,51 @@ impl Majority {
         of_claim.collect()
     }
 
-    /// Like [`Answers::held`]. If a majority has the hold, restores it in the other stores in the background.
-    fn held<T, R>(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        answers: Answers<T>,
-        read: impl Fn(&T) -> Verdict<R>,
-    ) -> Result<Verdict<Vec<R>>, StoreError> {
-        let (mut witness, mut missing) = (None, Vec::new());
+    /// If a majority has the hold, also restores it in the other stores in the background.
+    fn count_votes(&self, claim: &Claim, mode: Mode, answers: Answers<Renewed>) -> RenewalResult {
+        let (mut held, mut missing, mut is_taken_over) = (Vec::new(), Vec::new(), false);
         for (index, answer) in answers.by_store.iter().enumerate() {
-            match answer.as_ref().map(&read) {
-                Ok(Verdict::Held(_)) => witness = witness.or(Some(index)),
-                Ok(Verdict::Gone { .. }) => missing.push(index),
+            match answer.as_ref().map(|it| &it.renewal) {
+                Ok(Renewal::Renewed { ttl, revocation }) => held.push((index, *ttl, revocation)),
+                Ok(Renewal::Gone { taken_over }) => {
+                    missing.push(index);
+                    is_taken_over |= taken_over;
+                }
                 Err(_) => {}
             }
         }
-        let held = answers.held(read)?;
-        if let Some(witness) =
-            witness.filter(|_| matches!(held, Verdict::Held(_)) && !missing.is_empty())
-        {
-            let (voters, claim) = (self.voters.clone(), claim.clone());
-            host::spawn(restore(voters, claim, mode, witness, missing));
+        if answers.leaves_no_majority(missing.len()) {
+            return Ok(Renewal::Gone {
+                taken_over: is_taken_over,
+            }
+            .into());
         }
-        Ok(held)
+        if held.len() < self.voters.majority() {
+            return Err(answers.failure());
+        }
+        let (witness, ttl, _) = held[0];
+        if !missing.is_empty() {
+            host::spawn(restore(
+                self.voters.clone(),
+                claim.clone(),
+                mode,
+                witness,
+                missing,
+            ));
+        }
+        let memberships = Vec::from_iter(answers.given().filter_map(|it| it.membership.clone()));
+        // A store that missed the grant may have the group with a larger token.
+        let oldest = memberships.iter().min_by_key(|membership| membership.token);
+        Ok(
+            match agreed(&memberships, self.voters.majority()).or(oldest.cloned()) {
+                Some(membership) => SharedRenewal::Renewed(membership).into(),
+                None => Renewal::Renewed {
+                    ttl: held.iter().fold(ttl, |shortest, it| shortest.min(it.1)),
+                    revocation: held.iter().find_map(|it| it.2.clone()),
+                }
+                .into(),
+            },
+        )
     }
 }
 
@@ -161,13 +134,6 @@ async fn is_gone(
     claim: &Claim,
     mode: Mode,
 ) -> Result<bool, StoreError> {
-    if mode.is_exclusive() {
-        return Ok(matches!(store.renew(claim).await?, Renewal::Gone { .. }));
-    }
-    let member = (claim.clone(), mode);
-    let answer = store.renew_shared(slice::from_ref(&member)).await.pop();
-    Ok(matches!(
-        answer.ok_or_else(no_answer)??,
-        SharedRenewal::Gone { .. }
-    ))
+    let renewed = dispatch::renew_now(store, claim, mode).await?;
+    Ok(matches!(renewed.renewal, Renewal::Gone { .. }))
 }

@@ -18,9 +18,10 @@ use parking_lot::Mutex;
 use lock::Lock;
 
 use crate::{
-    Attempt, Busy, Capabilities, Claim, Clock, DistributedLock, Durability, FencingToken, Finding,
-    GroupInfo, LockInfo, LockKey, LockPage, Mode, Moment, OwnerId, Page, Release, Renewal,
-    SharedAttempt, SharedRenewal, Sharing, StoreError, SystemClock, TokenSource,
+    Busy, Capabilities, Claim, Clock, DistributedLock, Durability, FencingToken, Finding,
+    GroupInfo, LockInfo, LockKey, LockPage, Mode, Moment, OwnerId, Page, Release, SharedAttempt,
+    SharedRenewal, Sharing, StoreError, SystemClock, TokenSource,
+    store::operations::{Holds, Operations, RenewalResult, Renewed},
 };
 
 /// An in-memory store, for tests and single-process programs.
@@ -190,17 +191,37 @@ impl Drop for Waiting<'_> {
     }
 }
 
+impl Operations for MemoryLock {
+    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+        self.attempt(claim, mode, None)
+    }
+
+    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        Renewed::all(
+            holds
+                .iter()
+                .map(|(claim, mode)| self.renewal(claim, mode))
+                .collect(),
+        )
+    }
+
+    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
+        self.with_lock(&claim.key, |lock, now| match lock {
+            Some(lock) => lock.release(claim, now),
+            None => Release::NotHeld,
+        })
+    }
+}
+
 #[async_trait]
 impl DistributedLock for MemoryLock {
+    crate::adapt_operations!();
+
     fn capabilities(&self) -> Capabilities {
         let (tokens, durability) = (TokenSource::ServerClock, Durability::Volatile);
         let mut capabilities = Capabilities::new("memory", tokens, durability);
         capabilities.sharing = Sharing::Full;
         capabilities
-    }
-
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        Ok(self.attempt(claim, Mode::Exclusive, None)?.into())
     }
 
     async fn try_acquire_above(
@@ -210,17 +231,6 @@ impl DistributedLock for MemoryLock {
         token: FencingToken,
     ) -> Result<SharedAttempt, StoreError> {
         self.attempt(claim, mode, Some(token))
-    }
-
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        Ok(self.renewal(claim, Mode::Exclusive)?.into())
-    }
-
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.with_lock(&claim.key, |lock, now| match lock {
-            Some(lock) => lock.release(claim, now),
-            None => Release::NotHeld,
-        })
     }
 
     async fn wait(&self, claim: &Claim, _busy: &Busy) {
@@ -277,22 +287,6 @@ impl DistributedLock for MemoryLock {
         })
     }
 
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.attempt(claim, mode, None)
-    }
-
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let renew = |(claim, mode): &(Claim, Mode)| self.renewal(claim, *mode);
-        claims.iter().map(renew).collect()
-    }
-
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
         self.with_lock(key, |lock, now| {
             lock.map(|lock| lock.group(now)).unwrap_or_default()
@@ -340,7 +334,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::{Asker, HoldId, ManualClock, Ttl};
+    use crate::{Asker, Attempt, HoldId, ManualClock, Ttl};
 
     /// A store with a stopped clock, and queueing requests for one lock.
     fn setup<const N: usize>() -> (MemoryLock, [Claim; N]) {
@@ -362,7 +356,10 @@ mod tests {
     }
 
     fn release(store: &MemoryLock, claim: &Claim) {
-        store.release(claim).now_or_never().unwrap().unwrap();
+        DistributedLock::release(store, claim)
+            .now_or_never()
+            .unwrap()
+            .unwrap();
     }
 
     fn is_notified(store: &MemoryLock, claim: &Claim) -> bool {

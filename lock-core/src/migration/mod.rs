@@ -16,16 +16,17 @@ mod survey;
 pub(crate) mod switch;
 mod view;
 
-use std::{num::NonZeroU32, slice, sync::Arc};
+use std::{num::NonZeroU32, sync::Arc};
 
 use async_trait::async_trait;
 use futures_util::future::{join, try_join};
 
 use self::{admin::Change, mark::Mark, metrics::Metrics, requests::Requests, side::Side};
 use crate::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, GroupInfo,
-    LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, Result, SharedAttempt,
-    SharedRenewal, Sharing, StoreError, TokenOffset, TokenSource,
+    Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, GroupInfo, LockInfo,
+    LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, Sharing, StoreError,
+    TokenOffset, TokenSource,
+    store::operations::{Holds, Operations, RenewalResult},
 };
 
 /// A store that holds every lock in a new and an old store, for moving from one to the other.
@@ -179,50 +180,30 @@ fn invalid(what: &str) -> Error {
     Error::InvalidConfig { what: what.into() }
 }
 
+impl Operations for Both {
+    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+        self.attempt(claim, mode).await
+    }
+
+    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        self.renew_both(holds).await
+    }
+
+    async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
+        self.release_both(claim, mode).await
+    }
+}
+
 #[async_trait]
 impl DistributedLock for Both {
+    crate::adapt_operations!();
+
     fn capabilities(&self) -> Capabilities {
         self.weaker_capabilities()
     }
 
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        Ok(self.attempt(claim, Mode::Exclusive).await?.into())
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.attempt(claim, mode).await
-    }
-
     async fn wait(&self, claim: &Claim, busy: &Busy) {
         self.wait_for_turn(claim, busy).await;
-    }
-
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        let renewal = self.renew_all(slice::from_ref(claim)).await.pop();
-        renewal.unwrap_or_else(|| Err(renew::no_result()))
-    }
-
-    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
-        self.renew_exclusive(claims).await
-    }
-
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        self.renew_members(claims).await
-    }
-
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.release_both(claim, Mode::Exclusive).await
-    }
-
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.release_both(claim, Mode::READ).await
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {

@@ -160,12 +160,8 @@ impl Decorator for Shift {
         store: &dyn DistributedLock,
         claim: &Claim,
     ) -> Result<Attempt, StoreError> {
-        let mut attempt = store.try_acquire(claim).await?;
-        match &mut attempt {
-            Attempt::Granted(grant) => self.add(&mut grant.token),
-            Attempt::Busy(busy) => self.add_to_holder(&mut busy.holder),
-        }
-        Ok(attempt)
+        let attempt = store.try_acquire(claim).await?.into_shared(claim.owner);
+        Ok(self.add_to_attempt(attempt).into())
     }
 
     async fn try_acquire_shared(

@@ -1,85 +1,68 @@
 //! Renewing a lock in both stores. It is lost if either has lost it.
 
-use futures_util::future::{join, join_all, join3, try_join};
+use futures_util::future::{OptionFuture, join_all, join3, try_join};
 
 use super::{Both, acquire::combine, mark::Tokens, side::Side};
-use crate::{Claim, Mode, Renewal, SharedAttempt, SharedRenewal, StoreError, store::dispatch};
+use crate::{
+    Claim, Mode, Renewal, SharedAttempt, SharedRenewal, StoreError,
+    store::{
+        dispatch,
+        operations::{Holds, RenewalResult},
+    },
+};
 
 impl Both {
-    pub(super) async fn renew_exclusive(
-        &self,
-        claims: &[Claim],
-    ) -> Vec<Result<Renewal, StoreError>> {
-        let (new, old) = join(
-            self.new.store.renew_all(claims),
-            self.old.store.renew_all(claims),
-        )
-        .await;
-        let results = claims.iter().zip(self.pairs(new, old));
-        let results = results.map(|(claim, pair)| async move {
-            use Renewal::{Gone, Renewed};
-            match pair {
-                (
-                    Ok(Renewed { ttl, revocation }),
-                    Ok(Renewed {
-                        ttl: old_ttl,
-                        revocation: old_revocation,
-                    }),
-                ) => Ok(Renewed {
-                    ttl: ttl.min(old_ttl),
-                    revocation: revocation.or(old_revocation),
-                }),
-                (Ok(gone @ Gone { .. }), Ok(Renewed { .. })) => {
-                    self.release_rest(claim, Mode::Exclusive, &self.new, &self.old)
-                        .await;
-                    Ok(gone)
+    pub(super) async fn renew_both(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        // Only a result with a ticket depends on the record of the switch.
+        let tokens = OptionFuture::from(matches!(holds, Holds::Shared(_)).then(|| self.tokens()));
+        let (new, old, tokens) = join3(self.new.renew(holds), self.old.renew(holds), tokens).await;
+        let mut results = Vec::with_capacity(new.len());
+        for ((claim, mode), (new, old)) in holds.iter().zip(new.into_iter().zip(old)) {
+            let tokens = &tokens;
+            results.push(async move {
+                if let (Ok(new), Ok(old), Some(tokens)) = (&new, &old, tokens)
+                    && let Some((new, old)) = new.membership.clone().zip(old.membership.clone())
+                {
+                    return Ok(SharedRenewal::Renewed(combine(new, old, tokens.clone()?)).into());
                 }
-                (Ok(Renewed { .. }), Ok(gone @ Gone { .. })) => {
-                    self.release_rest(claim, Mode::Exclusive, &self.old, &self.new)
-                        .await;
-                    Ok(gone)
-                }
-                (_, Ok(gone @ Gone { taken_over: true }))
-                | (Ok(gone @ Gone { .. }), _)
-                | (_, Ok(gone @ Gone { .. })) => Ok(gone),
-                (Err(error), _) | (_, Err(error)) => Err(error),
-            }
-        });
+                Ok(self.merge_renewals(claim, mode, new, old).await?.into())
+            });
+        }
         join_all(results).await
     }
 
-    pub(super) async fn renew_members(
+    async fn merge_renewals(
         &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let (new, old) = (
-            self.new.store.renew_shared(claims),
-            self.old.store.renew_shared(claims),
-        );
-        let (new, old, tokens) = join3(new, old, self.tokens()).await;
-        let tokens = &tokens;
-        let results = claims.iter().zip(self.pairs(new, old));
-        let results = results.map(|((claim, mode), pair)| async move {
-            use SharedRenewal::{Gone, Renewed};
-            match pair {
-                (Ok(Renewed(new)), Ok(Renewed(old))) => {
-                    Ok(Renewed(combine(new, old, tokens.clone()?)))
-                }
-                (Ok(gone @ Gone { .. }), Ok(Renewed(_))) => {
-                    self.release_rest(claim, *mode, &self.new, &self.old).await;
-                    Ok(gone)
-                }
-                (Ok(Renewed(_)), Ok(gone @ Gone { .. })) => {
-                    self.release_rest(claim, *mode, &self.old, &self.new).await;
-                    Ok(gone)
-                }
-                (_, Ok(gone @ Gone { taken_over: true }))
-                | (Ok(gone @ Gone { .. }), _)
-                | (_, Ok(gone @ Gone { .. })) => Ok(gone),
-                (Err(error), _) | (_, Err(error)) => Err(error),
+        claim: &Claim,
+        mode: Mode,
+        new: RenewalResult,
+        old: RenewalResult,
+    ) -> Result<Renewal, StoreError> {
+        use Renewal::{Gone, Renewed};
+        match (new.map(|it| it.renewal), old.map(|it| it.renewal)) {
+            (
+                Ok(Renewed { ttl, revocation }),
+                Ok(Renewed {
+                    ttl: old_ttl,
+                    revocation: old_revocation,
+                }),
+            ) => Ok(Renewed {
+                ttl: ttl.min(old_ttl),
+                revocation: revocation.or(old_revocation),
+            }),
+            (Ok(gone @ Gone { .. }), Ok(Renewed { .. })) => {
+                self.release_rest(claim, mode, &self.new, &self.old).await;
+                Ok(gone)
             }
-        });
-        join_all(results).await
+            (Ok(Renewed { .. }), Ok(gone @ Gone { .. })) => {
+                self.release_rest(claim, mode, &self.old, &self.new).await;
+                Ok(gone)
+            }
+            (_, Ok(gone @ Gone { taken_over: true }))
+            | (Ok(gone @ Gone { .. }), _)
+            | (_, Ok(gone @ Gone { .. })) => Ok(gone),
+            (Err(error), _) | (_, Err(error)) => Err(error),
+        }
     }
 
     /// Acquires a hold that only one store has in the other store too. Returns whether a renewal can follow.
@@ -88,8 +71,11 @@ impl Both {
         claim: &Claim,
         mode: Mode,
     ) -> Result<bool, StoreError> {
-        let (in_new, in_old) =
-            try_join(self.new.renews(claim, mode), self.old.renews(claim, mode)).await?;
+        let (in_new, in_old) = try_join(
+            self.new.has_hold(claim, mode),
+            self.old.has_hold(claim, mode),
+        )
+        .await?;
         if in_new == in_old {
             return Ok(true);
         }
@@ -105,20 +91,6 @@ impl Both {
         };
         let attempt = missing.acquire(&claim, mode).await?;
         Ok(matches!(attempt, SharedAttempt::Admitted(_)))
-    }
-
-    /// Pairs the results of the new and the old store.
-    fn pairs<T>(
-        &self,
-        new: Vec<Result<T, StoreError>>,
-        old: Vec<Result<T, StoreError>>,
-    ) -> impl Iterator<Item = (Result<T, StoreError>, Result<T, StoreError>)> {
-        new.into_iter().zip(old).map(|(new, old)| {
-            (
-                new.map_err(|error| self.new.name_error(error)),
-                old.map_err(|error| self.old.name_error(error)),
-            )
-        })
     }
 
     /// Releases a hold that is gone in one store in the other one too, because the client sends no release
@@ -139,8 +111,4 @@ impl Both {
             tracing::debug!(key = %claim.key, %error, "the rest of a lost lock stays held until it expires");
         }
     }
-}
-
-pub(super) fn no_result() -> StoreError {
-    StoreError::transient("the renewal has no result")
 }

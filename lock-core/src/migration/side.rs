@@ -2,10 +2,12 @@
 
 use std::{fmt, sync::Arc};
 
-use super::renew::no_result;
 use crate::{
     Claim, DistributedLock, LockInfo, LockKey, Mode, Release, Renewal, SharedAttempt, StoreError,
-    store::dispatch,
+    store::{
+        dispatch,
+        operations::{Holds, RenewalResult},
+    },
 };
 
 /// A store whose errors say which of the two it is.
@@ -38,20 +40,17 @@ impl Side {
             .await
     }
 
+    pub(super) async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        let results = dispatch::renew(&*self.store, holds).await.into_iter();
+        results
+            .map(|result| result.map_err(|error| self.name_error(error)))
+            .collect()
+    }
+
     /// Renews a hold, and returns whether the store has it.
-    pub(super) async fn renews(&self, claim: &Claim, mode: Mode) -> Result<bool, StoreError> {
-        let renewal = if mode.is_exclusive() {
-            self.store.renew(claim).await
-        } else {
-            let renewal = self
-                .store
-                .renew_shared(&[(claim.clone(), mode)])
-                .await
-                .pop();
-            renewal.map_or_else(|| Err(no_result()), |it| it.map(Renewal::from))
-        };
-        let renewal = renewal.map_err(|error| self.name_error(error))?;
-        Ok(matches!(renewal, Renewal::Renewed { .. }))
+    pub(super) async fn has_hold(&self, claim: &Claim, mode: Mode) -> Result<bool, StoreError> {
+        let renewed = self.named(dispatch::renew_now(&*self.store, claim, mode));
+        Ok(matches!(renewed.await?.renewal, Renewal::Renewed { .. }))
     }
 
     pub(super) async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {

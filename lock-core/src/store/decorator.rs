@@ -245,8 +245,7 @@ impl<D: Decorator> DistributedLock for Decorated<D> {
     }
 
     async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        let renewal = self.renew_all(slice::from_ref(claim)).await.pop();
-        renewal.unwrap_or_else(|| Err(StoreError::transient("the renewal has no result")))
+        super::operations::only(self.renew_all(slice::from_ref(claim)).await)
     }
 
     async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {

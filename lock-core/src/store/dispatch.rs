@@ -1,5 +1,6 @@
 //! Picks the store's operation for a mode. Exclusive requests use only those that every store has.
 
+use super::operations::{Holds, RenewalResult, Renewed, only};
 use crate::{
     Claim, DistributedLock, LockKey, Mode, OwnerId, Release, SharedAttempt, Sharing, StoreError,
 };
@@ -13,6 +14,27 @@ pub(crate) async fn acquire(
         return store.try_acquire_shared(claim, mode).await;
     }
     Ok(store.try_acquire(claim).await?.into_shared(claim.owner))
+}
+
+/// Renews holds, and returns the results in their order.
+pub(crate) async fn renew(store: &dyn DistributedLock, holds: Holds<'_>) -> Vec<RenewalResult> {
+    match holds {
+        Holds::Exclusive([]) | Holds::Shared([]) => Vec::new(),
+        Holds::Exclusive(claims) => Renewed::all(store.renew_all(claims).await),
+        Holds::Shared(claims) => Renewed::all(store.renew_shared(claims).await),
+    }
+}
+
+/// Renews one hold without delay.
+pub(crate) async fn renew_now(
+    store: &dyn DistributedLock,
+    claim: &Claim,
+    mode: Mode,
+) -> RenewalResult {
+    if mode.is_exclusive() {
+        return Ok(store.renew(claim).await?.into());
+    }
+    only(renew(store, Holds::Shared(&[(claim.clone(), mode)])).await)
 }
 
 pub(crate) async fn release(

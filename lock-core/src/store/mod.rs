@@ -18,6 +18,7 @@ pub(crate) mod claim;
 pub(crate) mod decorator;
 pub(crate) mod dispatch;
 pub(crate) mod finding;
+pub(crate) mod operations;
 
 use std::{fmt, num::NonZeroU32, sync::Arc};
 

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    Claim, Clock, FencingToken, LostReason, Mode, Moment, OwnerId, Renewal, SharedRenewal,
-    StoreError, Ttl, host, metrics::Holding, watchdog::lease::Lease,
+    Claim, Clock, FencingToken, LostReason, Membership, Mode, Moment, OwnerId, StoreError, Ttl,
+    host, metrics::Holding, watchdog::lease::Lease,
 };
 
 /// How much earlier than by the client's clock a timer of tokio might fire.
@@ -170,25 +170,13 @@ impl Held {
     }
 
     /// Takes the ticket from the reply to a shared renewal: an upgrade by the same owner changes it.
-    pub(crate) fn update_ticket(
-        &self,
-        answer: Result<SharedRenewal, StoreError>,
-    ) -> Result<Renewal, StoreError> {
-        Ok(match answer? {
-            SharedRenewal::Renewed(membership) => {
-                let mut grant_info = self.grant_info.lock();
-                // The reply to an earlier renewal can arrive after that to a later one.
-                if membership.token >= grant_info.token {
-                    grant_info.token = membership.token;
-                    grant_info.founder = membership.founder;
-                }
-                Renewal::Renewed {
-                    ttl: membership.ttl,
-                    revocation: membership.revocation,
-                }
-            }
-            SharedRenewal::Gone { taken_over } => Renewal::Gone { taken_over },
-        })
+    pub(crate) fn update_ticket(&self, membership: &Membership) {
+        let mut grant_info = self.grant_info.lock();
+        // The reply to an earlier renewal can arrive after that to a later one.
+        if membership.token >= grant_info.token {
+            grant_info.token = membership.token;
+            grant_info.founder = membership.founder;
+        }
     }
 
     /// The TTL that the store granted last.

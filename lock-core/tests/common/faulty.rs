@@ -11,9 +11,9 @@ use std::{
 
 use async_trait::async_trait;
 use lock_core::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, GroupInfo, LockInfo,
-    LockKey, LockPage, MemoryLock, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
-    SharedRenewal, StoreError, Ttl,
+    Busy, Capabilities, Claim, DistributedLock, FencingToken, GroupInfo, LockInfo, LockKey,
+    LockPage, MemoryLock, Mode, OwnerId, Page, Release, SharedAttempt, StoreError, Ttl,
+    backend::{Holds, Operations, RenewalResult},
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -149,30 +149,75 @@ impl Faulty {
     pub fn store(&self) -> Arc<dyn DistributedLock> {
         Arc::new(self.clone())
     }
+
+    async fn renew_one(&self, claim: &Claim, mode: Mode) -> RenewalResult {
+        assert_ne!(
+            self.faults.poisoned.lock().as_ref(),
+            Some(&claim.key),
+            "poisoned"
+        );
+        let (store, claims) = (self.store.clone(), [(claim.clone(), mode)]);
+        let renewal = async move { store.renew_shared(&claims).await.remove(0) };
+        Ok(self.faults.renew.pass(renewal).await?.into())
+    }
+}
+
+impl Operations for Faulty {
+    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+        let (store, mut claim) = (self.store.clone(), claim.clone());
+        let one_less = |left: usize| left.checked_sub(1);
+        let short = &self.faults.short_grants;
+        if mode.is_exclusive()
+            && short
+                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_less)
+                .is_ok()
+        {
+            claim.ttl = Ttl::from_millis(1000).unwrap();
+        }
+        let attempt = async move { store.try_acquire_shared(&claim, mode).await };
+        self.faults.acquire.pass(attempt).await
+    }
+
+    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        let Faults {
+            batches,
+            renewing,
+            most_renewing,
+            ..
+        } = &*self.faults;
+        let count = holds.iter().count();
+        batches.fetch_add(1, Ordering::SeqCst);
+        let now = renewing.fetch_add(count, Ordering::SeqCst) + count;
+        most_renewing.fetch_max(now, Ordering::SeqCst);
+        // So that all batches are sent that may be in flight at once.
+        sleep(MS).await;
+        let mut answers = Vec::new();
+        for (claim, mode) in Vec::from_iter(holds.iter()) {
+            answers.push(self.renew_one(claim, mode).await);
+        }
+        renewing.fetch_sub(count, Ordering::SeqCst);
+        answers
+    }
+
+    async fn renew_now(&self, claim: &Claim) -> RenewalResult {
+        self.renew_one(claim, Mode::Exclusive).await
+    }
+
+    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
+        let (store, claim) = (self.store.clone(), claim.clone());
+        let release = async move { DistributedLock::release(&*store, &claim).await };
+        self.faults.release.pass(release).await
+    }
 }
 
 #[async_trait]
 impl DistributedLock for Faulty {
+    lock_core::adapt_operations!();
+
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.store.capabilities();
         capabilities.in_order = self.faults.in_order.load(Ordering::SeqCst);
         capabilities
-    }
-
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        let (store, mut claim) = (self.store.clone(), claim.clone());
-        let one_less = |left: usize| left.checked_sub(1);
-        let short = &self.faults.short_grants;
-        if short
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_less)
-            .is_ok()
-        {
-            claim.ttl = Ttl::from_millis(1000).unwrap();
-        }
-        self.faults
-            .acquire
-            .pass(async move { store.try_acquire(&claim).await })
-            .await
     }
 
     async fn try_acquire_above(
@@ -185,47 +230,6 @@ impl DistributedLock for Faulty {
         self.faults
             .acquire
             .pass(async move { store.try_acquire_above(&claim, mode, above).await })
-            .await
-    }
-
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        assert_ne!(
-            self.faults.poisoned.lock().as_ref(),
-            Some(&claim.key),
-            "poisoned"
-        );
-        let (store, claim) = (self.store.clone(), claim.clone());
-        self.faults
-            .renew
-            .pass(async move { store.renew(&claim).await })
-            .await
-    }
-
-    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
-        let Faults {
-            batches,
-            renewing,
-            most_renewing,
-            ..
-        } = &*self.faults;
-        batches.fetch_add(1, Ordering::SeqCst);
-        let now = renewing.fetch_add(claims.len(), Ordering::SeqCst) + claims.len();
-        most_renewing.fetch_max(now, Ordering::SeqCst);
-        // So that all batches are sent that may be in flight at once.
-        sleep(MS).await;
-        let mut answers = Vec::new();
-        for claim in claims {
-            answers.push(self.renew(claim).await);
-        }
-        renewing.fetch_sub(claims.len(), Ordering::SeqCst);
-        answers
-    }
-
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        let (store, claim) = (self.store.clone(), claim.clone());
-        self.faults
-            .release
-            .pass(async move { store.release(&claim).await })
             .await
     }
 
@@ -260,35 +264,6 @@ impl DistributedLock for Faulty {
         reason: &str,
     ) -> Result<bool, StoreError> {
         self.store.request_release(key, token, reason).await
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        let (store, claim) = (self.store.clone(), claim.clone());
-        self.faults
-            .acquire
-            .pass(async move { store.try_acquire_shared(&claim, mode).await })
-            .await
-    }
-
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let mut answers = Vec::new();
-        for claim in claims {
-            let (store, claims) = (self.store.clone(), [claim.clone()]);
-            let renewal = async move { store.renew_shared(&claims).await.remove(0) };
-            answers.push(self.faults.renew.pass(renewal).await);
-        }
-        answers
-    }
-
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.release(claim).await
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {

@@ -1,11 +1,11 @@
 //! A store whose server is a `MemoryLock`, so that each operation is one atomic request.
 
-use std::{fmt::Debug, num::NonZeroU32, slice, sync::Arc};
+use std::{fmt::Debug, num::NonZeroU32, sync::Arc};
 
 use async_trait::async_trait;
 use futures_util::FutureExt;
 use lock_core::{
-    backend::{CLAIM_WINDOW, outcome_unknown},
+    backend::{CLAIM_WINDOW, Holds, Operations, RenewalResult, Renewed, outcome_unknown},
     *,
 };
 
@@ -106,7 +106,7 @@ impl Statement for Leave {
     }
 
     fn execute(&self, data: &Data) -> Release {
-        immediately(data.locks.release(&self.0))
+        immediately(DistributedLock::release(&data.locks, &self.0))
     }
 
     fn executed(&self, server: &Server, process: Process, _: &Release) {
@@ -152,25 +152,37 @@ impl MemoryStore {
     }
 }
 
+impl Operations for MemoryStore {
+    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+        Ok(self.0.send(Acquire(claim.clone(), mode, None)).await?.value)
+    }
+
+    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        let claims = Vec::from_iter(holds.iter().map(|(claim, mode)| (claim.clone(), mode)));
+        let count = claims.len();
+        match self.0.send(Renew(claims)).await {
+            Ok(reply) => Renewed::all(reply.value),
+            Err(error) => vec![Err(error); count],
+        }
+    }
+
+    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
+        let reply = self.0.send(Leave(claim.clone())).await?;
+        match reply.value {
+            Release::NotHeld | Release::Withdrawn if reply.is_repeated => Err(outcome_unknown()),
+            release => Ok(release),
+        }
+    }
+}
+
 #[async_trait]
 impl DistributedLock for MemoryStore {
+    lock_core::adapt_operations!();
+
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.0.server.data().locks.capabilities();
         capabilities.in_order = true;
         capabilities
-    }
-
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        let attempt = self.try_acquire_shared(claim, Mode::Exclusive).await?;
-        Ok(attempt.into())
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        Ok(self.0.send(Acquire(claim.clone(), mode, None)).await?.value)
     }
 
     async fn try_acquire_above(
@@ -181,34 +193,6 @@ impl DistributedLock for MemoryStore {
     ) -> Result<SharedAttempt, StoreError> {
         let statement = Acquire(claim.clone(), mode, Some(token));
         Ok(self.0.send(statement).await?.value)
-    }
-
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        self.renew_all(slice::from_ref(claim)).await.remove(0)
-    }
-
-    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
-        let claims = Vec::from_iter(claims.iter().map(|it| (it.clone(), Mode::Exclusive)));
-        let renewals = self.renew_shared(&claims).await.into_iter();
-        renewals.map(|renewal| Ok(renewal?.into())).collect()
-    }
-
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        match self.0.send(Renew(claims.to_vec())).await {
-            Ok(reply) => reply.value,
-            Err(error) => vec![Err(error); claims.len()],
-        }
-    }
-
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        let reply = self.0.send(Leave(claim.clone())).await?;
-        match reply.value {
-            Release::NotHeld | Release::Withdrawn if reply.is_repeated => Err(outcome_unknown()),
-            release => Ok(release),
-        }
     }
 
     async fn wait(&self, claim: &Claim, busy: &Busy) {

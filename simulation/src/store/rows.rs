@@ -6,8 +6,9 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use lock_core::{
     backend::{
-        Batcher, CLAIM_WINDOW, Change, Focus, Group, LockState, Outcome, Queue, QueueUpdate,
-        QueuedRequest, RowEngine, Rows, Transport, Tried, Update, Written,
+        Batcher, CLAIM_WINDOW, Change, Focus, Group, Holds, LockState, Operations, Outcome, Queue,
+        QueueUpdate, QueuedRequest, RenewalResult, Renewed, RowEngine, Rows, Transport, Tried,
+        Update, Written,
     },
     *,
 };
@@ -368,25 +369,8 @@ fn not_supported<T>() -> Result<T, StoreError> {
     Err(StoreError::new(StoreErrorKind::NotSupported, message))
 }
 
-#[async_trait]
-impl<const QUEUES: bool> DistributedLock for RowStore<QUEUES> {
-    fn capabilities(&self) -> Capabilities {
-        let mut capabilities =
-            Capabilities::new("rows", TokenSource::ServerClock, Durability::Disk);
-        capabilities.sharing = Sharing::Full;
-        capabilities
-    }
-
-    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
-        let attempt = self.try_acquire_shared(claim, Mode::Exclusive).await?;
-        Ok(attempt.into())
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
+impl<const QUEUES: bool> Operations for RowStore<QUEUES> {
+    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
         let enter = Change::Enter(claim.clone(), mode, claim.ttl);
         let (mut busy, has_queued) = match self.engine.change(&claim.key, enter).await? {
             Outcome::Member(membership) => return Ok(SharedAttempt::Admitted(membership)),
@@ -403,24 +387,16 @@ impl<const QUEUES: bool> DistributedLock for RowStore<QUEUES> {
         Ok(SharedAttempt::Busy(busy))
     }
 
-    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        let renewal = self.engine.renew(claim, Mode::Exclusive, claim.ttl);
-        Ok(renewal.await?.into())
+    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        let renewals = Vec::from_iter(
+            holds
+                .iter()
+                .map(|(claim, mode)| self.engine.renew(claim, mode, claim.ttl)),
+        );
+        Renewed::all(join_all(renewals).await)
     }
 
-    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
-        join_all(claims.iter().map(|claim| self.renew(claim))).await
-    }
-
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let renewals = claims.iter();
-        join_all(renewals.map(|(claim, mode)| self.engine.renew(claim, *mode, claim.ttl))).await
-    }
-
-    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
         let release = self.engine.leave(claim).await?;
         if release == Release::NotHeld
             && !QUEUES
@@ -429,6 +405,18 @@ impl<const QUEUES: bool> DistributedLock for RowStore<QUEUES> {
             return Ok(Release::Withdrawn);
         }
         Ok(release)
+    }
+}
+
+#[async_trait]
+impl<const QUEUES: bool> DistributedLock for RowStore<QUEUES> {
+    lock_core::adapt_operations!();
+
+    fn capabilities(&self) -> Capabilities {
+        let mut capabilities =
+            Capabilities::new("rows", TokenSource::ServerClock, Durability::Disk);
+        capabilities.sharing = Sharing::Full;
+        capabilities
     }
 
     async fn wait(&self, claim: &Claim, _: &Busy) {
