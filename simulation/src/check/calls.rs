@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_core::{Asker, Error, LockGuard, LockKey, Mode, Wait};
+use lock_core::{Asker, Error, HoldId, LockGuard, LockKey, Mode, Wait};
 
 use super::{History, Hold, Job, stores::UNDONE_WITHIN, violated, with};
 use crate::{
@@ -36,12 +36,16 @@ pub(super) struct CallState {
     started: Duration,
     /// When a server first refused it, which also puts a waiter in the queue.
     refused_at: Option<Duration>,
+    /// The hold of that request, and whether a later one had another.
+    refused_hold: Option<HoldId>,
+    has_started_over: bool,
     has_returned: bool,
 }
 
 impl CallState {
-    pub(super) fn refused(&mut self) {
+    pub(super) fn refused(&mut self, hold: HoldId) {
         self.refused_at.get_or_insert(now());
+        self.has_started_over |= *self.refused_hold.get_or_insert(hold) != hold;
     }
 
     /// The longest time that clause 13 allows.
@@ -96,6 +100,8 @@ impl Job {
                 order,
                 started: now(),
                 refused_at: None,
+                refused_hold: None,
+                has_started_over: false,
                 has_returned: false,
             });
             let job = self.clone();
@@ -195,8 +201,13 @@ impl History {
             let was_ahead = waiter.refused_at.is_some_and(|at| at < call.started);
             // A forced release can leave the voter with the queue in disagreement for a whole lease.
             let since = waiter.started.saturating_sub(self.rules.max_disagreement);
+            // After a fault, waiters can be split between the queues of two voters, until the second is empty.
+            let has_changed_queue = self.rules.has_voters
+                && waiter.has_started_over
+                && !self.is_calm_since(Duration::ZERO);
             if conflicts
                 && was_ahead
+                && !has_changed_queue
                 && waiter.has_time_left()
                 && self.is_calm_since(waiter.started)
                 && !self.is_excused_since(key, since)

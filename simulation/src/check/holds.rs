@@ -312,8 +312,12 @@ impl History {
                 it.token == earlier.token && Some(it.job_started) < self.switch_confirmed_at
             };
             let joins_downgraded = !is_exclusive && holds.downgraded.is_some_and(spans_switch);
+            // A voter that has lost the earlier token accepts the one of a request that was in flight by then.
+            let is_forgotten =
+                self.votes_lost_at >= Some(earlier.job_started.max(holder.job_started));
             if (token < earlier.token || token == earlier.token && !may_repeat)
                 && !self.is_excused_since(key, since)
+                && !is_forgotten
                 && self.tokens_disagree_until < Some(since)
                 && !joins_downgraded
             {

@@ -105,6 +105,12 @@ impl History {
         forced.max(self.data_lost_at) >= Some(time)
     }
 
+    /// Whether one voter may still have a grant that a forced release has missed. Its holder renews it once more.
+    fn may_disagree_on(&self, key: &LockKey) -> bool {
+        let since = now().saturating_sub(2 * self.rules.max_disagreement);
+        self.rules.has_voters && self.is_excused_since(key, since)
+    }
+
     fn check_loss(&self, job: usize, key: &LockKey, reason: LostReason) {
         let job = self.jobs[job];
         let is_excused = self.is_excused_since(key, job.started);
@@ -141,7 +147,7 @@ pub(crate) fn start(rules: Rules) {
 /// Records that a server has found the lock busy for a request.
 pub(crate) fn refused(claim: &Claim) {
     if let Some(call) = calls::id_of(&claim.asker) {
-        with(|history| history.calls.get_mut(call).map(calls::CallState::refused));
+        with(|history| history.calls.get_mut(call).map(|it| it.refused(claim.hold)));
     }
 }
 
@@ -266,6 +272,11 @@ impl Job {
                 with(|history| history.check_loss(self.id(), key, *reason));
             }
             Err(error) if error.is_retryable() && !self.is_calm() => count("store errors"),
+            Err(error @ Error::Store { key: Some(key), .. })
+                if error.is_retryable() && with(|history| history.may_disagree_on(key)) =>
+            {
+                count("store errors")
+            }
             Err(error) => violated(
                 "liveness",
                 format_args!("a call failed without a fault: {error}"),
