@@ -61,7 +61,7 @@ impl Settings {
         match step {
             Some(Move::Beginning) if slot % 2 == 1 => Self::only(1),
             Some(Move::Beginning | Move::Switching) => both(Some(0)),
-            Some(Move::Ending) if slot % 2 == 0 => both(None),
+            Some(Move::Ending) if slot.is_multiple_of(2) => both(None),
             _ => Self::only(0),
         }
     }
