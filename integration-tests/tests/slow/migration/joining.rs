@@ -41,7 +41,7 @@ async fn a_plain_url_locks_the_key_of_its_template() {
 async fn restock(locks: &LockClient, db: &PgPool) -> Result<(), BoxError> {
     locks
         .lock("stock")
-        .run_fallible(async |_| {
+        .with(async |_| {
             let mut transaction = db.begin().await?;
             let timeout = sqlx::query("SET LOCAL lock_timeout = '30s'");
             timeout.execute(&mut *transaction).await?;
@@ -52,7 +52,7 @@ async fn restock(locks: &LockClient, db: &PgPool) -> Result<(), BoxError> {
             update.execute(&mut *transaction).await?;
             Ok(transaction.commit().await?)
         })
-        .await
+        .await?
 }
 
 #[test]
