@@ -25,7 +25,7 @@ pub async fn connect(url: &str) -> Result<LockClient> {
 /// Opens the store of `url`; the [crate's page](crate) lists the schemes.
 ///
 /// Each call with `memory:` opens a new store. Every URL accepts the parameter `token_offset`; see
-/// [`TokenOffset`]. An offset that a move has recorded in the store applies without it.
+/// [`TokenOffset`]. Unlike `LockConfig`, this does not read the offset that a move has recorded in the store.
 ///
 /// # Errors
 ///
@@ -76,9 +76,7 @@ pub(crate) fn prepare_with(
         None => prepare_defaults(target)?,
     };
     let offset = in_url.unwrap_or(offset);
-    Ok(Box::pin(async move {
-        TokenOffset::apply_recorded(offset.apply(opening.await?)).await
-    }))
+    Ok(Box::pin(async move { Ok(offset.apply(opening.await?)) }))
 }
 
 fn prepare_defaults(target: Target<'_>) -> Result<Opening> {

@@ -49,7 +49,7 @@ impl LockConfig {
             tracing::warn!("{warning}");
         }
         let Some(both) = self.open_both().await? else {
-            return self.prepare_new()?.await;
+            return TokenOffset::apply_recorded(self.prepare_new()?.await?).await;
         };
         let findings = both.capabilities().findings();
         if let Some(warning) = findings.iter().find(|finding| finding.subject == "move") {

@@ -63,7 +63,7 @@ impl TokenOffset {
 
     /// Returns `store` with the offset that a move has recorded in it, unless it already has a larger one.
     ///
-    /// `distlock::open`, `LockConfig` and [`Both::open`](crate::Both::open) do this themselves. If the
+    /// `LockConfig` and [`Both::open`](crate::Both::open) do this themselves. If the
     /// store permanently refuses to show limit overrides, it is returned unchanged.
     ///
     /// # Errors
