@@ -247,7 +247,7 @@ impl LockGuard {
     /// It explains why [`expiring`](Self::expiring) has returned, or why the lock was lost as
     /// [`Unreachable`](LostReason::Unreachable).
     pub fn renewal_error(&self) -> Option<StoreError> {
-        self.held.renewal_error.lock().clone()
+        self.held.renewal_error.lock().as_deref().cloned()
     }
 
     pub(crate) fn lost_reason(&self) -> Option<LostReason> {

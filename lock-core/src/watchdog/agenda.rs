@@ -476,7 +476,7 @@ impl Agenda {
                 held.gone(taken_over, now);
             }
             Err(error) => {
-                *held.renewal_error.lock() = Some(error.clone());
+                *held.renewal_error.lock() = Some(Box::new(error.clone()));
                 watched.failures += 1;
                 let left = held.lease.valid_for(now);
                 watched.renew_at = now + retry_delay(left, watched.failures);

@@ -62,7 +62,8 @@ pub(crate) struct Held {
     /// What the store granted last, in milliseconds.
     granted_ttl: AtomicU64,
     /// The error of the last automatic renewal, unless one has succeeded since.
-    pub(crate) renewal_error: Mutex<Option<StoreError>>,
+    /// Boxed because few locks ever have one.
+    pub(crate) renewal_error: Mutex<Option<Box<StoreError>>>,
     pub(crate) holding: Holding,
 }
 
