@@ -78,8 +78,11 @@ impl Record {
         }
         let [high, low] = [number >> BITS, number % (1 << BITS)]
             .map(|bits| NonZeroU32::MIN.saturating_add(bits as u32));
-        // The high bits of an incomplete record would commit the new low bits.
-        if store.inspect_group(&self.low_key).await?.limit.is_none() {
+        // The high bits of an incomplete record would commit the new low bits. Nothing else is cleared,
+        // because a late copy of that request erases the finished record.
+        if store.inspect_group(&self.key).await?.limit.is_some()
+            && store.inspect_group(&self.low_key).await?.limit.is_none()
+        {
             store.set_limit(&self.key, None).await?;
         }
         store.set_limit(&self.low_key, Some(low)).await?;

@@ -7,7 +7,9 @@ use lock_core::{
     Both, DistributedLock, Error, Handoff, LockClient, LockKey, SwitchError, TokenOffset, Wait,
     backend::CLAIM_WINDOW,
 };
-use simulation::{Engine, Fault, MS, Process, SECOND, Server, now, run, simulate, sleep};
+use simulation::{
+    Engine, Fault, MS, Operation, Process, SECOND, Server, now, run, simulate, sleep,
+};
 
 use crate::support::{spawn, within};
 
@@ -276,6 +278,33 @@ fn a_mark_of_the_previous_release_is_completed() {
         let both = pair_of(shifted(&new, 2 * DAY), old.connect()).await;
         assert!(token(&client(&both)).await > boundary);
     });
+}
+
+#[test]
+fn late_copies_of_its_writes_do_not_erase_the_switch() {
+    for late in 0..9 {
+        let switch = async move {
+            let [new, old] = servers();
+            let open = async |offset| pair_of(shifted(&new, offset), shifted(&old, DAY)).await;
+            let operator = open(2 * DAY).await;
+            let before = token(&client(&operator)).await;
+            let mut writes = 0;
+            new.set_faults(move |request| {
+                let is_write = request.operation == Operation::Override;
+                writes += u32::from(is_write);
+                (is_write && writes == late + 1).then_some(Fault::LateCopy(20 * SECOND))
+            });
+            operator.switch_tokens().await.unwrap();
+            sleep(30 * SECOND).await;
+            let restarted = open(0).await;
+            assert!(restarted.is_switched().await.unwrap(), "write {late}");
+            assert!(
+                token(&client(&restarted)).await > before + DAY / 2,
+                "write {late}"
+            );
+        };
+        simulate(0, false, switch).0.unwrap();
+    }
 }
 
 #[test]
