@@ -1,4 +1,63 @@
-//! The keys of a lock and their values. docs/storage.md describes them for external readers.
+//! The keys of a lock and their values. docs/storage.md defines the values that all stores share.
+//!
+//! Each holder or waiter has one key, `PREFIX:NAME/LEASE`, with its own lease. `NAME` is the lock key with `%` and `/`
+//! percent-encoded, and `LEASE` is the key's original lease ID in 16 hex digits. Leases are reused to keep key names
+//! few, because range reads scan deleted keys until compaction.
+//!
+//! The key with the lowest create revision holds the lock, and that revision is the token. The rest form the queue in
+//! revision order. Values are JSON; unknown fields are ignored.
+//!
+//! | Field | Content |
+//! | --- | --- |
+//! | `owner`, `holds` | The owner and an array of its holds |
+//! | `since` | Arrival in Unix ms by the client's clock; informational |
+//! | `label`, `host`, `pid` | The requester; `label` may be null |
+//! | `revocation` | Optional: the release request |
+//! | `shared` | Optional: the permits and limit of each shared hold |
+//! | `group` | Optional: the token and founder of the joined group |
+//!
+//! # Shared locks
+//!
+//! Keys with a `group` also hold the lock. So does an exclusive key behind a shared first key, if its owner has all the
+//! preceding keys. A key gets its `group` only if no key of the lock was put since it was read, so no reader passes a
+//! writer. A shared first key without a `group` adopts that of the other members, if they have one. `PREFIX:NAME`,
+//! without a slash, stores the `set_limit` override.
+//!
+//! # Operations
+//!
+//! Every write is conditional on the modify revision that was read, so retries are idempotent. A retry is complete if
+//! the key is gone, belongs to a later grant or already has the new lease.
+//!
+//! * *Acquire* puts the key if the range `PREFIX:NAME/` is empty. Otherwise it reads the first key, the key count and
+//!   its own key. To wait, it watches the range, checks whether another process has queued the same request or its
+//!   owner holds the lock, and puts the key. If the owner holds the lock, it adds the hold to that key, renews the
+//!   lease and leaves the queue.
+//! * *A waiter becomes the holder* when its key is first, without a write. It renews its lease, unless the watch
+//!   reported the predecessor's deletion and the lease is known to cover the TTL.
+//! * *Renew* sends a keep-alive, then verifies key, hold and lease with a linearizable read, batching 100 keys or
+//!   `--max-txn-ops`. If the read has a later Raft term, a former leader answered and both are repeated. A longer TTL
+//!   moves the key to another lease. An unchanged key whose TTL has elapsed on its creator's clock is deleted instead.
+//! * *Release* deletes the key or, if it has changed, rereads it and removes the hold.
+//! * *Force-release* deletes the first key, and *request release* sets its `revocation`.
+//!
+//! # Leases
+//!
+//! A lease lasts for the TTL in whole seconds, plus one second from 10 s up, so a pooled lease refreshed within the
+//! last second needs no keep-alive. A lease serves one key at a time and returns to the pool when that key is deleted.
+//! It is revoked instead if a put using it may still be in flight, if the key was already gone, or if a key that moved
+//! to a longer lease still bears its name. Never revoke a lease attached to any of the lock's keys, because another
+//! process of the same owner may depend on it. A process that releases a key whose lease it did not create must revoke
+//! that lease.
+//!
+//! # Batches
+//!
+//! Several transactions can be nested in one, so different locks can share a token. Two puts for the same lock are
+//! never combined, because revisions order the queue.
+//!
+//! # Watches
+//!
+//! A process has one watch per awaited lock, without a start revision, and reads the lock once the watch is confirmed.
+//! Watches share one stream and keep-alives another.
 
 use std::{
     collections::BTreeMap,

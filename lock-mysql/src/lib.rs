@@ -6,6 +6,16 @@
 //!
 //! Leases expire by the server's clock. Waiters queue in FIFO order, and one poller per store checks
 //! whose turn it is.
+//!
+//! # Connections
+//!
+//! An uncontended acquisition, renewal or release takes one round trip. A change to a lock with several holds takes two
+//! round trips and a commit per lock. A connection that was idle for 5 s is pinged first. The sessions set
+//! `autocommit`, the lock wait timeouts and `READ COMMITTED`. Time zones, character sets and collations have no effect.
+//!
+//! The poller reads all awaited locks with one query. Its pause is an eighth of the time since the lock last changed
+//! hands, multiplied by the waiter's queue position, from 2 ms up to the poll interval. A release by the same client
+//! wakes its next waiter immediately.
 
 // docs.rs shows which feature an item needs; that takes a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]

@@ -1,7 +1,30 @@
-//! The values in the tables.
+//! The values in the tables. docs/storage.md defines the values that all stores share.
 //!
-//! A lock with a single hold has it in the column `holder`, its lease in `since` and `expires`, and only the asker in
-//! `state`, so that one statement can grant, renew or release it. Any other lock has all its members in `state`.
+//! `sql/schema.sql` creates two tables. IDs are 16 bytes each, and times are milliseconds since 1970 in UTC. A mode is
+//! empty if it is exclusive, and otherwise permits and limit as two big-endian 32-bit integers. `distlock_lock` has a
+//! row per recently used key:
+//!
+//! | Column | Content |
+//! | --- | --- |
+//! | `name` | The key, as the primary key |
+//! | `version` | A random number that every write replaces |
+//! | `token` | The last token, or 0 |
+//! | `since`, `expires` | The grant's start and the end of its last lease, or the time of release |
+//! | `permit_limit` | The `set_limit` override, or 0 |
+//! | `holder` | Owner, hold and mode of a lock with a single hold and no release request; otherwise empty |
+//! | `state` | JSON: with a `holder`, its requester; otherwise `revocation` and `group`, in the JSON format that `lock-sqlite/src/record.rs` describes. Empty after a release. |
+//!
+//! A lock with a `holder` is granted, renewed and released by one conditional statement. For any other change, the
+//! client reads the row and the queue, decides, and writes the row if `version` is unchanged.
+//!
+//! `distlock_waiter` has a row per waiter: `name`, `id` (owner and hold), `mode`, `place` (order), `since`, `asker`
+//! (the requester as JSON) and `alive_until`. Every 0.6 s, a client sets `alive_until` of its waiters 1.9 s ahead. Rows
+//! past that time, or more than 3.8 s ahead, are ignored.
+//!
+//! # Cleanup
+//!
+//! By default, once a minute, each process deletes waiters that expired ten minutes ago, and locks without a limit
+//! whose `expires` and `token` are that old.
 
 use std::{
     collections::BTreeMap,

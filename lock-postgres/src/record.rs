@@ -1,4 +1,56 @@
-//! The row of a lock, and the values in its columns.
+//! The row of a lock, and the values in its columns. docs/storage.md defines the values that all stores share.
+//!
+//! `sql/schema.sql` creates five tables and their functions. `distlock_lock` has a row per recently used key:
+//!
+//! | Column | Content |
+//! | --- | --- |
+//! | `key` | Primary key, `COLLATE "C"` |
+//! | `token` | The last token |
+//! | `owner`, `holds` | NULL and empty when free |
+//! | `since`, `expires` | The grant's start and lease end, or the time of release |
+//! | `label`, `host`, `pid`, `revocation` | The requester and any release request |
+//! | `waiters` | The queue length |
+//! | `turn`, `turn_until` | The hold that a free lock is reserved for, and until when |
+//! | `members` | Group members, in the JSON format that `lock-sqlite/src/record.rs` describes; valid only with the group owner |
+//!
+//! A lease has expired once `expires` has passed, regardless of the other columns.
+//!
+//! | Table | Rows |
+//! | --- | --- |
+//! | `distlock_queue` | One per waiter: `key`, `hold`, `place` (order), `owner`, `process`, `since`, the requester, and `permits` and `permit_limit` (NULL if exclusive) |
+//! | `distlock_process` | One per process with waiters: `id` and `alive`, its last heartbeat. Also one per observed WAL timeline, alive until infinity, and ID 0 with the time of the last promotion, before which missed heartbeats are ignored |
+//! | `distlock_floor` | A single `token` that all later grants exceed |
+//! | `distlock_limit` | `set_limit` overrides |
+//!
+//! | Function | Purpose |
+//! | --- | --- |
+//! | `distlock_run_vN` | Executes a batch in key order. It reports rows locked by other sessions instead of waiting, and the client retries. |
+//! | `distlock_tell_v1` | Notifies the channel `distlock_` plus the process ID in 32 hex digits, with the hold as payload. |
+//! | `distlock_share_v3` | Updates a group by compare-and-swap. A free lock with waiters is first acquired exclusively. |
+//!
+//! # Advisory locks
+//!
+//! New grants take the transaction-level advisory lock `hashtextextended(key, oid of distlock_lock)`.
+//! `lock_in_transaction` holds it in exclusive mode and `verify_in` in shared mode. Before a statement writes a lock's
+//! row, it waits for a second advisory lock, `hashtextextended('"SCHEMA".PREFIX_lock ' || key, 0)`, which orders
+//! concurrent requests and protects no data.
+//!
+//! # Cleanup
+//!
+//! By default, once a minute, each process deletes rows that have been free for ten minutes, 1,000 at a time, and
+//! raises the floor to their largest token in the same transaction. This affects only table size. The tables are
+//! vacuumed after 5,000 changed rows.
+//!
+//! # Row versions
+//!
+//! No index covers a changing column and the fill factor is 30%, so updates are HOT. Because any open transaction keeps
+//! old row versions alive, statements scan the primary key from the newest version, which requires `deduplicate_items =
+//! off`, and then address the locked row by `ctid`. Without that option, long transactions slow locking down.
+//!
+//! # Schema versions
+//!
+//! Each step of `schema.sql` is additive and transactional, and ends with a function named `…_vN`; the highest N is the
+//! schema version. A process uses the newest version that both sides support, and rechecks when it reconnects.
 
 use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 

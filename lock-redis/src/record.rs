@@ -1,4 +1,85 @@
-//! The keys of a lock and their values. docs/storage.md describes them for external readers.
+//! The keys of a lock and their values. docs/storage.md defines the values that all stores share.
+//!
+//! `NAME` is the lock key with `%`, `{` and `}` percent-encoded. The braces form a hash tag that keeps a lock's keys in
+//! one slot. Each key below starts with `PREFIX:{NAME}:`.
+//!
+//! | Key | Type | Value | Expires |
+//! | --- | --- | --- | --- |
+//! | `claim` | string | The holder; absent when free | With the lease, or the claim window after a handover |
+//! | `queue` | sorted set | Waiting holds, scored by strictly increasing arrival time in Unix µs | `token_retention` after the last arrival |
+//! | `waiters` | hash | An entry per queued hold; `owner:OWNER` while that owner waits; `many:OWNER` if it had several waits at once | With `queue` |
+//! | `token` | string | The last token in decimal, followed by `+` if there may be waiters | `token_retention` after the grant |
+//! | `members` | hash | Shared locks: `token`, without which the rest is invalid; `used`, the total permits; an entry per owner | 1 s after `claim` |
+//! | `leases` | sorted set | Shared locks: owners, scored by lease expiry in Unix ms | 1 s after `claim` |
+//! | `limit` | string | The `set_limit` override | Never |
+//!
+//! `claim` has these lines:
+//!
+//! ```text
+//! -OWNER           +OWNER if there may be waiters
+//! HOLD,HOLD,...
+//! TOKEN            decimal
+//! SINCE            Unix µs, server clock
+//! PID              with a leading 0 if the holder cannot publish, so waiters must poll
+//! HOST
+//! LABEL            may be empty
+//! REVOCATION       only after a release request
+//! ```
+//!
+//! A `waiters` entry has the lines `OWNER`, `CHANNEL`, `SINCE`, `PID`, `HOST` and `LABEL`. Values have no trailing
+//! newline unless the label is empty. `lua/lib/record.lua` reads and writes all records.
+//!
+//! # Queue markers
+//!
+//! Joining the queue sets the `+` in both `claim` and `token`, so uncontended operations can skip the queue. A stale
+//! `+` is harmless; a missing one lets the queue be overtaken once.
+//!
+//! # Channels
+//!
+//! A client subscribes to `PREFIX:wake:DATABASE:ID`, with a random `ID`, before it first queues. It changes the `ID`
+//! after a restart or failover, so that its former waiters in an old copy of a queue count as dead. The database number
+//! is included because pub/sub ignores databases. A message is a space-separated list: `HOLD` means retry now, and
+//! `+HOLD` means retry after the claim window. Clients must also accept `HOLD=TOKEN@MICROS` for the former. The channel
+//! `-` marks a polling waiter. A release may name its own channel to receive those notifications in the reply.
+//!
+//! # Operations
+//!
+//! Each is a script in `lua/`, whose header documents its keys, arguments and replies. A prepended line sets `WINDOW`
+//! and `RETENTION` in milliseconds.
+//!
+//! * *Acquire* grants the lock if it has no holder or waiter, comparing tokens as decimal strings. For the current
+//!   owner, it adds the hold and extends the lease. If there is a queue but no holder, it first performs a handover.
+//!   Otherwise the hold may join the queue, at the back or at its previous position.
+//! * *Renew* requires a matching owner and hold. No operation shortens a lease.
+//! * *Release* removes the hold from `claim` or the queue. Removing the last hold triggers a handover.
+//! * *Request release* appends `REVOCATION` if absent.
+//! * *Handover* pops the first waiter, skipping any whose channel has no subscriber (if `PUBSUB NUMSUB` is permitted).
+//!   It reserves the lock for the claim window and notifies the waiter, which must then acquire the full lease. With an
+//!   empty queue, it deletes `claim`.
+//!
+//! # Shared locks
+//!
+//! `claim` contains the group owner, the first member in place of the holds, and the label `shared`. It expires with
+//! the last member. An owner's entry in `members` has comma-separated `HOLD:PERMITS:LIMIT` items, followed by the lines
+//! `SINCE`, `PID`, `HOST` and `LABEL`. A shared waiter adds `mode:HOLD` with the value `PERMITS/LIMIT` to `waiters`. An
+//! exclusive hold counts as 2⁴⁰ permits, and a sole exclusive member is stored as an ordinary holder. A shared waiter
+//! that receives a handover converts the lock to a group.
+//!
+//! To detect a dead first waiter, a blocked shared request notifies it, prepends `00` to its `PID`, and sets `told` in
+//! `members` to `HOLD MILLIS`. The waiter's next attempt removes the zeros; if none comes within the claim window, the
+//! waiter is removed.
+//!
+//! A member that joins while `claim` has a `REVOCATION` gets the field `request:OWNER` in `members`, which replaces it
+//! and is empty until the next release request. `REVOCATION` is replaced or removed when no member has it any longer.
+//! While a member has both shared and exclusive holds, the field `writes` lists the latter's own expiry as
+//! comma-separated `HOLD:MILLIS` items.
+//!
+//! # Redlock
+//!
+//! Two more keys, which never expire, decide whether a server's votes count. `PREFIX:redlock:data` has the Unix time
+//! since which its data is complete, or 0 if it has been part of the set from the start. `PREFIX:redlock:seen` has the
+//! time at which a client without `INFO` first saw its process; it is valid while the script `return 'TIME' --
+//! distlock` is cached.
 
 use std::{fmt::Write as _, io::Write as _, sync::Arc, time::Duration};
 

@@ -1,4 +1,54 @@
-//! Parses result rows.
+//! The stored format, and the parsers of its rows. docs/storage.md defines the values that all stores share.
+//!
+//! The file uses WAL mode, `application_id` 1684824939 (`dlck`) and `user_version` 1; `schema.sql` defines it. Times
+//! are Unix milliseconds from the `clock` view.
+//!
+//! `locks` has a row per recently used lock. It is held while `owner` is not NULL and `expires` is in the future.
+//!
+//! | Column | Content |
+//! | --- | --- |
+//! | `key`, `token` | The lock key and its last token |
+//! | `owner` | NULL after release |
+//! | `holds` | Hold IDs, each followed by a space; empty after release |
+//! | `label`, `host`, `pid`, `since` | The last grant's requester and start time |
+//! | `expires` | The end of the lease plus 1 ms for rounding, or the time of release |
+//! | `revocation` | The release request, or NULL |
+//!
+//! `waiters` is the queue, ordered by `seq`, which is never reused. A row has `key`, `owner`, `hold`, the requester,
+//! `since` and `alive_until`. A waiter is skipped after `alive_until`, which may be at most ten seconds ahead; the
+//! `live_waiters` view shows the rest. A request is granted when the lock is free and no live waiter precedes it. A
+//! returning waiter keeps its position if its row still exists.
+//!
+//! # Shared locks
+//!
+//! `holds` is a JSON object, padded with spaces to a multiple of 33 characters. It contains `founder`, the owner that
+//! was granted the token, and `members`. Each member has `owner`, `holds` (each hold with `[PERMITS, LIMIT]`, or `null`
+//! if exclusive), its requester, `since` and `expires`. A member whose release request differs from the row's has its
+//! own `revocation`, which is empty if it has none. `write_leases` maps exclusive holds to their own expiry while the
+//! member also has shared ones; it is omitted if empty. The row expires with its last member and is updated by
+//! compare-and-swap. The first shared lock applies `sharing.sql`, which adds `permits` and `permit_limit` to `waiters`
+//! (NULL if exclusive) and a `limits` table for `set_limit`.
+//!
+//! Clients from before `write_leases` and per-member release requests drop those fields when they update a group, in
+//! Postgres too. That is safe; docs/upgrading.md has the effects.
+//!
+//! # Cleanup
+//!
+//! Free locks without waiters may be deleted after a day, and dead waiters after a minute. The single row in `swept`
+//! holds the sweep's `cursor` and a `token` at least as large as any deleted one; new rows start above it.
+//!
+//! # Other clients
+//!
+//! On Linux, the extended attribute `user.distlock.next` identifies the last waiter notified. It is safe to delete.
+//!
+//! A compatible client must:
+//!
+//! * use SQLite 3.38 or later, preferably 3.51.3, for all access, because closing the file by other means drops the
+//!   process's POSIX locks on it;
+//! * run the statements in `statements.rs`, individually or inside `BEGIN IMMEDIATE`;
+//! * set `busy_timeout`, and `synchronous = NORMAL` or stricter;
+//! * set its waiters' `alive_until` 1.9 s ahead about every 0.6 s;
+//! * poll `PRAGMA data_version` for changes, unless it watches the file with inotify.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,8 +1,22 @@
-//! The names and the data of nodes, as docs/storage.md describes them.
+//! The names and the data of nodes. docs/storage.md defines the values that all stores share.
 //!
-//! A lock is the container node `ROOT/NAME`. Each lock request is an ephemeral sequential node below,
-//! `OWNER-HOLD-SEQUENCE`, or `OWNER-HOLD-PERMITS.LIMIT_SEQUENCE` if it shares the lock, so that the names alone
-//! tell the order.
+//! Each lock is a container node, `/PREFIX/NAME`, which its creator or the server deletes when empty. `/PREFIX` is
+//! persistent if it was created with a login, and a container otherwise. `NAME` is the lock key with everything but
+//! ASCII letters, digits, `-` and `_` percent-encoded. The node is empty unless the lock is shared. It then contains
+//! JSON with the `token`, the `founder`, the holding `nodes`, and `modes`, the permits and limits of members that hold
+//! less than their node names state.
+//!
+//! | Child node | Content |
+//! | --- | --- |
+//! | `OWNER-HOLD-SEQUENCE` | An ephemeral exclusive request: JSON with `ttl` in ms, `host`, `pid`, `label` and optionally `revocation` and `waited`, the ms until the grant, which counts only in a holder |
+//! | `OWNER-HOLD-PERMITS.LIMIT_SEQUENCE` | The same, for a shared request |
+//! | `limit-NUMBER` | The persistent `set_limit` override |
+//!
+//! The listed `nodes` hold the lock while any of them exists; otherwise the child with the lowest sequence number does.
+//! The token is the first holder's `czxid`. Once the server's counter has run out, children numbered 2147483647 or
+//! below zero come last, in the order of their `czxid`.
+//!
+//! The names alone tell the order and the modes of a queue.
 
 use std::{collections::BTreeMap, fmt::Write as _, num::NonZeroU32, sync::Arc};
 

@@ -1,6 +1,14 @@
 //! A number that a store keeps without a lease. Limit overrides are the only such values, so it is split over two.
 //!
 //! A failover between the two writes can lose the first. Such a record counts as missing, and is written again.
+//!
+//! `KEY/low` has the number's low 30 bits plus one, and `KEY`, written last, has the remaining bits plus one.
+//!
+//! | `KEY` | Number |
+//! | --- | --- |
+//! | `distlock/moved/@offset` | The store's token offset |
+//! | `distlock/moved/NAME` | The boundary: a grant whose token in the old store is larger uses the new store's |
+//! | `distlock/moved/NAME/seal` | The seal: a grant whose token in the new store is larger uses that token |
 
 use std::num::NonZeroU32;
 
