@@ -15,7 +15,7 @@ use crate::{
     Args, Error, Kind, Plan, Report, Result, Roster, Scenario, Target,
     plan::LONG,
     probe::Probe,
-    record::compare,
+    record::{MANY_CLIENTS, MUTEX, compare},
     report::{FeatureRow, machine},
     scenario::{Participants, Results},
     serve::runtime,
@@ -164,13 +164,14 @@ impl Bench {
             let mut probe = Probe::open(&target).await?;
             report.versions.push(probe.version().await?);
             let contenders = (self.roster)(*kind);
-            report
-                .features
-                .extend(contenders.iter().map(|one| FeatureRow {
-                    store: *kind,
-                    contender: one.name().to_owned(),
-                    features: one.features(),
-                }));
+            let libraries = contenders
+                .iter()
+                .filter(|one| ![MUTEX, MANY_CLIENTS].contains(&one.name()));
+            report.features.extend(libraries.map(|one| FeatureRow {
+                store: *kind,
+                contender: one.name().to_owned(),
+                features: one.features(),
+            }));
             let mut participants = Participants {
                 plan: &self.plan,
                 target,

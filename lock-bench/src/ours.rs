@@ -6,7 +6,10 @@ use async_trait::async_trait;
 use distlock::{Acquire, DistributedLock, GuardSet, LockClient, LockGuard, Owner, Wait};
 use parking_lot::Mutex;
 
-use crate::{Contender, Features, Held, Kind, Locks, Result, Target, floor};
+use crate::{
+    Contender, Features, Held, Kind, Locks, Result, Scenario, Target, floor,
+    record::{MANY_CLIENTS, MUTEX},
+};
 
 /// The baseline, and distlock on it.
 pub fn ours(kind: Kind) -> Vec<Box<dyn Contender>> {
@@ -17,6 +20,8 @@ pub fn ours(kind: Kind) -> Vec<Box<dyn Contender>> {
     if kind == Kind::Postgres {
         all.push(Box::new(AsyncCommit));
     }
+    all.push(Box::new(Variant(kind, MUTEX, Scenario::Semaphore)));
+    all.push(Box::new(Variant(kind, MANY_CLIENTS, Scenario::Rush)));
     all
 }
 
@@ -61,6 +66,28 @@ impl Contender for Distlock {
     }
 }
 
+/// distlock under a second name, for which one scenario changes its workload.
+struct Variant(Kind, &'static str, Scenario);
+
+#[async_trait]
+impl Contender for Variant {
+    fn name(&self) -> &'static str {
+        self.1
+    }
+
+    fn features(&self) -> Features {
+        Distlock(self.0).features()
+    }
+
+    fn takes_part(&self, scenario: Scenario, _: &Target) -> bool {
+        scenario == self.2
+    }
+
+    async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
+        Distlock(self.0).open(target).await
+    }
+}
+
 /// distlock with `postgres.synchronous_commit = off`. Like an advisory lock, it does not wait for the disk.
 #[cfg(feature = "postgres")]
 struct AsyncCommit;
@@ -76,8 +103,8 @@ impl Contender for AsyncCommit {
         Distlock(Kind::Postgres).features()
     }
 
-    fn takes_part(&self, scenario: crate::Scenario, _: &Target) -> bool {
-        scenario == crate::Scenario::Pairs
+    fn takes_part(&self, scenario: Scenario, _: &Target) -> bool {
+        scenario == Scenario::Pairs
     }
 
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {

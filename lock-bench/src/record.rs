@@ -38,12 +38,16 @@ pub enum Metric {
     MemoryPerLock,
     /// Buyers who got the lock and did their work, per second.
     SalesPerSecond,
-    /// The longest time from the arrival of a buyer to a grant or a refusal, in ms.
+    /// The longest time from a call to its grant or refusal, in ms.
     LongestWait,
     /// Buyers who got an error other than a timeout, in percent.
     FailedBuyers,
     /// What the relay adds to a round trip, in µs.
     AddedDelay,
+    /// The grants of the task that got the fewest, in percent of the mean.
+    SmallestShare,
+    /// The time of a cycle on a slow network, in round trips.
+    RoundTrips,
 }
 
 impl Metric {
@@ -56,9 +60,9 @@ impl Metric {
             | Self::TurnsPerSecond
             | Self::RequestsPerSecond
             | Self::SalesPerSecond => "1/s",
-            Self::RequestsPerHandover | Self::Connections => "1",
+            Self::RequestsPerHandover | Self::Connections | Self::RoundTrips => "1",
             Self::DeathToGrant | Self::LongestWait => "ms",
-            Self::FailedBuyers => "%",
+            Self::FailedBuyers | Self::SmallestShare => "%",
             Self::ClientCpu => "ms/s",
             Self::ClientMemory => "KiB",
             Self::CpuPerRenewal | Self::AddedDelay => "us",
@@ -87,6 +91,8 @@ impl Metric {
             Self::LongestWait => "longest_wait",
             Self::FailedBuyers => "failed_buyers",
             Self::AddedDelay => "added_delay",
+            Self::SmallestShare => "smallest_share",
+            Self::RoundTrips => "round_trips",
         }
     }
 }
@@ -150,9 +156,15 @@ pub(crate) const FLOOR: &str = "floor";
 /// The name of distlock on Postgres with `synchronous_commit = off`.
 pub(crate) const ASYNC_COMMIT: &str = "distlock-async-commit";
 
+/// The name of distlock with a mutex in place of the semaphore.
+pub(crate) const MUTEX: &str = "distlock-mutex";
+
+/// The name of distlock in a flash sale over many clients.
+pub(crate) const MANY_CLIENTS: &str = "distlock-many-clients";
+
 /// Whether a contender is distlock, with any settings.
 pub(crate) fn is_ours(name: &str) -> bool {
-    name == "distlock" || name == ASYNC_COMMIT
+    ["distlock", ASYNC_COMMIT, MUTEX, MANY_CLIENTS].contains(&name)
 }
 
 #[cfg(test)]
@@ -201,6 +213,8 @@ mod tests {
             Metric::LongestWait,
             Metric::FailedBuyers,
             Metric::AddedDelay,
+            Metric::SmallestShare,
+            Metric::RoundTrips,
         ] {
             assert_eq!(serde_json::json!(metric), metric.name());
         }

@@ -61,8 +61,12 @@ async fn work(roster: Roster) -> Result<()> {
                 let Some(locks) = &open else { continue };
                 answer(&Ok(contend(locks, &key, tasks, time).await?))?;
             }
-            Job::Rush { rate, sale } => {
-                answer(&Ok(sell(&**contender, &target, rate, sale).await?))?;
+            Job::Rush {
+                clients,
+                rate,
+                sale,
+            } => {
+                answer(&Ok(sell(&**contender, &target, clients, rate, sale).await?))?;
             }
             Job::Hold { key } => {
                 let locks = contender.open(&target).await?;

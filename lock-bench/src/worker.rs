@@ -27,7 +27,11 @@ pub(crate) enum Job {
     /// Keep idle locks; it replies when all are held, and again with what they cost.
     Rest { size: Size, time: Duration },
     /// Run a flash sale with `rate` arrivals per second; the reply is its figures.
-    Rush { rate: usize, sale: Sale },
+    Rush {
+        clients: usize,
+        rate: usize,
+        sale: Sale,
+    },
 }
 
 /// The number of idle clients, and of the locks and waiters that are divided among them.

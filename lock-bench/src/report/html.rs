@@ -119,9 +119,9 @@ const SECTIONS: &[Section] = &[
         plots: &[
             Drawn::Stores(
                 Scenario::Handover,
-                Metric::HandoversPerSecond,
+                Metric::TurnsPerSecond,
                 "compete",
-                "handovers/s",
+                "grants/s",
             ),
             Drawn::OverTasks(
                 Scenario::Handover,
@@ -131,9 +131,9 @@ const SECTIONS: &[Section] = &[
             ),
             Drawn::OverTasks(
                 Scenario::Handover,
-                Metric::HandoversPerSecond,
+                Metric::TurnsPerSecond,
                 "compete",
-                "handovers/s",
+                "grants/s",
             ),
             Drawn::Times(
                 Scenario::Handover,
@@ -191,9 +191,9 @@ const SECTIONS: &[Section] = &[
             ),
             Drawn::All(
                 Scenario::Latency,
-                Metric::HandoversPerSecond,
+                Metric::TurnsPerSecond,
                 "Four processes",
-                "handovers/s",
+                "grants/s",
             ),
         ],
     },

@@ -21,8 +21,8 @@ const RATIOS: [Column; 5] = [
     Column(Scenario::Pairs, 1, Metric::PairLatency, "cycle time, 1 task"),
     Column(Scenario::Pairs, 16, Metric::PairsPerSecond, "cycles/s, 16 tasks"),
     Column(Scenario::Pairs, 64, Metric::PairsPerSecond, "cycles/s, 64 tasks"),
-    Column(Scenario::Handover, 16, Metric::HandoversPerSecond, "handovers/s, 16 tasks"),
-    Column(Scenario::HandoverProcesses, 16, Metric::HandoversPerSecond, "handovers/s, 4 processes"),
+    Column(Scenario::Handover, 16, Metric::TurnsPerSecond, "grants/s, 16 tasks"),
+    Column(Scenario::HandoverProcesses, 16, Metric::TurnsPerSecond, "grants/s, 4 processes"),
 ];
 
 /// Divides the main figures of distlock by those of every other contender.
@@ -69,7 +69,10 @@ pub(super) fn latency(report: &Report) -> Option<Table> {
         (1, Metric::PairLatency, "cycle time, µs"),
         (tasks, Metric::PairsPerSecond, "cycles/s"),
         (tasks, Metric::HandoverLatency, "release to grant, µs"),
+        (tasks, Metric::TurnsPerSecond, "grants/s"),
         (tasks, Metric::HandoversPerSecond, "handovers/s"),
+        (tasks, Metric::LongestWait, "longest wait, ms"),
+        (tasks, Metric::SmallestShare, "smallest share, %"),
     ];
     let columns = columns.map(|(tasks, metric, heading)| Column(SCENARIO, tasks, metric, heading));
     let rows = table::contenders(records()).into_iter();

@@ -3,7 +3,7 @@
 use super::table::{self, Table, number};
 use crate::{
     Kind, Metric, Record, Report, Scenario,
-    record::{ASYNC_COMMIT, FLOOR},
+    record::{FLOOR, is_ours},
 };
 
 /// Compares distlock with the best of the other libraries.
@@ -65,16 +65,16 @@ const ASKED: [Asked; 7] = [
     Asked {
         scenario: Scenario::Handover,
         tasks: 16,
-        metric: Metric::HandoverLatency,
-        what: "release to grant, 16 tasks, µs",
-        better: Better::Less,
+        metric: Metric::TurnsPerSecond,
+        what: "grants/s, 16 tasks on one key",
+        better: Better::More,
     },
     Asked {
         scenario: Scenario::Handover,
         tasks: 16,
-        metric: Metric::HandoversPerSecond,
-        what: "handovers/s, 16 tasks",
-        better: Better::More,
+        metric: Metric::LongestWait,
+        what: "longest wait of those tasks, ms",
+        better: Better::Less,
     },
     Asked {
         scenario: Scenario::Handover,
@@ -106,9 +106,9 @@ impl Asked {
                 == (store, self.scenario, self.tasks, self.metric)
         });
         let (ours, others): (Vec<&Record>, Vec<&Record>) = of
-            .filter(|record| ![FLOOR, ASYNC_COMMIT].contains(&&*record.contender))
-            .partition(|record| record.contender == "distlock");
-        let ours = ours.first()?;
+            .filter(|record| record.contender != FLOOR)
+            .partition(|record| is_ours(&record.contender));
+        let ours = ours.iter().find(|record| record.contender == "distlock")?;
         let than_ours = |record: &Record| {
             if record.median == ours.median {
                 1.0

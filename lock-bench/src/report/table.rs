@@ -303,6 +303,8 @@ fn unit(metric: Metric) -> &'static str {
         Metric::LongestWait => "longest wait, ms",
         Metric::FailedBuyers => "errors, % of buyers",
         Metric::AddedDelay => "added delay, µs",
+        Metric::SmallestShare => "smallest share, %",
+        Metric::RoundTrips => "round trips",
     }
 }
 
@@ -333,13 +335,13 @@ pub(super) fn what(scenario: Scenario) -> &'static str {
         }
         Scenario::Growth => "Locks with a lease of 30 s are held.",
         Scenario::Rush => {
-            "Buyers arrive at a fixed rate at four clients, wait up to 1 s for one lock, and hold it for 5 ms."
+            "Buyers arrive at a fixed rate at four clients, wait up to 1 s for one lock, and hold it for 5 ms; distlock-many-clients has 100 new clients."
         }
         Scenario::Readers => {
             "Tasks acquire and release read locks on one key; the baseline has a key for each task."
         }
         Scenario::Semaphore => {
-            "Tasks compete for the eight permits of one semaphore; the baseline has a key for each task."
+            "Tasks compete for the eight permits of one semaphore, or for one lock with distlock-mutex; the baseline has a key for each task."
         }
         Scenario::LockAll => {
             "A cycle acquires and releases 20 free locks; the baseline requests them concurrently."
@@ -376,10 +378,14 @@ fn means(metric: Metric) -> &'static str {
             "Sales a second, after the first 2 s. In the calm sale, eight buyers take turns and never give up."
         }
         Metric::LongestWait => {
-            "The longest time from an arrival to a grant or a refusal in ms; the run ends 2 s after the last arrival."
+            "The longest time from a call to its grant or refusal in ms; a sale ends 2 s after the last arrival."
         }
         Metric::FailedBuyers => "The percentage of buyers who got an error other than a timeout.",
         Metric::AddedDelay => "What the relay adds to a round trip in µs.",
+        Metric::SmallestShare => {
+            "The grants of the task that got the fewest, in percent of the mean."
+        }
+        Metric::RoundTrips => "The time of a cycle with replies 40 ms late, divided by that delay.",
     }
 }
 

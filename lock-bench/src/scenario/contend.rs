@@ -1,6 +1,6 @@
 //! Tasks contend for one key.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
@@ -123,6 +123,7 @@ async fn together(workers: &mut [Worker], job: &Job) -> Result<Vec<Hold>> {
 pub(crate) struct Hold {
     task: usize,
     /// On the machine's clock, in nanoseconds.
+    asked: u64,
     granted: u64,
     /// Just before the release was sent.
     released: u64,
@@ -144,12 +145,14 @@ pub(crate) async fn contend(
         running.spawn(async move {
             let mut holds = Vec::new();
             while holds.len() < min_holds || now() < end {
+                let asked = now();
                 let held = locks.acquire(&key).await?;
                 let granted = now();
                 let released = now();
                 held.release().await?;
                 holds.push(Hold {
                     task,
+                    asked,
                     granted,
                     released,
                 });
@@ -177,6 +180,9 @@ fn note(
             .results
             .gap(name, scenario, tasks, "no task got the lock");
     };
+    let round = participants.plan.round;
+    let grants = grants_by_task(holds, round);
+    let total = f64::from(grants.iter().sum::<u32>());
     let mut put = |metric, value| {
         participants
             .results
@@ -186,10 +192,16 @@ fn note(
         Metric::HandoversPerSecond,
         handovers.count as f64 / handovers.seconds,
     );
-    put(
-        Metric::TurnsPerSecond,
-        holds.len() as f64 / handovers.seconds,
-    );
+    put(Metric::TurnsPerSecond, total / round.as_secs_f64());
+    if name != FLOOR {
+        let fewest = f64::from(grants.iter().copied().min().unwrap_or(0));
+        put(
+            Metric::SmallestShare,
+            100.0 * fewest * grants.len() as f64 / total,
+        );
+        let waits = holds.iter().map(|hold| hold.granted - hold.asked);
+        put(Metric::LongestWait, waits.max().unwrap_or(0) as f64 / 1e6);
+    }
     if let Some(requests) = requests
         && handovers.count > 0
     {
@@ -202,6 +214,18 @@ fn note(
     participants
         .results
         .times(name, scenario, tasks, metric, &handovers.times);
+}
+
+/// The number of grants to each task within `round` after the first. Later ones would understate a library that
+/// polls, whose last tasks sleep while the lock is free.
+fn grants_by_task(holds: &[Hold], round: Duration) -> Vec<u32> {
+    let first = holds.iter().map(|hold| hold.granted).min().unwrap_or(0);
+    let mut grants = HashMap::<_, u32>::new();
+    for hold in holds {
+        let is_in_round = u128::from(hold.granted - first) < round.as_nanos();
+        *grants.entry(hold.task).or_default() += u32::from(is_in_round);
+    }
+    grants.into_values().collect()
 }
 
 /// The handovers of a round.
@@ -240,9 +264,18 @@ mod tests {
     fn hold(task: usize, granted: u64, released: u64) -> Hold {
         Hold {
             task,
+            asked: 0,
             granted,
             released,
         }
+    }
+
+    #[test]
+    fn a_task_that_is_served_only_after_the_round_has_no_grants() {
+        let holds = [hold(1, 10, 20), hold(1, 109, 110), hold(2, 110, 120)];
+        let mut grants = grants_by_task(&holds, Duration::from_nanos(100));
+        grants.sort_unstable();
+        assert_eq!(grants, [0, 2]);
     }
 
     #[test]

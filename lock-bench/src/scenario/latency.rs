@@ -5,11 +5,12 @@ use std::{io, mem, time::Duration};
 use tokio::task::spawn_blocking;
 
 use super::{
-    Participants, contend,
+    Participants, close, contend, in_time,
     pairs::{self, Cycle},
 };
 use crate::{
     Error, Metric, Result, Scenario,
+    plan::LONG,
     record::FLOOR,
     relay::{self, Relays},
 };
@@ -18,6 +19,9 @@ const SCENARIO: Scenario = Scenario::Latency;
 
 /// What is added to each round trip, as between availability zones.
 const DELAY: Duration = Duration::from_millis(1);
+
+/// A delay that dwarfs the time in the client and the server, so that the clock counts round trips.
+const SLOW_DELAY: Duration = Duration::from_millis(40);
 
 /// How many round trips measure the delay.
 const SAMPLES: usize = 200;
@@ -41,6 +45,37 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
     pairs::run(participants, SCENARIO, Cycle::Exclusive, &tasks).await?;
     contend::in_processes(participants, SCENARIO).await?;
     participants.target.url = direct;
+    Ok(())
+}
+
+/// Times the cycle of [`Scenario::LockAll`] on a slow network, in round trips.
+pub(super) async fn count_round_trips(participants: &mut Participants<'_>) -> Result<()> {
+    let (scenario, cycle) = (Scenario::LockAll, Cycle::All);
+    // The scenario `latency` reports a URL that cannot be relayed.
+    let Ok(relays) = Relays::start(&participants.target.url, SLOW_DELAY) else {
+        return Ok(());
+    };
+    let direct = mem::replace(&mut participants.target.url, relays.url.clone());
+    let entries = participants.open(scenario, 1, LONG).await;
+    participants.target.url = direct;
+    let entries = entries?;
+    for entry in &entries {
+        let name = participants.name(entry.index);
+        for round in 0..=participants.plan.rounds {
+            let once = pairs::pairs(&entry.locks, cycle, 1, Duration::ZERO);
+            let results = &mut participants.results;
+            match in_time(Duration::ZERO, once).await {
+                // The first round warms up.
+                Ok(_) if round == 0 => {}
+                Ok((_, rate)) => {
+                    let count = rate.recip() / SLOW_DELAY.as_secs_f64();
+                    results.number(name, scenario, 1, Metric::RoundTrips, count);
+                }
+                Err(error) => results.fail(name, scenario, 1, error)?,
+            }
+        }
+    }
+    close(entries).await;
     Ok(())
 }
 

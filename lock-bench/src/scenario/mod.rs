@@ -48,7 +48,10 @@ impl Participants<'_> {
             Scenario::Pairs => pairs::run(self, scenario, Cycle::Exclusive, &plan.tasks).await,
             Scenario::Readers => pairs::run(self, scenario, Cycle::Read, &[1, plan.sharers]).await,
             Scenario::Semaphore => pairs::run(self, scenario, Cycle::Permit, &[plan.sharers]).await,
-            Scenario::LockAll => pairs::run(self, scenario, Cycle::All, &[1]).await,
+            Scenario::LockAll => {
+                pairs::run(self, scenario, Cycle::All, &[1]).await?;
+                latency::count_round_trips(self).await
+            }
             Scenario::Latency => latency::run(self).await,
             Scenario::Reentry => reentry::run(self).await,
             Scenario::Handover => contend::in_one_process(self).await,

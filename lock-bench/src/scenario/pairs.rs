@@ -7,7 +7,10 @@ use tokio::task::JoinSet;
 
 use super::{Participants, close, in_time};
 use crate::{
-    Error, Held, Locks, Metric, Result, Scenario, clock::now, plan::LONG, record::FLOOR,
+    Error, Held, Locks, Metric, Result, Scenario,
+    clock::now,
+    plan::LONG,
+    record::{FLOOR, MUTEX},
     statistics::histogram,
 };
 
@@ -30,6 +33,8 @@ pub(super) enum Cycle {
     Read,
     /// A permit of the semaphore of all tasks.
     Permit,
+    /// The exclusive lock of all tasks.
+    Contended,
     /// Several keys of its own.
     All,
 }
@@ -39,6 +44,7 @@ impl Cycle {
     fn of(self, contender: &str) -> Self {
         match self {
             Self::Read | Self::Permit if contender == FLOOR => Self::Exclusive,
+            Self::Permit if contender == MUTEX => Self::Contended,
             cycle => cycle,
         }
     }
@@ -48,13 +54,14 @@ impl Cycle {
             Self::Exclusive => vec![format!("pairs/{task}")],
             Self::Read => vec!["readers".to_owned()],
             Self::Permit => vec!["semaphore".to_owned()],
+            Self::Contended => vec!["mutex".to_owned()],
             Self::All => (0..ALL).map(|key| format!("all/{task}/{key}")).collect(),
         }
     }
 
     async fn acquire(self, locks: &dyn Locks, keys: &[String]) -> Result<Box<dyn Held>> {
         match self {
-            Self::Exclusive => locks.acquire(&keys[0]).await,
+            Self::Exclusive | Self::Contended => locks.acquire(&keys[0]).await,
             Self::Read => locks.acquire_shared(&keys[0], None).await,
             Self::Permit => locks.acquire_shared(&keys[0], Some(PERMITS)).await,
             Self::All => locks.acquire_all(keys).await,
@@ -99,7 +106,7 @@ pub(super) async fn run(
 }
 
 /// Returns the time of each acquire/release cycle, and the number of cycles per second.
-async fn pairs(
+pub(super) async fn pairs(
     locks: &Arc<dyn Locks>,
     cycle: Cycle,
     tasks: usize,

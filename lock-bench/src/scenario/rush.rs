@@ -13,12 +13,14 @@ use super::{Participants, in_time};
 use crate::{
     Contender, Error, Held, Locks, Metric, Result, Scenario, Target,
     plan::{CALM, Sale},
-    record::FLOOR,
+    record::{FLOOR, MANY_CLIENTS},
     worker::{Job, Worker},
 };
 
 const SCENARIO: Scenario = Scenario::Rush;
 const CLIENTS: usize = 4;
+/// The clients of [`MANY_CLIENTS`], unless the plan has fewer idle ones.
+const CROWD: usize = 100;
 /// The pool of each client, for contenders that need a connection for each waiter.
 const POOL_SIZE: usize = 16;
 const CALM_BUYERS: usize = 8;
@@ -42,11 +44,23 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
             continue;
         }
         participants.probe.run_maintenance().await?;
-        for &rate in [CALM].iter().chain(&plan.arrivals) {
+        let (clients, rates) = if name == MANY_CLIENTS {
+            let highest = plan.arrivals.iter().copied().max();
+            (CROWD.min(plan.at_rest), Vec::from_iter(highest))
+        } else {
+            (CLIENTS, [&[CALM][..], &plan.arrivals].concat())
+        };
+        for rate in rates {
             let sale = plan.sale;
             let measured = async {
                 let mut worker = Worker::start(name, &target).await?;
-                worker.ask(&Job::Rush { rate, sale }).await?;
+                worker
+                    .ask(&Job::Rush {
+                        clients,
+                        rate,
+                        sale,
+                    })
+                    .await?;
                 let figures: Figures = worker.answer().await?;
                 worker.kill().await;
                 Ok(figures)
@@ -73,10 +87,11 @@ type Figures = Vec<(Metric, f64)>;
 pub(crate) async fn sell(
     contender: &dyn Contender,
     target: &Target,
+    clients: usize,
     rate: usize,
     sale: Sale,
 ) -> Result<Figures> {
-    let clients = try_join_all((0..CLIENTS).map(|_| contender.open(target))).await?;
+    let clients = try_join_all((0..clients).map(|_| contender.open(target))).await?;
     let key = format!("rush/{}/{rate}", contender.name());
     if rate != CALM {
         return Ok(rush(&clients, &key, rate, sale).await.into());
