@@ -157,12 +157,10 @@ impl Inner {
         }
         let id = self.watchdog.next_id();
         let held = Arc::new(Held::new(id, claim, granted, terms));
-        self.watchdog.watch(held.clone(), schedule);
-        // After `watch`, so that a lock is either seen by a shutdown or refused here.
-        if let Err(closed) = self.check_open(until) {
-            self.watchdog.forget(id);
+        let is_open = || self.check_open(until).is_ok();
+        if !self.watchdog.watch(held.clone(), schedule, is_open) {
             held.holding.ended(granted.sent);
-            return Err(closed);
+            return Err(Error::Closed);
         }
         Ok(held)
     }

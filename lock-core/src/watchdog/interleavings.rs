@@ -211,7 +211,7 @@ impl Stage {
         };
         let id = self.watchdog.next_id();
         let held = Arc::new(Held::new(id, claim, granted, terms));
-        self.watchdog.watch(held.clone(), granted);
+        self.watchdog.watch(held.clone(), granted, || true);
         thread::yield_now();
         held
     }

@@ -128,11 +128,21 @@ impl Watchdog {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Keeps `held` alive from now on.
-    pub(crate) fn watch(&self, held: Arc<Held>, granted: LeaseStart) {
-        if self.shared.agenda.lock().watch(held, granted) {
+    /// Keeps `held` alive from now on, if the client `is_open`, and returns that. Both are one step, so a shutdown
+    /// sees exactly the locks that get a guard.
+    pub(crate) fn watch(
+        &self,
+        held: Arc<Held>,
+        granted: LeaseStart,
+        is_open: impl FnOnce() -> bool,
+    ) -> bool {
+        let mut agenda = self.shared.agenda.lock();
+        let is_open = is_open();
+        if is_open && agenda.watch(held, granted) {
+            drop(agenda);
             self.shared.wake.notify_one();
         }
+        is_open
     }
 
     /// Sends no renewal for `id` from now on; one may be in flight.
@@ -259,5 +269,56 @@ impl Drop for Watchdog {
         if !self.is_forked() {
             self.close();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        pin::pin,
+        task::{Context, Wake, Waker},
+    };
+
+    use futures_util::{
+        FutureExt,
+        future::{BoxFuture, MaybeDone, maybe_done},
+    };
+
+    use super::*;
+    use crate::{LockClient, MemoryLock, ShutdownReport};
+
+    /// Begins a drain when it is woken, as another thread might at that moment.
+    struct Drain(Mutex<Option<MaybeDone<BoxFuture<'static, ShutdownReport>>>>);
+
+    impl Wake for Drain {
+        fn wake(self: Arc<Self>) {
+            self.0.lock().as_mut().map(FutureExt::now_or_never);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_drain_that_begins_during_a_grant_waits_only_for_a_real_guard() {
+        let client = LockClient::new(Arc::new(MemoryLock::new()));
+        let watchdog = &client.inner.watchdog;
+        // The drain takes the place of the sleeping thread, which the grant wakes.
+        watchdog.started.store(true, Ordering::Release);
+        watchdog.shared.agenda.lock().round(Moment::default());
+        let drain = client.clone().drain(Duration::from_secs(20)).boxed();
+        let drain = Arc::new(Drain(Mutex::new(Some(maybe_done(drain)))));
+        let waker = Waker::from(drain.clone());
+        let mut woken = pin!(watchdog.shared.wake.notified());
+        let asleep = woken.poll_unpin(&mut Context::from_waker(&waker));
+        assert!(asleep.is_pending());
+
+        let acquired = client.acquire("k").await;
+        assert!(client.is_draining());
+        if let Ok(guard) = acquired {
+            guard.release().await.expect("a release");
+        }
+        let drain = drain.0.lock().take().expect("the drain");
+        let mut drain = pin!(drain);
+        drain.as_mut().await;
+        let report = drain.take_output().expect("a report");
+        assert!(report.in_use.is_empty(), "{report:?}");
     }
 }
