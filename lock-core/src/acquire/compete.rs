@@ -233,7 +233,8 @@ impl<'a> Acquisition<'a> {
             if let Some(delay) = extra_delay(busy) {
                 pass.is_first_within(delay).await;
             }
-            self.inner.sleep(safety_retry(busy)).await;
+            let locks = self.inner.admission.locks();
+            self.inner.sleep(safety_retry(busy, locks)).await;
         };
         tokio::select! {
             biased;

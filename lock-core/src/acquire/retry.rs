@@ -288,13 +288,16 @@ pub(super) fn extra_delay(busy: &Busy) -> Option<Duration> {
 /// How long a waiter sleeps without a notification: until the lease and the claim windows of those
 /// ahead have ended, but no longer than 2 s for the first in the queue, 4 s for the second, and 10 s
 /// from the fifth on. A lost notification costs no more than that.
-pub(super) fn safety_retry(busy: &Busy) -> Duration {
+///
+/// A client that waits for many `locks` gets nearer to those 10 s, so that it retries about 100 of them a second.
+pub(super) fn safety_retry(busy: &Busy, locks: usize) -> Duration {
     let ahead = busy
         .position
         .map_or(0, |position| position.saturating_sub(1))
         .min(4);
     let until_free = busy.remaining + CLAIM_WINDOW * ahead;
-    let pause = until_free.min(CLAIM_WINDOW * (ahead + 1));
+    let spread = Duration::from_millis(10) * locks.min(1000) as u32;
+    let pause = until_free.min(spread.max(CLAIM_WINDOW * (ahead + 1)));
     pause + jitter(Duration::from_millis(5) + pause / 5)
 }
 
@@ -331,7 +334,29 @@ mod tests {
             };
             let pause = pause * MS;
             let longest = pause + 5 * MS + pause / 5;
-            assert_between(pause + MS / 2, longest, || safety_retry(&busy));
+            assert_between(pause + MS / 2, longest, || safety_retry(&busy, 1));
+        }
+    }
+
+    #[test]
+    fn a_client_that_waits_for_many_locks_retries_less_often() {
+        // The number of locks, what is left of the lease, and the pause.
+        let cases = [
+            (200, 60_000, 2000),
+            (500, 60_000, 5000),
+            (9000, 60_000, 10_000),
+            (9000, 100, 100),
+        ];
+        for (locks, remaining, pause) in cases {
+            let busy = Busy {
+                position: Some(1),
+                remaining: remaining * MS,
+                ..Busy::default()
+            };
+            let pause = pause * MS;
+            assert_between(pause, pause + 5 * MS + pause / 5, || {
+                safety_retry(&busy, locks)
+            });
         }
     }
 }

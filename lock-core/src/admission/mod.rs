@@ -104,6 +104,11 @@ impl Admission {
         Ok(Pass::new(self, key.clone(), id, call, admitted?))
     }
 
+    /// How many locks the client is acquiring.
+    pub(crate) fn locks(&self) -> usize {
+        self.state.lock().gates.len()
+    }
+
     /// Whether a new call for this lock would become a local waiter.
     pub(crate) fn is_congested(&self, key: &LockKey) -> bool {
         let state = self.state.lock();

@@ -7,8 +7,7 @@ use smallvec::SmallVec;
 use super::backlog::{Backlog, Call, CallId};
 use crate::{Mode, Moment};
 
-/// The first size of a window, and how many exclusive calls may await their first reply. Many clients that each sent
-/// more would swamp the store before any of them learned of the others.
+/// The first size of a window, and how many exclusive calls may await their first reply at most.
 const INITIAL_SIZE: usize = 8;
 
 /// A queue in the store that is shorter than this costs little, so waiters join it as fast as the store answers.
@@ -24,6 +23,9 @@ pub(super) struct Window {
     slots: SmallVec<[Slot; 2]>,
     /// How many of them have calls without a reply.
     unanswered: usize,
+    /// Whether no call has left its slot yet. Many new clients that each filled their window at once would swamp the
+    /// store before any of them learned of the others.
+    is_new: bool,
     /// How long a call recently needed in the store.
     needed: Duration,
     /// The recent age at which futures were dropped. A timeout around the future is visible only in this way.
@@ -50,6 +52,7 @@ impl Default for Window {
             size: INITIAL_SIZE,
             slots: SmallVec::new(),
             unanswered: 0,
+            is_new: true,
             needed: Duration::ZERO,
             patience: None,
             troubled_until: Moment::default(),
@@ -68,7 +71,9 @@ impl Window {
 
     /// Whether a call in this mode would get ahead of the store's replies. Only shared calls can gain from that.
     pub(super) fn outruns_store(&self, mode: Mode) -> bool {
-        mode.is_exclusive() && self.unanswered >= INITIAL_SIZE
+        let answered = self.used() - self.unanswered;
+        let is_early = self.is_new && self.unanswered > answered;
+        mode.is_exclusive() && (is_early || self.unanswered >= INITIAL_SIZE)
     }
 
     /// Whether withdrawals have shrunk it as far as they can.
@@ -88,6 +93,7 @@ impl Window {
     pub(super) fn vacate(&mut self, call: CallId) {
         if let Some(index) = self.slots.iter().position(|slot| slot.call == call) {
             self.unanswered -= usize::from(!self.slots.remove(index).is_queued);
+            self.is_new = false;
         }
     }
 
@@ -102,6 +108,9 @@ impl Window {
             slot.is_queued = true;
             self.unanswered -= 1;
             self.size += usize::from(length < SHORT_QUEUE && now >= self.troubled_until);
+            if self.is_new && length >= SHORT_QUEUE {
+                self.size = self.size.min(self.used());
+            }
         }
     }
 
@@ -136,10 +145,20 @@ impl Window {
             .min(call.deadline.since(call.started))
     }
 
-    /// A call gave up after `stay` in the store.
-    pub(super) fn withdrawn(&mut self, stay: Duration) {
+    /// A call gave up after `stay` in the store, where it had joined the queue at `position`, or had no reply.
+    pub(super) fn withdrawn(
+        &mut self,
+        call: CallId,
+        (stay, position): (Duration, u32),
+        now: Moment,
+    ) {
         self.shrink();
         self.needed = self.needed.max(stay);
+        // Even one waiter of each client can be too many. The slot then stays taken for as long again.
+        let is_crowded = position == 0 || position as usize > INITIAL_SIZE;
+        if is_crowded && self.is_minimal() && self.slots.is_empty() {
+            self.occupy(call, now - PERIOD.saturating_sub(stay));
+        }
     }
 
     fn shrink(&mut self) {
@@ -166,6 +185,7 @@ impl Window {
             .filter(|slot| slot.is_queued)
             .count();
         self.unanswered -= count - patient;
+        self.is_new &= count == 0;
         if now >= self.troubled_until {
             self.size += patient;
         }

@@ -70,6 +70,8 @@ pub(crate) struct Withdrawal {
     at: Moment,
     give_up: Moment,
     tries: u32,
+    /// How long the store took to confirm the last try.
+    reply_time: Duration,
     /// Whether the store has confirmed a release of it.
     confirmed: bool,
     /// Whether it waits for the end of a `min_hold`; a client that ends leaves the lock to its lease.
@@ -90,6 +92,7 @@ impl Withdrawal {
             at: now,
             give_up: give_up.max(now + Duration::from_secs(1)),
             tries: 0,
+            reply_time: Duration::ZERO,
             confirmed: false,
             delayed: false,
             queued_until: None,
@@ -115,6 +118,7 @@ impl Withdrawal {
             uncertain: true,
             at: now,
             tries: 0,
+            reply_time: Duration::ZERO,
             confirmed: false,
             delayed: false,
             queued_until: None,
@@ -503,7 +507,13 @@ impl Agenda {
         let blocked = withdrawal.blocks();
         withdrawal.tries += 1;
         withdrawal.confirmed |= answer.is_ok();
-        withdrawal.at = now + withdrawal.pause();
+        // A slow store causes uncertain withdrawals, and their repetitions must not keep it slow.
+        // One slow reply may be the end of an outage, when a late grant is most likely.
+        let reply_time = answer
+            .as_ref()
+            .map_or(Duration::ZERO, |_| now.since(withdrawal.at));
+        let slowness = mem::replace(&mut withdrawal.reply_time, reply_time).min(reply_time);
+        withdrawal.at = now + withdrawal.pause().max(slowness * 8);
         if self.closing {
             withdrawal.shorten_deadline(now);
         }

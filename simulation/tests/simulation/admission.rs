@@ -74,6 +74,29 @@ fn a_sale_keeps_its_throughput_with_many_clients_and_in_every_mode() {
     }
 }
 
+/// The first requests of all clients would take longer than a wait, and so would a queue with one waiter of each.
+#[test]
+#[ignore = "slow"]
+fn a_sale_keeps_its_throughput_with_many_new_clients_of_a_slow_store() {
+    for hold in [5 * MS, 20 * MS] {
+        let run = |clients, arrivals| {
+            let load = Load {
+                hold,
+                cost: 2 * MS,
+                ..load(clients, [callers(clients, arrivals, Lock::Exclusive)])
+            };
+            load.run(0, false)
+        };
+        let calm = run(4, Arrivals::Workers(8));
+        let sale = run(100, Arrivals::PerSecond(3000));
+        println!("{hold:?}: {sale}; calm: {calm}");
+        assert!(
+            sale.total() * 10 >= calm.total() * 8 && sale.errors == 0,
+            "{sale}; calm: {calm}"
+        );
+    }
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_sale_keeps_half_its_throughput_however_long_the_buyers_stay() {
