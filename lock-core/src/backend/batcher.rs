@@ -1,7 +1,7 @@
 //! Sends requests one by one while there are few, and in batches when there are many.
 //!
 //! So few callers pay nothing for batches, and a busy process sends fewer and larger commands. A queued
-//! request leaves when fewer than two commands are in flight and every ready task has run once: the server
+//! request leaves when fewer than two batches are in flight and every ready task has run once: the server
 //! works on one batch while this process prepares the next.
 
 use std::{collections::VecDeque, fmt, ops::Deref, sync::Arc, time::Duration};
@@ -14,13 +14,11 @@ use crate::{
     host::{self, Instant, timeout, yield_now},
 };
 
-/// The number of commands in flight at which the next batch waits.
+/// The number of batches in flight at which the next one waits. It never waits for unbatched requests: that would add
+/// a round trip to a burst, and their callers may have stopped polling them.
 const MAX_IN_FLIGHT: usize = 2;
-/// How long a request that may wait does so while nothing is in flight.
+/// How long a request that may wait does so while no batch is in flight.
 const MAX_DELAY: Duration = Duration::from_millis(1);
-/// The time after which an unbatched request stops counting as in flight. Its caller may have stopped polling it,
-/// which must not block the queue.
-const STALE_AFTER: Duration = Duration::from_millis(100);
 
 /// How a store sends batches.
 pub trait Transport: Send + Sync + Sized + 'static {
@@ -95,30 +93,13 @@ pub struct Batcher<T: Transport> {
 }
 
 struct State<T: Transport> {
-    /// How many commands are in flight.
-    in_flight: usize,
-    /// How many requests they contain.
+    /// How many batches are in flight.
+    batches: usize,
+    /// How many requests are in flight, batched or not.
     requests: usize,
-    /// How many of these commands are unbatched requests, and when the last one was sent.
-    alone: (usize, Instant),
-    /// How often those were written off as stale.
-    epoch: u64,
     /// The size of the last batch.
     last_batch: usize,
     queue: VecDeque<QueuedRequest<T>>,
-}
-
-impl<T: Transport> State<T> {
-    /// Stops counting the unbatched requests if all of them are stale.
-    fn write_off_stale(&mut self) {
-        let (count, last) = self.alone;
-        if count > 0 && last.elapsed() >= STALE_AFTER {
-            self.in_flight -= count;
-            self.requests -= count;
-            self.alone.0 = 0;
-            self.epoch += 1;
-        }
-    }
 }
 
 impl<T: Transport + fmt::Debug> fmt::Debug for Batcher<T> {
@@ -139,10 +120,8 @@ impl<T: Transport> Batcher<T> {
     /// A batcher without requests.
     pub fn new(transport: T) -> Self {
         let state = State {
-            in_flight: 0,
+            batches: 0,
             requests: 0,
-            alone: (0, Instant::now()),
-            epoch: 0,
             last_batch: 0,
             queue: VecDeque::new(),
         };
@@ -196,12 +175,10 @@ impl<T: Transport> Batcher<T> {
         // After a large batch, more requests will follow.
         let is_light = state.requests.max(state.last_batch) < T::BATCH_FROM;
         if is_light && state.queue.is_empty() && !T::may_wait(request) {
-            state.in_flight += 1;
             state.requests += 1;
-            state.alone = (state.alone.0 + 1, Instant::now());
             return Ok(Some(InFlight {
                 batcher: self.clone(),
-                alone_in: Some(state.epoch),
+                is_batch: false,
                 requests: Some(1),
             }));
         }
@@ -222,7 +199,7 @@ impl<T: Transport> Batcher<T> {
         let (start, limit) = (Instant::now(), self.transport.operation_timeout());
         loop {
             let left = limit.saturating_sub(start.elapsed());
-            let pause = left.min(if may_wait { MAX_DELAY } else { STALE_AFTER });
+            let pause = if may_wait { left.min(MAX_DELAY) } else { left };
             match timeout(pause, &mut outcome).await {
                 // If the channel was closed, the task that was to send the request has ended, for example
                 // with its runtime. It may have sent it.
@@ -230,32 +207,28 @@ impl<T: Transport> Batcher<T> {
                 Err(_) if start.elapsed() >= limit => {
                     return Outcome::Answered(Err(self.transport.no_answer().into()));
                 }
-                Err(_) => {
-                    let mut state = self.state.lock();
-                    state.write_off_stale();
-                    self.flush(state, true);
-                }
+                Err(_) => self.flush(self.state.lock(), true),
             }
         }
     }
 
     /// Sends a batch after every ready task has run once, if there is room for one and a request that may
-    /// not wait. With `is_late`, one has waited for `MAX_DELAY`, and also leaves if nothing is in flight.
+    /// not wait. With `is_late`, one has waited for `MAX_DELAY`, and also leaves if no batch is in flight.
     fn flush(self: &Arc<Self>, mut state: MutexGuard<'_, State<T>>, is_late: bool) {
-        let is_late = is_late && state.in_flight == 0;
+        let is_late = is_late && state.batches == 0;
         let is_due = |queued: &QueuedRequest<T>| is_late || !T::may_wait(&queued.request);
-        if state.in_flight >= MAX_IN_FLIGHT || !state.queue.iter().any(is_due) {
+        if state.batches >= MAX_IN_FLIGHT || !state.queue.iter().any(is_due) {
             return;
         }
         if !host::has_runtime() {
             // Without a runtime here, the callers see the closed channel and send unbatched.
             return state.queue.clear();
         }
-        state.in_flight += 1;
+        state.batches += 1;
         drop(state);
         let mut in_flight = InFlight {
             batcher: self.clone(),
-            alone_in: None,
+            is_batch: true,
             requests: None,
         };
         host::spawn(async move {
@@ -271,8 +244,7 @@ impl<T: Transport> Batcher<T> {
 /// Counts a command as in flight until it is dropped.
 struct InFlight<T: Transport> {
     batcher: Arc<Batcher<T>>,
-    /// The epoch, for an unbatched request.
-    alone_in: Option<u64>,
+    is_batch: bool,
     /// How many requests the command contains; `None` until it is sent.
     requests: Option<usize>,
 }
@@ -296,12 +268,7 @@ impl<T: Transport> InFlight<T> {
 impl<T: Transport> Drop for InFlight<T> {
     fn drop(&mut self) {
         let mut state = self.batcher.state.lock();
-        match self.alone_in {
-            Some(epoch) if epoch != state.epoch => return,
-            Some(_) => state.alone.0 -= 1,
-            None => {}
-        }
-        state.in_flight -= 1;
+        state.batches -= usize::from(self.is_batch);
         match self.requests {
             Some(requests) => {
                 state.requests -= requests;
@@ -445,7 +412,7 @@ mod tests {
         assert_eq!(double(&batcher, 2).await, Ok((4, false)));
         assert_eq!(parked.await, [Ok((0, false)), Ok((2, false))]);
         let state = batcher.state.lock();
-        assert_eq!((state.in_flight, state.requests), (0, 0));
+        assert_eq!((state.batches, state.requests), (0, 0));
     }
 
     #[tokio::test]
@@ -480,6 +447,6 @@ mod tests {
             [0, 1, 2].map(|number| Ok((number * 2, true)))
         );
         assert!(batcher.batches.lock().is_empty());
-        assert_eq!(batcher.state.lock().in_flight, 0);
+        assert_eq!(batcher.state.lock().batches, 0);
     }
 }
