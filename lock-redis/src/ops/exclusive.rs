@@ -1,6 +1,6 @@
 //! Exclusive holds; each operation runs one script.
 
-use lock_core::{Attempt, Claim, FencingToken, Release, Renewal, Ttl};
+use lock_core::{Attempt, Claim, FencingToken, Mode, Release, Renewal, SharedAttempt, Ttl};
 use redis::Value;
 
 use crate::{
@@ -15,14 +15,18 @@ use crate::{
 };
 
 impl Node {
-    /// One attempt, with the reply of acquire/fast.lua. With a channel, the request queues; `queued_since` is when it
+    /// One attempt, with the script's reply. With a channel, the request queues; `queued_since` is when it
     /// joined the queue, if it has.
     async fn attempt(
         &self,
         claim: &Claim,
+        mode: Mode,
         channel: Option<&str>,
         queued_since: Option<u64>,
-    ) -> Result<(Attempt, Value), Failure> {
+    ) -> Result<(SharedAttempt, Value), Failure> {
+        if !mode.is_exclusive() {
+            return Box::pin(self.attempt_shared(claim, mode, channel, queued_since)).await;
+        }
         let ttl = self.granted(claim.ttl);
         let batcher = &self.batcher;
         let request = Request {
@@ -41,7 +45,8 @@ impl Node {
             })
         };
         let reply = batcher.send(&request, unbatched).await?;
-        self.read_attempt(reply, ttl)
+        let (attempt, reply) = self.read_attempt(reply, ttl)?;
+        Ok((attempt.into_shared(claim.owner), reply))
     }
 
     fn read_attempt(&self, reply: Reply, ttl: Ttl) -> Result<(Attempt, Value), Failure> {
@@ -56,17 +61,22 @@ impl Node {
         }
     }
 
-    pub(crate) async fn attempt_or_queue(&self, claim: &Claim) -> Result<Attempt, Failure> {
+    pub(crate) async fn attempt_or_queue(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedAttempt, Failure> {
+        self.check_vote().await?;
         if !claim.queue {
-            return Ok(self.attempt(claim, None, None).await?.0);
+            return Ok(self.attempt(claim, mode, None, None).await?.0);
         }
         let queued_since = self.waiters.begin(claim.hold);
         let mut open = self.wakeup.open();
         if open.is_none() {
             // The store has no subscription yet. Most locks are free, so this tries first without
             // queueing, and subscribes only if the lock is busy.
-            let (answer, _) = self.attempt(claim, None, None).await?;
-            if matches!(answer, Attempt::Granted(_)) {
+            let (answer, _) = self.attempt(claim, mode, None, None).await?;
+            if matches!(answer, SharedAttempt::Admitted(_)) {
                 self.waiters.forget(claim.hold);
                 return Ok(answer);
             }
@@ -75,14 +85,16 @@ impl Node {
         let channel = open.map(|_| self.wakeup.channel());
         let channel = channel.as_deref().unwrap_or("-");
         self.waiters.register(claim.hold);
-        let (answer, reply) = self.attempt(claim, Some(channel), queued_since).await?;
+        let (answer, reply) = self
+            .attempt(claim, mode, Some(channel), queued_since)
+            .await?;
         match &answer {
-            Attempt::Granted(_) => self.waiters.forget(claim.hold),
-            Attempt::Busy(_) => {
+            SharedAttempt::Busy(_) => {
                 let (now, will_be_notified) = record::queued(&reply);
-                self.waiters.queued(claim.hold, now, will_be_notified);
+                self.waiters.queued(claim.hold, mode, now, will_be_notified);
                 self.wakeup.queued(claim.hold, open);
             }
+            _ => self.waiters.forget(claim.hold),
         }
         Ok(answer)
     }

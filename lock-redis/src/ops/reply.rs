@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use lock_core::{
-    Attempt, Grant, GroupInfo, GroupWaiter, Member, Membership, OwnerId, Release, Renewal,
+    Attempt, Busy, Grant, GroupInfo, GroupWaiter, Member, Membership, OwnerId, Release, Renewal,
     SharedRenewal, StoreError, Ttl,
     backend::{larger, sole_member},
 };
@@ -38,8 +38,7 @@ pub(crate) fn attempt(reply: &Value, ttl: Ttl) -> Option<Attempt> {
             ttl,
             holds: u32::try_from(int(holds)?).ok()?,
         })),
-        [Value::Int(REFUSED), parts @ ..] => record::busy(parts).map(Attempt::Busy),
-        _ => None,
+        _ => busy(reply).map(Attempt::Busy),
     }
 }
 
@@ -80,6 +79,14 @@ pub(crate) fn membership(reply: &Value, ttl: Ttl) -> Option<SharedRenewal> {
     let mut member = Membership::new(ttl, holds, text(token)?.parse().ok()?, founder);
     member.revocation = reason.first().and_then(text).map(Arc::from);
     Some(SharedRenewal::Renewed(member))
+}
+
+/// The reply to an attempt in any mode, if the lock is busy.
+pub(crate) fn busy(reply: &Value) -> Option<Busy> {
+    match reply.as_sequence()? {
+        [Value::Int(REFUSED), parts @ ..] => record::busy(parts),
+        _ => None,
+    }
 }
 
 /// The reply of release/fast.lua and release_shared/fast.lua, without its notification.

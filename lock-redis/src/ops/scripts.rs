@@ -37,12 +37,19 @@ macro_rules! lua {
 
 const ACQUIRE: &str = lua!("acquire/fast", "lib/record", "lib/queue", "acquire/slow");
 const RELEASE: &str = lua!("release/fast", "lib/record", "lib/queue", "release/slow");
-const ACQUIRE_SHARED: &str = lua!(
-    "lib/record",
-    "acquire_shared/fast",
-    "lib/queue",
-    "lib/group",
-    "acquire_shared/slow"
+const ACQUIRE_SHARED: &str = concat!(
+    lua!(
+        "lib/record",
+        "acquire_shared/fast",
+        "lib/queue",
+        "lib/group"
+    ),
+    "local function join()\n",
+    lua!("acquire_shared/slow"),
+    "end\nlocal function attempt_exclusive(ARGV)\n",
+    lua!("acquire/fast", "acquire/slow"),
+    "end\n",
+    lua!("acquire_shared/refused")
 );
 const RELEASE_SHARED: &str = lua!(
     "lib/record",

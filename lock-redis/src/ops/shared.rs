@@ -23,11 +23,14 @@ use crate::{
 
 /// What the script `acquire_shared` does with a request.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Action {
-    /// Grants it if it fits.
-    Acquire,
-    /// The same; otherwise the request will join the queue.
-    Queue,
+enum Action<'a> {
+    /// Grants it if it fits, with the token that other servers have granted, if any.
+    Join(Option<FencingToken>),
+    /// Grants it if it fits, and otherwise describes the holder. With a channel, the request then queues.
+    Attempt {
+        channel: Option<&'a str>,
+        queued_since: Option<u64>,
+    },
     /// Renews its lease.
     Renew,
 }
@@ -46,8 +49,7 @@ impl Modes for Node {
     type Error = Failure;
 
     async fn acquire_exclusive(&self, claim: &Claim) -> Result<Attempt, Failure> {
-        self.check_vote().await?;
-        self.attempt_or_queue(claim).await
+        Ok(self.attempt_or_queue(claim, Mode::Exclusive).await?.into())
     }
 
     /// A canceled request may have blocked others, which are then notified.
@@ -63,44 +65,12 @@ impl Modes for Node {
         Ok(answer)
     }
 
-    /// A request that does not fit joins the queue through the exclusive script. If that grants the lock instead,
-    /// the grant is converted to a group.
     async fn acquire_member(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, Failure> {
-        self.check_vote().await?;
-        let action = if claim.queue {
-            Action::Queue
-        } else {
-            Action::Acquire
-        };
-        if !self.waiters.is_queued(claim.hold)
-            && let Some(member) = self.join_group(claim, mode, action, None).await?
-        {
-            return Ok(SharedAttempt::Admitted(member));
-        }
-        loop {
-            let attempt = self.attempt_or_queue(claim).await?;
-            if let Attempt::Busy(busy) = &attempt
-                && !claim.queue
-            {
-                return Ok(SharedAttempt::Busy(busy.clone()));
-            }
-            // A member may have left before the request was queued.
-            match (self.join_group(claim, mode, action, None).await?, attempt) {
-                (Some(member), _) => {
-                    self.waiters.forget(claim.hold);
-                    return Ok(SharedAttempt::Admitted(member));
-                }
-                (None, Attempt::Busy(busy)) => {
-                    self.waiters.mark_shared(claim.hold);
-                    return Ok(SharedAttempt::Busy(busy));
-                }
-                (None, Attempt::Granted(_)) => {}
-            }
-        }
+        self.attempt_or_queue(claim, mode).await
     }
 
     async fn upgrade_member(&self, claim: &Claim, busy: Busy) -> Result<SharedAttempt, Failure> {
-        let joined = self.join_group(claim, Mode::Exclusive, Action::Acquire, None);
+        let joined = self.join_group(claim, Mode::Exclusive, None);
         let Some(member) = joined.await? else {
             return Ok(SharedAttempt::Busy(busy));
         };
@@ -109,8 +79,8 @@ impl Modes for Node {
     }
 
     async fn renew_member(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, Failure> {
-        self.run_acquire_shared(claim, mode, Action::Renew, None)
-            .await
+        let reply = self.run_acquire_shared(claim, mode, Action::Renew).await?;
+        self.read_membership(claim, &reply)
     }
 
     async fn release_member(&self, claim: &Claim) -> Result<Release, Failure> {
@@ -140,29 +110,61 @@ impl Modes for Node {
 }
 
 impl Node {
+    /// One attempt in a shared mode, with the script's reply; the arguments are those of an exclusive one.
+    pub(super) async fn attempt_shared(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        channel: Option<&str>,
+        queued_since: Option<u64>,
+    ) -> Result<(SharedAttempt, Value), Failure> {
+        let action = Action::Attempt {
+            channel,
+            queued_since,
+        };
+        let reply = self.run_acquire_shared(claim, mode, action).await?;
+        let attempt = match reply::busy(&reply.value) {
+            Some(busy) => Some(SharedAttempt::Busy(busy)),
+            None => self.read_join(claim, &reply)?.map(SharedAttempt::Admitted),
+        };
+        let attempt = attempt.ok_or_else(|| unexpected_reply(&reply.value))?;
+        Ok((attempt, reply.value))
+    }
+
     /// One attempt to join the group. `given` is the token with which other servers have granted the lock.
     async fn join_group(
         &self,
         claim: &Claim,
         mode: Mode,
-        action: Action,
         given: Option<FencingToken>,
     ) -> Result<Option<Membership>, Failure> {
-        Ok(
-            match self.run_acquire_shared(claim, mode, action, given).await? {
-                SharedRenewal::Renewed(member) => Some(member),
-                _ => None,
-            },
-        )
+        let reply = self.run_acquire_shared(claim, mode, Action::Join(given));
+        self.read_join(claim, &reply.await?)
+    }
+
+    fn read_join(&self, claim: &Claim, reply: &Reply) -> Result<Option<Membership>, Failure> {
+        let SharedRenewal::Renewed(member) = self.read_membership(claim, reply)? else {
+            return Ok(None);
+        };
+        self.server().check_uptime()?;
+        Ok(Some(member))
+    }
+
+    fn read_membership(&self, claim: &Claim, reply: &Reply) -> Result<SharedRenewal, Failure> {
+        let outcome = reply::membership(&reply.value, self.granted(claim.ttl));
+        match (outcome, &reply.missing) {
+            (Some(SharedRenewal::Renewed(_)), Some(missing)) => Err(missing.clone().into()),
+            (Some(outcome), _) => Ok(outcome),
+            (None, _) => Err(unexpected_reply(&reply.value).into()),
+        }
     }
 
     async fn run_acquire_shared(
         &self,
         claim: &Claim,
         mode: Mode,
-        action: Action,
-        given: Option<FencingToken>,
-    ) -> Result<SharedRenewal, Failure> {
+        action: Action<'_>,
+    ) -> Result<Reply, Failure> {
         self.shares.store(true, Ordering::Relaxed);
         let ttl = self.granted(claim.ttl);
         let (permits, limit) = permits_and_limit(mode);
@@ -176,40 +178,39 @@ impl Node {
                     .arg(ttl.as_millis())
                     .arg(record::asker(&claim.asker, batcher.format.can_notify))
                     .arg(permits)
-                    .arg(limit)
-                    .arg(match action {
-                        Action::Acquire => "",
-                        Action::Queue => "queue",
-                        Action::Renew => "renew",
-                    })
-                    .arg(given.map(|token| token.to_string()));
+                    .arg(limit);
+                match action {
+                    Action::Renew => command.arg("renew").arg(""),
+                    Action::Join(None) => command.arg("join").arg(""),
+                    Action::Join(Some(token)) => command.arg("join").arg(token.to_string()),
+                    Action::Attempt {
+                        channel,
+                        queued_since,
+                    } => {
+                        command.arg("attempt").arg("").arg(&record::id(claim)[..]);
+                        command.arg(channel).arg(queued_since)
+                    }
+                };
             })
         };
-        let reply = match mode {
-            Mode::Shared { permits, limit, .. } if action != Action::Renew && given.is_none() => {
+        match (mode, action) {
+            // A batch decides only locks without waiters.
+            (
+                Mode::Shared { permits, limit, .. },
+                Action::Attempt {
+                    queued_since: None, ..
+                },
+            ) => {
                 let operation = Operation::Join {
                     ttl,
                     permits,
                     limit,
                 };
                 let claim = claim.clone();
-                batcher
-                    .send(&Request { claim, operation }, unbatched)
-                    .await?
+                batcher.send(&Request { claim, operation }, unbatched).await
             }
-            _ => unbatched().await?,
-        };
-        let outcome = reply::membership(&reply.value, ttl);
-        let outcome = outcome.ok_or_else(|| unexpected_reply(&reply.value))?;
-        if let SharedRenewal::Renewed(_) = outcome {
-            if let Some(error) = reply.missing {
-                return Err(error.into());
-            }
-            if action != Action::Renew {
-                self.server().check_uptime()?;
-            }
+            _ => unbatched().await,
         }
-        Ok(outcome)
     }
 
     /// An attempt for a lock that other servers have granted with `token`.
@@ -221,7 +222,7 @@ impl Node {
     ) -> Result<SharedAttempt, Failure> {
         // A server that does not count yet still records the hold, so that a holder gets its vote back.
         self.recheck_uptime().await.ok();
-        let join = || self.join_group(claim, mode, Action::Acquire, Some(token));
+        let join = || self.join_group(claim, mode, Some(token));
         if !mode.is_exclusive()
             && let Some(member) = join().await?
         {

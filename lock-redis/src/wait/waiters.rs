@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use lock_core::HoldId;
+use lock_core::{HoldId, Mode};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -58,27 +58,19 @@ impl Waiters {
         self.update(hold, |_| ());
     }
 
-    /// Whether this hold was in the queue after its last attempt.
-    pub(crate) fn is_queued(&self, hold: HoldId) -> bool {
-        let waiters = self.0.lock();
-        waiters
-            .get(&hold)
-            .is_some_and(|waiter| waiter.queued_since.is_some())
-    }
-
     /// Records that this hold is in the queue, since `now` by the server's clock if it is new there.
-    pub(crate) fn queued(&self, hold: HoldId, now: Option<u64>, will_be_notified: bool) {
+    pub(crate) fn queued(
+        &self,
+        hold: HoldId,
+        mode: Mode,
+        now: Option<u64>,
+        will_be_notified: bool,
+    ) {
         self.update(hold, |waiter| {
             waiter.queued_since = waiter.queued_since.or(now);
             waiter.will_be_notified = will_be_notified;
+            waiter.is_shared = !mode.is_exclusive();
         });
-    }
-
-    /// Records that this hold, if it is queued, asks for a shared mode.
-    pub(crate) fn mark_shared(&self, hold: HoldId) {
-        if let Some(waiter) = self.0.lock().get_mut(&hold) {
-            waiter.is_shared = true;
-        }
     }
 
     /// Whether this hold waits for a shared mode.

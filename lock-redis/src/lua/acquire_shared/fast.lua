@@ -2,19 +2,21 @@
 --
 -- KEYS  as in lib/group.lua
 -- ARGV  1 owner  2 hold  3 TTL, ms  4 asker  5 permits  6 their limit
---       7 "renew" if the hold must exist, "queue" if the request will wait
---       8 the token with which other servers have granted the lock, if any
+--       7 "renew" if the hold must exist, "join", or "attempt" to continue with acquire/fast.lua after a refusal
+--       8 the token with which other servers have granted the lock, or ""
+--       9, 10, 11 for "attempt": the arguments 1, 4 and 5 of acquire/fast.lua
 --
 -- Replies
 --   {1, token, first member, holds, reason}  granted or renewed; the reason is that of a release request
---   0, 2                                     refused; 2 if another owner has the lock. The caller then runs
---                                            acquire/fast.lua, which grants the lock or queues the request
+--   0, 2                                     refused; 2 if another owner has the lock
+--   {0, …}                                   for "attempt": busy, as in acquire/fast.lua
 --   DISTLOCK …                               a key has a foreign value
 --
 -- This part handles a new shared member of a lock without waiters or a release request.
 local owner, hold, ttl, asker = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
-local permits, limit, renews = tonumber(ARGV[5]), tonumber(ARGV[6]), ARGV[7] == 'renew'
-given_token = ARGV[8]
+local permits, limit, action, channel = tonumber(ARGV[5]), tonumber(ARGV[6]), ARGV[7], ARGV[10]
+local renews = action == 'renew'
+given_token = ARGV[8] ~= '' and ARGV[8] or nil
 
 if not renews and permits < ALL then
 	local now, time = read_clock()

@@ -1,11 +1,11 @@
--- The rest of acquire_shared/fast.lua. Follows lib/group.lua.
+-- The body of `join`: the cases that acquire_shared/fast.lua leaves. Follows lib/group.lua.
 local claim, foreign = live_claim()
 if foreign then
 	return foreign
 end
 
 local function refuse()
-	if ARGV[7] == 'queue' and permits < ALL then
+	if channel and permits < ALL then
 		redis.call('HSET', WAITERS, 'mode:' .. hold, format_mode(permits, limit))
 		redis.call('PEXPIRE', WAITERS, RETENTION)
 	end

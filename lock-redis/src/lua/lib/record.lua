@@ -1,4 +1,4 @@
--- The reader and the writer of each stored record. docs/storage.md describes the formats.
+-- The reader and the writer of each stored record. record.rs describes the formats.
 
 -- The owner of a shared lock.
 local GROUP = 'ffffffffffffffffffffffffffffffff'
