@@ -225,7 +225,7 @@ impl Handle {
                     lock = self.read_lock(&claim.key).await?;
                 }
                 Step::Write(entry) if lock.is_held_by(claim) => {
-                    self.write(&claim.key, &mut lock, entry).await?;
+                    self.write(&claim.key, &mut lock, vec![entry]).await?;
                 }
                 _ => {
                     // Other holds of the owner may still use the lease.

@@ -1,9 +1,9 @@
 //! Attempts for a lock that may be shared. Concurrent requests of this process join in one transaction.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use etcd_client::{Compare, Txn, TxnOp, TxnOpResponse};
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use lock_core::{
     Busy, Claim, Clock, LockKey, Mode, Moment, SharedAttempt, StoreError, SystemClock,
 };
@@ -97,7 +97,7 @@ impl Handle {
             let entry = match lock.next(claim, mode) {
                 Step::Granted(entry) => entry,
                 Step::Write(entry) => {
-                    self.write(&claim.key, lock, entry).await?;
+                    self.write(&claim.key, lock, vec![entry]).await?;
                     continue;
                 }
                 Step::Join(value) => {
@@ -173,28 +173,30 @@ impl Handle {
         Ok(())
     }
 
-    /// Writes a key if the lock has not changed. Updates `lock` in any case.
+    /// Writes existing keys if the lock has not changed. Updates `lock` in any case.
     pub(crate) async fn write(
         &self,
         key: &LockKey,
         lock: &mut Snapshot,
-        mut entry: Entry,
+        entries: Vec<Entry>,
     ) -> Result<(), StoreError> {
         let names = &self.shared.names;
         let mut when = lock.is_unchanged(names, key);
-        when.push(is_unchanged(&entry));
+        when.extend(entries.iter().map(is_unchanged));
         let write = Txn::new()
             .when(when)
-            .and_then([put(&entry, None)])
+            .and_then(Vec::from_iter(entries.iter().map(|entry| put(entry, None))))
             .or_else(Snapshot::reads(names, key));
         let done = self.txn(write).await?;
         if !done.succeeded {
             *lock = Snapshot::read(names, &done)?;
             return Ok(());
         }
-        entry.modified = done.revision;
         (lock.revision, lock.term) = (done.revision, done.term);
-        lock.update(&entry);
+        for mut entry in entries {
+            entry.modified = done.revision;
+            lock.update(&entry);
+        }
         Ok(())
     }
 
@@ -291,7 +293,7 @@ impl Handle {
     }
 
     /// Puts the keys of the first requests that can join a group, in one transaction. Returns the resulting
-    /// lock and the number of those requests, or `None` if there are fewer than two.
+    /// lock and the number of requests that it serves, or `None` if there are fewer than two.
     async fn join_as_batch(
         &self,
         attempts: &[(Claim, Mode)],
@@ -321,7 +323,9 @@ impl Handle {
                     return Some((lock, joining.len()));
                 }
                 known = Some(lock);
-            } else if is_current || lock.entries.is_empty() {
+            } else if is_current && !lock.entries.is_empty() {
+                return self.advance_queue(lock, attempts, began).await.ok()?;
+            } else if lock.entries.is_empty() {
                 return None;
             }
             is_current = true;
@@ -329,13 +333,65 @@ impl Handle {
         None
     }
 
+    /// Serves the first requests on a contended lock that was just read: the waiters whose turn it is join in one
+    /// transaction, and new requests queue concurrently. The result is that of [`Self::join_as_batch`].
+    async fn advance_queue(
+        &self,
+        mut lock: Snapshot,
+        attempts: &[(Claim, Mode)],
+        began: Moment,
+    ) -> Result<Option<(Snapshot, usize)>, StoreError> {
+        let (mut holds, shared) = (HashSet::new(), &self.shared);
+        let is_plain = |(claim, mode): &&(Claim, Mode)| {
+            let known = shared.claims.find(&shared.names.of(claim).id);
+            let is_answered = known.is_none_or(|(state, _)| state != State::Trying);
+            !mode.is_exclusive() && is_answered && holds.insert(claim.hold)
+        };
+        let (mut after, mut count) = (lock.clone(), 0);
+        let (mut admitted, mut queueing) = (Vec::new(), Vec::new());
+        for (claim, mode) in attempts.iter().take(self.max_keys()).take_while(is_plain) {
+            match after.next(claim, *mode) {
+                Step::Write(entry) if after.waiters().any(|waiter| waiter.key == entry.key) => {
+                    after.update(&entry);
+                    admitted.push(entry);
+                }
+                Step::Queue(value) => queueing.push([(claim, value)]),
+                // It may share a transaction with the requests after it.
+                Step::Join(_) => break,
+                _ => {}
+            }
+            count += 1;
+        }
+        let [(Claim { key, .. }, _), _, ..] = &attempts[..count] else {
+            return Ok(None);
+        };
+        if !admitted.is_empty() {
+            self.write(key, &mut lock, admitted).await?;
+        }
+        if !queueing.is_empty() {
+            // Revisions are the order of the queue, so each key needs its own transaction.
+            let puts = queueing.iter().map(|joining| async move {
+                let unread = &mut Snapshot::default();
+                self.put_keys(joining, began, unread, Vec::new(), Vec::new())
+                    .await
+            });
+            let puts = join_all(puts).await;
+            puts.into_iter().try_for_each(|put| put.map(drop))?;
+            lock = self.read_lock(key).await?;
+        }
+        Ok(Some((lock, count)))
+    }
+
+    /// How many keys one transaction can write: each has its own condition, and there are three for the lock.
+    fn max_keys(&self) -> usize {
+        self.connection.cluster().max_txn_ops().saturating_sub(3)
+    }
+
     /// The longest prefix of `attempts` that can join the group.
     fn joining<'a>(&self, lock: &Snapshot, attempts: &'a [(Claim, Mode)]) -> Vec<Joining<'a>> {
-        // Each has its own condition, and there are three for the lock.
-        let max = self.connection.cluster().max_txn_ops().saturating_sub(3);
         let (shared, mut after) = (&self.shared, lock.clone());
         let mut joining = Vec::new();
-        for (claim, mode) in attempts.iter().take(max) {
+        for (claim, mode) in attempts.iter().take(self.max_keys()) {
             let name = shared.names.of(claim);
             match after.next(claim, *mode) {
                 Step::Join(value)

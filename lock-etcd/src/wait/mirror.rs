@@ -6,7 +6,10 @@ use std::{
 };
 
 use etcd_client::{Event, EventType, GetResponse, ResponseHeader};
-use lock_core::{Claim, OwnerId};
+use lock_core::{
+    Claim, Mode, OwnerId,
+    backend::{FRONT, fits},
+};
 
 use crate::{
     ops::statements::View,
@@ -89,8 +92,7 @@ impl Queue {
                 self.insert(entry);
             }
         }
-        let next = self.keys.values().find(|entry| !self.is_member(entry));
-        let front = self.first().into_iter().chain(next);
+        let front = self.first().into_iter().chain(self.next());
         concerned.extend(front.map(|entry| entry.value.owner));
         concerned
     }
@@ -117,6 +119,28 @@ impl Queue {
         entry.is_shared() && (is_first || entry.value.group.is_some())
     }
 
+    /// The first waiter, and those behind it that seem to fit into the group as well, so that they join together.
+    /// A limit override is not watched, so this is only a hint.
+    fn next(&self) -> Vec<&Entry> {
+        let mode = |entry: &Entry| {
+            let hold = entry.value.holds.first();
+            hold.map_or(Mode::Exclusive, |hold| entry.value.mode_of(*hold))
+        };
+        // Members behind a waiter are not counted, so that a long queue is not read to its end.
+        let members = self.keys.values().take_while(|entry| self.is_member(entry));
+        let members: Vec<_> = members.map(mode).collect();
+        let mut waiters = self.keys.values().filter(|entry| !self.is_member(entry));
+        let mut next = Vec::from_iter(waiters.next());
+        for waiter in waiters.take(if members.is_empty() { 0 } else { FRONT - 1 }) {
+            let ahead = next.iter().map(|entry| mode(entry));
+            if !fits(members.iter().copied(), ahead, mode(waiter), None) {
+                break;
+            }
+            next.push(waiter);
+        }
+        next
+    }
+
     /// Whether a waiter should try again: the first key is its owner's, or its own is gone.
     pub(crate) fn should_try(&self, own: &Entry) -> bool {
         if self.revision >= own.created && !self.keys.contains_key(&position(own)) {
@@ -129,8 +153,10 @@ impl Queue {
         let ahead = self.keys.range(..(own.created, String::new()));
         let mut ahead = ahead.map(|(_, entry)| entry);
         if own.is_shared() {
-            // All keys ahead share the lock, and something has changed since this claim was refused.
-            return self.revision > own.refused && ahead.all(|entry| self.is_member(entry));
+            // It may fit, and something has changed since it was refused.
+            let is_next = || self.next().iter().any(|entry| entry.key == own.key);
+            return self.revision > own.refused
+                && (ahead.all(|entry| self.is_member(entry)) || is_next());
         }
         is_own(first) && (!first.is_shared() || ahead.all(is_own))
     }
