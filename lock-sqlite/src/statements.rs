@@ -138,8 +138,9 @@ pub(crate) const SET_LIMIT: &str = "
 /// `?1` key.
 pub(crate) const CLEAR_LIMIT: &str = "DELETE FROM limits WHERE key = ?1";
 
-/// `?1` key, `?2` hold.
-pub(crate) const LEAVE_QUEUE: &str = "DELETE FROM waiters WHERE key = ?1 AND hold = ?2";
+/// `?1` key, `?2` a JSON array of holds.
+pub(crate) const LEAVE_QUEUE: &str =
+    "DELETE FROM waiters WHERE key = +?1 AND hold IN (SELECT value FROM json_each(?2))";
 
 /// `?1` key, `?2` hold, `?3` owner. A row: it was in the queue.
 pub(crate) const WITHDRAW: &str =
@@ -214,13 +215,20 @@ pub(crate) const LIST: &str =
 /// Changes when any other connection has committed, even one of this process.
 pub(crate) const FILE_VERSION: &str = "PRAGMA data_version";
 
-/// `?1` is a JSON array of keys. Whose turn it is, or when that may change.
+/// `?1` is a JSON array of keys. Whose turn it is, or when that may change. Of the locks whose exclusive holder
+/// blocks all waiters, it returns only the one that expires first: a row costs far more than its lookup.
 pub(crate) const WHOSE_TURN: &str = "
-    SELECT now, asked.value AS key, l.owner, l.expires, first.seq, first.alive_until
-    FROM clock CROSS JOIN json_each(?1) AS asked
-    LEFT JOIN locks AS l ON l.key = asked.value
+    WITH awaited AS MATERIALIZED (
+      SELECT now, asked.value AS key, l.owner, l.expires,
+             ifnull(l.expires > now AND l.owner <> 'ffffffffffffffffffffffffffffffff' AND NOT EXISTS
+                      (SELECT 1 FROM waiters WHERE key = l.key AND owner = l.owner), 0) AS is_blocked
+      FROM clock CROSS JOIN json_each(?1) AS asked
+      LEFT JOIN locks AS l ON l.key = asked.value)
+    SELECT now, l.key, l.owner, l.expires, first.seq, first.alive_until
+    FROM (SELECT * FROM awaited WHERE NOT is_blocked
+          UNION ALL SELECT * FROM (SELECT * FROM awaited WHERE is_blocked ORDER BY expires LIMIT 1)) AS l
     LEFT JOIN waiters AS first ON first.seq =
-      (SELECT seq FROM live_waiters WHERE key = asked.value ORDER BY seq LIMIT 1)";
+      (SELECT seq FROM live_waiters WHERE key = l.key ORDER BY seq LIMIT 1)";
 
 /// `?1` is a JSON array of `seq` numbers, `?2` the claim window. A row for each that is still in the queue.
 pub(crate) const STAY_ALIVE: &str = "

@@ -23,6 +23,13 @@ const ATTEMPTS: u32 = 4;
 
 impl SqliteLock {
     pub(crate) async fn attempt(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        // A write would make every process with waiters check all its locks.
+        if self.waiters.is_idle(claim)
+            && let Some(busy) = self.why_busy(claim).await?
+            && busy.position.is_some()
+        {
+            return Ok(Attempt::Busy(busy));
+        }
         let mut busy = None;
         for _ in 0..ATTEMPTS {
             let queues_first = claim.queue && self.waiters.are_ahead(claim);
@@ -56,16 +63,6 @@ impl SqliteLock {
             ttl,
             holds: get(&row, "holds").map_err(|error| self.foreign(error))?,
         }))
-    }
-
-    /// Called after the grant. If it fails, the claim is skipped later, like that of a dead waiter.
-    pub(crate) async fn leave_queue(&self, claim: &Claim) {
-        let statement = query(LEAVE_QUEUE)
-            .bind(claim.key.as_str().to_owned())
-            .bind(claim.hold.to_string());
-        if let Err(error) = self.writer.rows(statement).await {
-            tracing::warn!(%error, key = %claim.key, "a granted request is still in the queue");
-        }
     }
 
     /// Adds a claim to the queue. Returns why an exclusive claim has to wait; `None` if it need not, or could not

@@ -27,7 +27,7 @@ use crate::{
     connection::Connection,
     error::foreign_value,
     record::{self, Foreign, get},
-    statements::{CLEAR_LIMIT, HAS_SHARING, IN_GROUP, LOAD, SET_LIMIT, STORE},
+    statements::{CLEAR_LIMIT, HAS_SHARING, IN_GROUP, LEAVE_QUEUE, LOAD, SET_LIMIT, STORE},
     wait::waiters::Waiters,
 };
 
@@ -157,7 +157,7 @@ impl Rows for GroupRows {
         &self,
         key: &LockKey,
         old: OldRow,
-        Update { before, state, .. }: Update<'_>,
+        Update { state, entered, .. }: Update<'_>,
     ) -> Result<(Written, bool), StoreError> {
         let foreign = |error: Foreign| foreign_value(&self.writer.file().path, &error.0);
         let statement = query(STORE).bind(key.as_str().to_owned());
@@ -195,15 +195,29 @@ impl Rows for GroupRows {
         if self.writer.row(statement).await?.is_none() {
             return Ok((Written::Changed, false));
         }
-        let after = state.group.iter().flat_map(Group::modes);
-        if after.ne(before.into_iter().flat_map(Group::modes)) {
-            self.waiters.request_check();
+        if self.waiters.has_key(key) {
+            self.leave_queue(key, &entered).await;
+            self.waiters.notify_turns(key, state);
         }
         Ok((Written::Done, false))
     }
 
     fn timeout(&self) -> Duration {
         self.writer.file().busy_timeout
+    }
+}
+
+impl GroupRows {
+    /// Removes granted requests from the queue. If that fails, they are skipped later, like dead waiters.
+    async fn leave_queue(&self, key: &LockKey, holds: &[HoldId]) {
+        if holds.is_empty() {
+            return;
+        }
+        let holds = serde_json::json!(holds).to_string();
+        let statement = query(LEAVE_QUEUE).bind(key.as_str().to_owned()).bind(holds);
+        if let Err(error) = self.writer.rows(statement).await {
+            tracing::warn!(%error, %key, "granted requests are still in the queue");
+        }
     }
 }
 
@@ -219,29 +233,25 @@ impl Modes for SqliteLock {
     }
 
     async fn acquire_member(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+        let mut queues = claim.queue && self.waiters.are_ahead(claim);
         loop {
+            if queues {
+                self.enqueue(claim, mode).await?;
+            }
             let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
             let busy = match self.groups.change(&claim.key, enter).await? {
                 Outcome::Member(membership) => {
-                    if self.waiters.left(claim) {
-                        self.leave_queue(claim).await;
-                        self.waiters.request_check();
-                    }
+                    self.waiters.left(claim);
                     return Ok(SharedAttempt::Admitted(membership));
                 }
                 Outcome::Busy { busy, .. } => busy,
                 _ => Busy::default(),
             };
-            if !claim.queue {
+            // A refusal counts only after the claim has queued, since a member may leave before that.
+            if queues || !claim.queue {
                 return Ok(SharedAttempt::Busy(busy));
             }
-            self.enqueue(claim, mode).await?;
-            let focus = Focus::on([claim].into_iter());
-            let (state, _) = load(&self.writer, &claim.key, Some(focus)).await?;
-            // A member may have left before the claim was in the queue.
-            if !state.admits(claim, mode) {
-                return Ok(SharedAttempt::Busy(state.busy(claim, mode)));
-            }
+            queues = true;
         }
     }
 
@@ -299,12 +309,7 @@ impl SqliteLock {
     /// Notifies the waiters of this process that may enter; returns how long until that may change.
     pub(crate) async fn notify_next(&self, key: &LockKey) -> Result<Option<Duration>, StoreError> {
         let (state, _) = load(&self.reader, key, Some(Focus::default())).await?;
-        for queued in state.next() {
-            self.waiters.notify(queued.seq);
-        }
-        for member in state.group.iter().flat_map(|group| &group.members) {
-            self.waiters.notify_owner(key, member.owner, member.mode());
-        }
+        self.waiters.notify_turns(key, &state);
         Ok(state.next_change())
     }
 }

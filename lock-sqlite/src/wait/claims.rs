@@ -34,6 +34,8 @@ pub(crate) struct QueuedClaim {
     /// When it was notified that it may try again.
     pub(crate) notified_at: Option<Instant>,
     pub(crate) is_waiting: bool,
+    /// When the last heartbeat confirmed that it is in the queue.
+    pub(crate) confirmed_at: Option<Instant>,
 }
 
 impl QueuedClaim {
@@ -74,6 +76,7 @@ impl Claims {
                 turn: Arc::default(),
                 notified_at: Some(Instant::now()),
                 is_waiting: false,
+                confirmed_at: None,
             }
         });
     }

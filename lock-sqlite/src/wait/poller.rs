@@ -35,7 +35,7 @@ impl SqliteLock {
         while !self.is_closed() {
             let pause = match waiter.role() {
                 Role::Done => return,
-                Role::Follow => TAKE_OVER,
+                Role::Follow(pause) => pause,
                 Role::Lead => match self.waiters.pause() {
                     Some(pause) => pause,
                     None => self.check_for_all(&mut seen).await,

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::{Claim, Finding, LockKey, Mode, OwnerId};
+use lock_core::{Claim, Finding, LockKey, Mode, OwnerId, backend::LockState};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -74,8 +74,8 @@ pub(crate) enum Role {
     Done,
     /// Check the file, for all waiters.
     Lead,
-    /// Sleep until notified, or for [`TAKE_OVER`]; then ask again.
-    Follow,
+    /// Sleep until notified, or until the leader may be replaced; then ask again. So all followers wake together.
+    Follow(Duration),
 }
 
 /// How long a leader may be silent before another one takes over: the application may not poll its future.
@@ -154,6 +154,21 @@ impl Waiters {
         claims
             .filter(|queued| mode.covers(queued.mode))
             .for_each(QueuedClaim::notify);
+    }
+
+    /// Notifies the waiters of this process that may enter a lock in this state.
+    pub(crate) fn notify_turns(&self, key: &LockKey, lock: &LockState) {
+        for queued in lock.next() {
+            self.notify(queued.seq);
+        }
+        for member in lock.group.iter().flat_map(|group| &group.members) {
+            self.notify_owner(key, member.owner, member.mode());
+        }
+    }
+
+    /// Whether this process has a waiter for the lock.
+    pub(crate) fn has_key(&self, key: &LockKey) -> bool {
+        self.state.lock().claims.has_key(key)
     }
 
     /// Notifies all waiters for the lock: the file has no row for it.
@@ -280,12 +295,25 @@ impl Waiters {
     pub(crate) fn heartbeat_sent(&self, asked: &[i64], there: &[i64]) {
         let there: HashSet<_> = there.iter().collect();
         let mut state = self.state.lock();
-        for lost in asked.iter().filter(|seq| !there.contains(seq)) {
-            if let Some(queued) = state.claims.with_seq(*lost) {
-                queued.notified_at = Some(Instant::now());
-                queued.turn.notify_one();
+        let now = Instant::now();
+        for seq in asked {
+            match state.claims.with_seq(*seq) {
+                Some(queued) if there.contains(seq) => queued.confirmed_at = Some(now),
+                Some(queued) => {
+                    queued.notified_at = Some(now);
+                    queued.turn.notify_one();
+                }
+                None => {}
             }
         }
+    }
+
+    /// Whether heartbeats keep a claim in the queue, and it has not been notified.
+    pub(crate) fn is_idle(&self, claim: &Claim) -> bool {
+        let is_recent = |at: Instant| at.elapsed() < self.claim_window / 2;
+        let mut state = self.state.lock();
+        let queued = state.claims.get_mut(claim);
+        queued.is_some_and(|it| it.notified_at.is_none() && it.confirmed_at.is_some_and(is_recent))
     }
 
     /// Starts to wait for the turn of a claim; `None` if it is not in the queue.
@@ -386,7 +414,7 @@ impl ActiveWaiter<'_> {
         match &mut state.leader {
             Some(leader) if leader.waiter == self.id => leader.seen = now,
             Some(leader) if now.saturating_duration_since(leader.seen) < TAKE_OVER => {
-                return Role::Follow;
+                return Role::Follow(leader.seen + TAKE_OVER - now);
             }
             vacant => {
                 *vacant = Some(Leader {
