@@ -220,7 +220,18 @@ impl Statements {
         )
     }
 
-    /// Writes a lock if its version is still `old`, and the time is before `deadline`.
+    /// Returns the names of those locks that are not, or no longer, held by one exclusive hold for at least `age`.
+    pub(crate) fn unsettled(&self, keys: &[LockKey], age: Duration) -> String {
+        format!(
+            "SELECT name FROM {} WHERE name IN ({}) AND NOT (LENGTH(holder)=32 AND expires>{NOW} AND since<={NOW}-{})",
+            self.locks,
+            join(keys.iter().map(name), ","),
+            age.as_millis()
+        )
+    }
+
+    /// Writes a lock if its version is still `old`, and the time is before `deadline`. With `new_lease`, the lease of
+    /// its single hold starts with the statement.
     ///
     /// When it is resent after a lost reply, it matches its own version and writes another one. The server logs no
     /// write that changes nothing, and so would not wait for a replica to get the first copy.
@@ -229,6 +240,7 @@ impl Statements {
         key: &LockKey,
         old: Option<i64>,
         record: &LockRecord,
+        new_lease: Option<Ttl>,
         deadline: i64,
     ) -> String {
         let LockRecord {
@@ -240,6 +252,10 @@ impl Statements {
         } = record;
         let (locks, name, version) = (&self.locks, name(key), new_version());
         let next = new_version();
+        let (since, expires) = match new_lease {
+            Some(ttl) => (format!("{NOW}+1"), lease_end(ttl)),
+            None => (since.to_string(), expires.to_string()),
+        };
         let (holder, state) = (Hex(&record.holder), Hex(&record.state));
         let allowed = format!("{NOW}<{deadline} AND {WRITABLE}");
         match old {

@@ -50,10 +50,13 @@ impl Task {
     pub(super) async fn run(mut self, mut queue: UnboundedReceiver<Request>) {
         let limit = self.connector.options.operation_timeout;
         while let Some(first) = queue.recv().await {
-            // Every ready task runs once, so that concurrent requests share a round trip.
-            yield_now().await;
-            let more = std::iter::from_fn(|| queue.try_recv().ok());
-            let mut requests: Vec<_> = [first].into_iter().chain(more).take(MAX_REQUESTS).collect();
+            // Ready tasks run for as long as they add requests, so that concurrent ones share a round trip.
+            let (mut requests, mut count) = (vec![first], 0);
+            while mem::replace(&mut count, requests.len()) < count && count < MAX_REQUESTS {
+                yield_now().await;
+                let more = std::iter::from_fn(|| queue.try_recv().ok());
+                requests.extend(more.take(MAX_REQUESTS - count));
+            }
             requests.retain(|request| !request.is_canceled());
             self.locked.retain(|_, since| since.elapsed() < SUSPECT_FOR);
             let is_locked = |key: &LockKey| self.locked.contains_key(key);

@@ -7,7 +7,7 @@ use std::{
 
 use async_trait::async_trait;
 use lock_core::{
-    FencingToken, LockKey, Mode, StoreError,
+    FencingToken, LockKey, Mode, StoreError, Ttl,
     backend::{
         Change, Focus, GroupMember, LockState, Queue, Rows, Tried, Update, Written, millis,
         request_id,
@@ -16,7 +16,7 @@ use lock_core::{
 
 use crate::{
     connection::{Connection, Shortcut},
-    record::LockRecord,
+    record::{Loaded, LockRecord},
     statements::{QueueChange, WAITER_LEASE},
     wait::{HEARTBEAT, Waiters},
 };
@@ -39,6 +39,29 @@ pub(crate) struct Seen {
     next_token: FencingToken,
     queue: Queue,
     read_at: Instant,
+    /// The TTL of the grant, if the read is older than its request.
+    late_grant: Option<Ttl>,
+}
+
+impl Seen {
+    fn new(loaded: Loaded, read_at: Instant) -> (LockState, Self) {
+        let seen = Self {
+            version: loaded.version,
+            last_token: loaded.last_token,
+            next_token: loaded.state.next_token,
+            queue: Queue {
+                live: loaded.queued,
+                own: Vec::new(),
+                next_seq: loaded.next_place,
+                lease: WAITER_LEASE,
+                // The heartbeats of a waiter pause while it is notified.
+                refresh_at: 2 * HEARTBEAT,
+            },
+            read_at,
+            late_grant: None,
+        };
+        (loaded.state, seen)
+    }
 }
 
 #[async_trait]
@@ -50,6 +73,9 @@ impl Rows for Tables {
     async fn try_at_once(&self, key: &LockKey, change: &Change) -> Result<Tried, StoreError> {
         let (shortcut, claim, mode) = match change {
             Change::Renew(claim, mode, ttl) => (Shortcut::Renew(*ttl), claim, *mode),
+            Change::Leave(claim) if self.waiters.is_next_elsewhere(key, request_id(claim)) => {
+                (Shortcut::Release, claim, Mode::Exclusive)
+            }
             // With local waiters a grant cannot succeed, and after a release the next of them has to be found.
             _ if self.waiters.has(key) => return Ok(Tried::Missed),
             Change::Enter(claim, mode, ttl) => (Shortcut::Grant(*ttl), claim, *mode),
@@ -66,21 +92,7 @@ impl Rows for Tables {
             .load(vec![key.clone()], false)
             .await?
             .lock(key)?;
-        let seen = Seen {
-            version: loaded.version,
-            last_token: loaded.last_token,
-            next_token: loaded.state.next_token,
-            queue: Queue {
-                live: loaded.queued,
-                own: Vec::new(),
-                next_seq: loaded.next_place,
-                lease: WAITER_LEASE,
-                // The heartbeats of a waiter pause while it is notified.
-                refresh_at: 2 * HEARTBEAT,
-            },
-            read_at,
-        };
-        Ok((loaded.state, seen))
+        Ok(Seen::new(loaded, read_at))
     }
 
     async fn load_for(
@@ -100,7 +112,18 @@ impl Rows for Tables {
                 _ => {}
             }
         }
-        let (state, mut seen) = self.load(key, None).await?;
+        let (state, mut seen) = match (changes, self.waiters.take_free(key)) {
+            // The write fails if the row has changed since, and later waiters have queued behind this one.
+            ([Change::Enter(claim, mode, ttl)], Some((loaded, read_at)))
+                if loaded.queued.contains(&request_id(claim))
+                    && loaded.state.admits(claim, *mode) =>
+            {
+                let (state, mut seen) = Seen::new(loaded, read_at);
+                seen.late_grant = Some(*ttl);
+                (state, seen)
+            }
+            _ => self.load(key, None).await?,
+        };
         seen.queue.own = own;
         Ok((state, seen, false))
     }
@@ -129,7 +152,7 @@ impl Rows for Tables {
         };
         let sql = &self.connection.connector.statements;
         let record = LockRecord::of(state, last_token);
-        let mut statements = vec![sql.store(key, seen.version, &record, deadline)];
+        let mut statements = vec![sql.store(key, seen.version, &record, seen.late_grant, deadline)];
         statements.extend(sql.change_queues(&[&queue_change(key, &update)], true));
         let executed = self.connection.execute(Some(key), statements).await?;
         let is_written = executed.outputs.first().is_some_and(|it| it.count == 1);

@@ -5,6 +5,7 @@ mod poller;
 
 use std::{
     collections::{HashMap, HashSet},
+    mem,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -16,12 +17,18 @@ use lock_core::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, task::JoinHandle};
 
-use crate::{connection::Connection, record::Id};
+use crate::{
+    connection::Connection,
+    record::{Id, Loaded},
+};
 
 /// The interval between heartbeats. A waiter outlives two that are missed.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(600);
 /// The shortest pause between two reads of a lock.
-const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+/// How long an exclusive hold lasts before polls only check that it still does. That is more than the longest poll
+/// interval, so no new holder goes unnoticed.
+const SETTLED_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct Waiters {
@@ -46,6 +53,14 @@ struct Watched {
     /// The token and the number of members at the last read.
     holders: Option<(FencingToken, usize)>,
     changed_at: Instant,
+    /// How long each of the last handovers took, if the local waiters have moved up.
+    pace: Duration,
+    /// Whether the last read found an exclusive holder older than [`SETTLED_AFTER`].
+    is_settled: bool,
+    /// How many waiters of other handles were ahead of all local ones at the last read.
+    ahead: usize,
+    /// The last poll and its start, if it found the lock free. The next grant needs no read of its own.
+    free: Option<(Loaded, Instant)>,
 }
 
 #[derive(Debug)]
@@ -85,6 +100,19 @@ impl Waiters {
 
     pub(crate) fn has(&self, key: &LockKey) -> bool {
         self.state.lock().locks.contains_key(key)
+    }
+
+    /// Whether the end of this hold seems to free the lock for a waiter of another handle.
+    pub(crate) fn is_next_elsewhere(&self, key: &LockKey, id: Id) -> bool {
+        self.state.lock().locks.get(key).is_some_and(|lock| {
+            let is_alone = lock.holders.is_some_and(|(_, members)| members == 1);
+            is_alone && lock.ahead > 0 && !lock.waiters.contains_key(&id)
+        })
+    }
+
+    /// Takes the last poll of a lock and its start, if it found the lock free.
+    pub(crate) fn take_free(&self, key: &LockKey) -> Option<(Loaded, Instant)> {
+        self.state.lock().locks.get_mut(key)?.free.take()
     }
 
     pub(crate) fn contains(&self, key: &LockKey, id: Id) -> bool {
@@ -171,27 +199,43 @@ impl Watched {
             changed_at: held_for
                 .and_then(|it| read_at.checked_sub(it))
                 .unwrap_or(read_at),
+            pace: Duration::ZERO,
+            is_settled: false,
+            ahead: 0,
+            free: None,
         }
     }
 
     /// Notifies the waiters whose turn it is, and schedules the next read.
     ///
     /// A lock that changes hands quickly is read often: the pause is an eighth of the time since it last did, times
-    /// the position of the first local waiter.
+    /// the position of the first local waiter. One that is further back sleeps for half the time that it expects to wait.
     fn observe(&mut self, lock: &LockState, read_at: Instant, max_pause: Duration) {
         for queued in lock.next() {
             if let Some(waiter) = self.waiters.get_mut(&(queued.owner, queued.hold)) {
                 waiter.notify(read_at);
             }
         }
-        if std::mem::replace(&mut self.holders, holders(lock)) != self.holders {
-            self.changed_at = read_at;
-        }
+        self.is_settled = lock.group.as_ref().is_some_and(|group| {
+            let is_exclusive = group.modes().all(|mode| mode.is_exclusive());
+            is_exclusive && lock.now.since(group.since) >= SETTLED_AFTER
+        });
         let mut queue = lock.waiters().iter();
         let ahead = queue.position(|it| self.waiters.contains_key(&(it.owner, it.hold)));
+        let ahead = ahead.unwrap_or(0);
+        let moved = mem::replace(&mut self.ahead, ahead).saturating_sub(ahead);
+        if mem::replace(&mut self.holders, holders(lock)) != self.holders {
+            let since = mem::replace(&mut self.changed_at, read_at);
+            let pace = read_at
+                .saturating_duration_since(since)
+                .checked_div(moved as u32);
+            self.pace = pace.unwrap_or_default();
+        }
         let step = (self.changed_at.elapsed() / 8).max(MIN_PAUSE);
+        let expected = self.pace.saturating_mul(ahead.saturating_sub(1) as u32);
         let pause = step
-            .saturating_mul(ahead.unwrap_or(0) as u32 + 1)
+            .saturating_mul(ahead as u32 + 1)
+            .max(expected / 2)
             .min(max_pause);
         self.due = Instant::now() + pause.min(lock.next_change().unwrap_or(pause));
     }

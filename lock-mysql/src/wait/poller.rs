@@ -7,7 +7,7 @@ use std::{
 
 use lock_core::{LockKey, StoreError, backend::timeout};
 
-use super::{HEARTBEAT, Waiters};
+use super::{HEARTBEAT, SETTLED_AFTER, Waiters};
 
 /// The most locks in one statement.
 const MAX_LOCKS: usize = 500;
@@ -58,7 +58,21 @@ impl Waiters {
     }
 
     async fn poll(&self) -> Result<(), StoreError> {
-        for keys in self.take_due().chunks(MAX_LOCKS) {
+        let (mut due, settled) = self.take_due();
+        // Parsing a lock that has not changed would cost far more than this check.
+        for keys in settled.chunks(MAX_LOCKS) {
+            let statement = self
+                .connection
+                .connector
+                .statements
+                .unsettled(keys, SETTLED_AFTER);
+            let rows = self.connection.query(statement).await?.rows;
+            due.extend(
+                rows.iter()
+                    .filter_map(|row| row.text(0).parse::<LockKey>().ok()),
+            );
+        }
+        for keys in due.chunks(MAX_LOCKS) {
             let read_at = Instant::now();
             let snapshot = self.connection.load(keys.to_vec(), false).await?;
             for key in keys {
@@ -68,25 +82,31 @@ impl Waiters {
                 {
                     watched.notify_missing(&loaded.state, read_at);
                     watched.observe(&loaded.state, read_at, self.poll_interval());
+                    let is_free = loaded.state.group.is_none() && loaded.version.is_some();
+                    watched.free = is_free.then_some((loaded, read_at));
                 }
             }
         }
         Ok(())
     }
 
-    /// Returns the locks that are due, and those that soon would be, so that they share a read.
-    fn take_due(&self) -> Vec<LockKey> {
+    /// Returns the locks that are due, and those that soon would be, so that they share a read. The settled ones are
+    /// in the second list.
+    fn take_due(&self) -> (Vec<LockKey>, Vec<LockKey>) {
         let (now, interval) = (Instant::now(), self.poll_interval());
-        let mut state = self.state.lock();
-        let due = state
-            .locks
-            .iter_mut()
-            .filter(|(_, lock)| lock.due <= now + interval / 4);
-        due.map(|(key, lock)| {
-            lock.due = now + interval;
-            key.clone()
-        })
-        .collect()
+        let (mut changing, mut settled) = (Vec::new(), Vec::new());
+        for (key, lock) in &mut self.state.lock().locks {
+            if lock.due <= now + interval / 4 {
+                lock.due = now + interval;
+                let list = if lock.is_settled {
+                    &mut settled
+                } else {
+                    &mut changing
+                };
+                list.push(key.clone());
+            }
+        }
+        (changing, settled)
     }
 
     async fn send_heartbeats(&self) -> Result<(), StoreError> {
