@@ -79,10 +79,8 @@ impl Site {
                 u64::from(before != cluster.masters[shard].port())
             }),
             (Servers::Cluster(cluster), Kind::MoveSlots) => tokio::task::block_in_place(|| {
-                // A replica may have taken over late, after the last fault.
-                for shard in 0..cluster.masters.len() {
-                    cluster.settle(shard);
-                }
+                // A replica may take over late, after the last fault.
+                cluster.settle_all();
                 let mut moved = 0;
                 for _ in 0..5 {
                     if let Some((from, slot)) = cluster.used_slot() {

@@ -147,6 +147,21 @@ impl RedisCluster {
         }
     }
 
+    /// Waits until no failover can follow, and finds the masters. A replica seeks election for as long as its master is
+    /// flagged as failed, even after that master has returned (`clusterHandleSlaveFailover` in Redis' source).
+    pub fn settle_all(&mut self) {
+        let sees_failure = |node: &RedisServer| {
+            let nodes = node.command(&["CLUSTER", "NODES"]);
+            nodes.contains(",fail")
+        };
+        until("no node is flagged as failed", || {
+            !self.masters.iter().chain(&self.replicas).any(sees_failure)
+        });
+        for shard in 0..self.masters.len() {
+            self.settle(shard);
+        }
+    }
+
     /// A master with keys, and a slot that has some of them.
     pub fn used_slot(&self) -> Option<(usize, String)> {
         let mut masters = self.masters.iter().enumerate();
