@@ -35,11 +35,14 @@ jobs:
       - uses: actions/checkout@v4
       - run: .ci/deny
 
-  new-seeds:
+  nightly:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-latest
     container: rust:1.95-bookworm
-    timeout-minutes: 90
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - run: git config --global --add safe.directory '*'
       - run: .ci/nightly
