@@ -2,7 +2,7 @@ CARGO ?= cargo
 
 DEPLOYMENTS = redis sentinel cluster redlock postgres pair mysql mysqlpair etcd etcd3 zookeeper sqlite
 
-.PHONY: help demo test simulate versions proofs released load campaign maintenance endurance mutants lint features doc bench peers wear
+.PHONY: help demo test simulate versions proofs released load campaign maintenance evidence fuzz endurance mutants lint features doc bench peers wear
 
 help: ## what there is to make
 	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 13
@@ -56,10 +56,18 @@ maintenance: ## ROUNDS=50 of each kind of routine maintenance under load; DEPLOY
 		$(or $(CARGO_TARGET_DIR),target)/debug/campaign maintenance --store $$store --rounds $(ROUNDS) || failed=1; \
 	done; exit $$failed
 
+evidence: ## simulation, fault injection and maintenance for the tables of docs/reliability.md; needs ZOOKEEPER_JARS=
+	.ci/packages
+	.ci/evidence $(DEPLOYMENTS)
+
+fuzz: ## the parsers of URLs, settings and stored records, for MINUTES=10 each; installs cargo-fuzz
+	.ci/packages
+	.ci/fuzz
+
 endurance: ## 10,000 dropped acquires, 1,000 pauses and 100,000 names on each store
 	DISTLOCK_TEST_FULL=1 $(CARGO) test --release -p integration-tests --test slow -- endurance:: --ignored --test-threads 1 --nocapture
 
-mutants: ## change the code, one place at a time: does a test notice? takes days; see docs/reliability.md
+mutants: ## change the code, one place at a time: does a test notice? takes days
 	mkdir -p target/mutants
 	-$(CARGO) mutants --package lock-core --output target/mutants/core $(MUTANTS)
 	-for store in redis postgres mysql etcd sqlite zookeeper; do \
@@ -78,13 +86,14 @@ doc: ## the documentation of the crates, in target/doc
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --lib --example inject --all-features --no-deps
 
 PEERS = --release --manifest-path integration-tests/peers/Cargo.toml
-BENCH ?= --seconds 1 --svg target/bench/rush.svg
+COMMIT = $(shell git describe --always --dirty --exclude '*')
 
-bench: ## stores and other libraries side by side: target/bench/report.html; BENCH='--kind redis --only pairs' selects
+bench: ## stores and other libraries side by side: target/bench/report.html and the manual; BENCH='--kind redis --only pairs' selects
 	.ci/packages peers
 	mkdir -p target/bench
-	$(CARGO) run $(PEERS) -- $(BENCH) --json target/bench/report.json \
+	$(CARGO) run $(PEERS) -- $(or $(BENCH),--seconds 1 --svg target/bench/rush.svg) --json target/bench/report.json \
 		--html target/bench/report.html --markdown target/bench/report.md
+	$(if $(BENCH),,$(CARGO) run $(PEERS) --bin manual -- $(COMMIT))
 
 peers: ## the tests that need other lock libraries: the benchmark's smoke test, and locks shared with rslock
 	.ci/packages peers

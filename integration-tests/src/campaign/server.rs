@@ -77,13 +77,15 @@ impl Servers {
             Deployment::Mysql => Self::Mysql(MySqlServer::on(clock)),
             Deployment::Etcd => Self::Etcd(EtcdCluster::one()),
             Deployment::Etcd3 => Self::Etcd(EtcdCluster::divisible()),
-            Deployment::Zookeeper => Self::Zookeeper(ZooKeeper::with(
-                3,
-                &[SHORT_TICKS, NO_LIMITS, election_workaround()],
-            )),
-            Deployment::Pair | Deployment::MysqlPair | Deployment::Redlock | Deployment::Sqlite => {
-                deployment.start()
-            }
+            // A version without the election bug keeps its stock settings.
+            Deployment::Zookeeper if !election_workaround().is_empty() => Self::Zookeeper(
+                ZooKeeper::with(3, &[SHORT_TICKS, NO_LIMITS, election_workaround()]),
+            ),
+            Deployment::Zookeeper
+            | Deployment::Pair
+            | Deployment::MysqlPair
+            | Deployment::Redlock
+            | Deployment::Sqlite => deployment.start(),
         }
     }
 

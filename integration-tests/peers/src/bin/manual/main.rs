@@ -1,0 +1,146 @@
+//! Writes the figures of one full benchmark run into the manual and the README. `make bench` calls it from the root
+//! of the repository, with the commit as its argument.
+
+mod plot;
+mod tables;
+
+use std::{env, error::Error, fs};
+
+use lock_bench::{Kind, Metric, Record, Scenario};
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+/// Identifies a figure: its scenario, size and metric.
+type Figure = (Scenario, usize, Metric);
+
+const STORES: [(Kind, &str); 7] = [
+    (Kind::Redis, "Redis"),
+    (Kind::Redlock, "Redlock"),
+    (Kind::Postgres, "Postgres"),
+    (Kind::MySql, "MySQL"),
+    (Kind::Etcd, "etcd"),
+    (Kind::ZooKeeper, "ZooKeeper"),
+    (Kind::Sqlite, "SQLite"),
+];
+
+/// The records of `report.json`.
+struct Run(Vec<Record>);
+
+impl Run {
+    fn get(&self, store: Kind, contender: &str, figure: Figure) -> Option<f64> {
+        let mut records = self.0.iter();
+        let record = records.find(|it| {
+            (it.store, &*it.contender, (it.scenario, it.tasks, it.metric))
+                == (store, contender, figure)
+        });
+        record.map(|it| it.median)
+    }
+
+    /// The contenders of a store in a scenario: distlock, the baseline, and then the others by name.
+    fn contenders(&self, store: Kind, scenario: Scenario) -> Vec<&str> {
+        let records = self
+            .0
+            .iter()
+            .filter(|it| (it.store, it.scenario) == (store, scenario));
+        let mut names: Vec<_> = records.map(|it| it.contender.as_str()).collect();
+        names.sort_by_key(|name| (!name.starts_with("distlock"), *name != "floor", *name));
+        names.dedup();
+        names
+    }
+}
+
+fn label(contender: &str) -> &str {
+    if contender == "floor" {
+        "baseline"
+    } else {
+        contender
+    }
+}
+
+/// Formats a figure with three significant digits at most, or a dash if it is missing.
+fn number(value: Option<f64>) -> String {
+    match value {
+        None => "–".to_owned(),
+        Some(value) if value == 0.0 || (9.95..999.5).contains(&value) => format!("{value:.0}"),
+        Some(value) if value < 9.95 => format!("{value:.1}"),
+        Some(value) => {
+            let step = 10_f64.powi(value.log10() as i32 - 2);
+            let rounded = ((value / step).round() * step) as u64;
+            format!("{},{:03}", rounded / 1000, rounded % 1000)
+        }
+    }
+}
+
+/// Replaces the text between `<!-- name -->` and `<!-- /name -->`.
+fn fill(page: &str, name: &str, text: &str) -> Result<String> {
+    let (start, end) = (format!("<!-- {name} -->"), format!("<!-- /{name} -->"));
+    let parts = page.split_once(&start).zip(page.split_once(&end));
+    let ((before, _), (_, after)) = parts.ok_or(format!("the marks of {name} are missing"))?;
+    Ok(format!(
+        "{before}{start}\n\n{}\n\n{end}{after}",
+        text.trim_end()
+    ))
+}
+
+fn update(path: &str, blocks: &[(&str, String)]) -> Result<()> {
+    let mut page = fs::read_to_string(path)?;
+    for (name, text) in blocks {
+        page = fill(&page, name, text)?;
+    }
+    Ok(fs::write(path, page)?)
+}
+
+fn main() -> Result<()> {
+    let commit = env::args().nth(1).ok_or("usage: manual COMMIT")?;
+    let run = Run(serde_json::from_slice(&fs::read(
+        "target/bench/report.json",
+    )?)?);
+    // "Measured DATE in TIME on MACHINE, with VERSIONS."
+    let report = fs::read_to_string("target/bench/report.md")?;
+    let setup = report.lines().next().unwrap_or_default();
+    let machine = setup
+        .split_once(" on ")
+        .and_then(|(_, rest)| rest.split_once(", with "));
+    let (machine, _) = machine.ok_or("report.md does not name the machine")?;
+
+    let blocks = [
+        (
+            "latency",
+            tables::comparison(&run, Scenario::Latency, Scenario::Latency),
+        ),
+        (
+            "loopback",
+            tables::comparison(&run, Scenario::Pairs, Scenario::HandoverProcesses),
+        ),
+        ("stores", tables::stores(&run)),
+        ("setup", format!("Commit {commit}. {setup}")),
+    ];
+    update("docs/benchmarks.md", &blocks)?;
+    let headlines = format!("{}\nCommit {commit} on {machine}.", tables::headlines(&run));
+    update("README.md", &[("headlines", headlines)])?;
+    fs::write("docs/images/latency.svg", plot::latency(&run))?;
+    fs::copy("target/bench/rush.svg", "docs/images/rush.svg")?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_have_three_digits() {
+        let values = [0.0, 0.26, 9.96, 999.6, 4_225.4, 36_979.0];
+        let texts = values.map(|value| number(Some(value)));
+        assert_eq!(texts, ["0", "0.3", "10", "1,000", "4,230", "37,000"]);
+    }
+
+    #[test]
+    fn only_the_marked_text_is_replaced() {
+        let filled = fill("a <!-- x -->old<!-- /x --> b", "x", "new\n").ok();
+        assert_eq!(
+            filled.as_deref(),
+            Some("a <!-- x -->\n\nnew\n\n<!-- /x --> b")
+        );
+        assert!(fill("a <!-- x --> b", "x", "new").is_err());
+    }
+}
