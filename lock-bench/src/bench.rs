@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use indicatif::{ProgressBar, ProgressStyle};
 use tempfile::TempDir;
 use uuid::Uuid;
@@ -110,9 +110,9 @@ impl Bench {
     /// When a store cannot be reached, the baseline or distlock fails, or a file cannot be written. Failures
     /// of other libraries are in the report.
     pub fn run(self) -> Result<Outcome> {
-        let report = runtime()?.block_on(self.measure())?;
+        let (report, last_scenarios) = runtime()?.block_on(self.measure())?;
         let is_written = self.outputs.write(&report)?;
-        Ok(Outcome { report, is_written })
+        last_scenarios.map(|()| Outcome { report, is_written })
     }
 
     /// Whether a scenario runs on a store.
@@ -131,7 +131,8 @@ impl Bench {
         }
     }
 
-    async fn measure(&self) -> Result<Report> {
+    /// Returns a failure of the scenarios at the end beside the report, so that it does not cost a whole run.
+    async fn measure(&self) -> Result<(Report, Result<()>)> {
         let begin = SystemTime::now();
         let mut report = Report {
             date: humantime::format_rfc3339_seconds(begin).to_string(),
@@ -188,12 +189,14 @@ impl Bench {
             }
             all.push(participants);
         }
+        let mut outcome = Ok(());
         for scenario in light {
             bar.set_message(scenario.name());
             let stores = all
                 .iter_mut()
                 .filter(|store| self.includes(store.target.kind, scenario));
-            try_join_all(stores.map(|store| store.run(scenario))).await?;
+            let results = join_all(stores.map(|store| store.run(scenario))).await;
+            outcome = results.into_iter().fold(outcome, Result::and);
             bar.inc(1);
         }
         for participants in all {
@@ -205,7 +208,7 @@ impl Bench {
         bar.finish_and_clear();
         compare(&mut report.records);
         report.took = begin.elapsed().unwrap_or_default().as_secs();
-        Ok(report)
+        Ok((report, outcome))
     }
 }
 

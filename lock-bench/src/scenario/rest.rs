@@ -71,6 +71,7 @@ pub(super) async fn clients(participants: &mut Participants<'_>) -> Result<()> {
         locks: participants.plan.at_rest,
         waiters: 0,
     };
+    let _exclusive = EXCLUSIVE.lock().await;
     ours(participants, Scenario::Clients, size).await
 }
 
@@ -91,7 +92,7 @@ pub(super) async fn growth(participants: &mut Participants<'_>) -> Result<()> {
     Ok(())
 }
 
-/// More locks keep a processor busy, so they are held in one store after the other.
+/// More locks keep a processor busy, as do many clients, so they run on one store after the other.
 const LIGHT: usize = 10_000;
 static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
 
