@@ -111,7 +111,14 @@ fn history(window: &[&Hold]) -> History<Step> {
         let give_up = Step::GiveUp { owner };
         moments.push((hold.asked, false, 2 * place, acquire.clone()));
         moments.push((hold.granted, true, 2 * place, acquire));
-        moments.push((hold.held_until, false, 2 * place + 1, give_up.clone()));
+        // A process that was paused just after its grant has never seen the lock held, and reports the grant late.
+        let was_seen = hold.held_until > hold.granted;
+        let earliest_end = if was_seen {
+            hold.held_until
+        } else {
+            hold.asked
+        };
+        moments.push((earliest_end, false, 2 * place + 1, give_up.clone()));
         // The search needs an end of everything: what has none ends last.
         moments.push((hold.over, true, 2 * place + 1, give_up));
     }
@@ -146,6 +153,14 @@ mod tests {
             held_until,
             over,
         }
+    }
+
+    #[test]
+    fn a_grant_that_was_never_seen_held_may_have_ended_before_it_was_reported() {
+        let next = hold("b", 2, [10, 20, 30, 35]);
+        let late = |held_until| [hold("a", 1, [0, 50, held_until, u64::MAX]), next.clone()];
+        assert_eq!(check(&late(50), &[]).1, vec![]);
+        assert_eq!(check(&late(51), &[]).1.len(), 1);
     }
 
     #[test]
