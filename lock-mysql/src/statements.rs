@@ -230,8 +230,7 @@ impl Statements {
         )
     }
 
-    /// Writes a lock if its version is still `old`, and the time is before `deadline`. With `new_lease`, the lease of
-    /// its single hold starts with the statement.
+    /// Writes a lock if its version is still `old`, and the time is before `deadline`.
     ///
     /// When it is resent after a lost reply, it matches its own version and writes another one. The server logs no
     /// write that changes nothing, and so would not wait for a replica to get the first copy.
@@ -240,7 +239,6 @@ impl Statements {
         key: &LockKey,
         old: Option<i64>,
         record: &LockRecord,
-        new_lease: Option<Ttl>,
         deadline: i64,
     ) -> String {
         let LockRecord {
@@ -252,10 +250,6 @@ impl Statements {
         } = record;
         let (locks, name, version) = (&self.locks, name(key), new_version());
         let next = new_version();
-        let (since, expires) = match new_lease {
-            Some(ttl) => (format!("{NOW}+1"), lease_end(ttl)),
-            None => (since.to_string(), expires.to_string()),
-        };
         let (holder, state) = (Hex(&record.holder), Hex(&record.state));
         let allowed = format!("{NOW}<{deadline} AND {WRITABLE}");
         match old {

@@ -7,7 +7,7 @@ use std::{
 
 use async_trait::async_trait;
 use lock_core::{
-    FencingToken, LockKey, Mode, StoreError, Ttl,
+    FencingToken, LockKey, Mode, StoreError,
     backend::{
         Change, Focus, GroupMember, LockState, Queue, Rows, Tried, Update, Written, millis,
         request_id,
@@ -16,7 +16,7 @@ use lock_core::{
 
 use crate::{
     connection::{Connection, Shortcut},
-    record::{Loaded, LockRecord},
+    record::LockRecord,
     statements::{QueueChange, WAITER_LEASE},
     wait::{HEARTBEAT, Waiters},
 };
@@ -39,29 +39,6 @@ pub(crate) struct Seen {
     next_token: FencingToken,
     queue: Queue,
     read_at: Instant,
-    /// The TTL of the grant, if the read is older than its request.
-    late_grant: Option<Ttl>,
-}
-
-impl Seen {
-    fn new(loaded: Loaded, read_at: Instant) -> (LockState, Self) {
-        let seen = Self {
-            version: loaded.version,
-            last_token: loaded.last_token,
-            next_token: loaded.state.next_token,
-            queue: Queue {
-                live: loaded.queued,
-                own: Vec::new(),
-                next_seq: loaded.next_place,
-                lease: WAITER_LEASE,
-                // The heartbeats of a waiter pause while it is notified.
-                refresh_at: 2 * HEARTBEAT,
-            },
-            read_at,
-            late_grant: None,
-        };
-        (loaded.state, seen)
-    }
 }
 
 #[async_trait]
@@ -92,7 +69,21 @@ impl Rows for Tables {
             .load(vec![key.clone()], false)
             .await?
             .lock(key)?;
-        Ok(Seen::new(loaded, read_at))
+        let seen = Seen {
+            version: loaded.version,
+            last_token: loaded.last_token,
+            next_token: loaded.state.next_token,
+            queue: Queue {
+                live: loaded.queued,
+                own: Vec::new(),
+                next_seq: loaded.next_place,
+                lease: WAITER_LEASE,
+                // The heartbeats of a waiter pause while it is notified.
+                refresh_at: 2 * HEARTBEAT,
+            },
+            read_at,
+        };
+        Ok((loaded.state, seen))
     }
 
     async fn load_for(
@@ -112,18 +103,7 @@ impl Rows for Tables {
                 _ => {}
             }
         }
-        let (state, mut seen) = match (changes, self.waiters.take_free(key)) {
-            // The write fails if the row has changed since, and later waiters have queued behind this one.
-            ([Change::Enter(claim, mode, ttl)], Some((loaded, read_at)))
-                if loaded.queued.contains(&request_id(claim))
-                    && loaded.state.admits(claim, *mode) =>
-            {
-                let (state, mut seen) = Seen::new(loaded, read_at);
-                seen.late_grant = Some(*ttl);
-                (state, seen)
-            }
-            _ => self.load(key, None).await?,
-        };
+        let (state, mut seen) = self.load(key, None).await?;
         seen.queue.own = own;
         Ok((state, seen, false))
     }
@@ -152,7 +132,7 @@ impl Rows for Tables {
         };
         let sql = &self.connection.connector.statements;
         let record = LockRecord::of(state, last_token);
-        let mut statements = vec![sql.store(key, seen.version, &record, seen.late_grant, deadline)];
+        let mut statements = vec![sql.store(key, seen.version, &record, deadline)];
         statements.extend(sql.change_queues(&[&queue_change(key, &update)], true));
         let executed = self.connection.execute(Some(key), statements).await?;
         let is_written = executed.outputs.first().is_some_and(|it| it.count == 1);

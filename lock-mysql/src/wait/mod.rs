@@ -17,10 +17,7 @@ use lock_core::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, task::JoinHandle};
 
-use crate::{
-    connection::Connection,
-    record::{Id, Loaded},
-};
+use crate::{connection::Connection, record::Id};
 
 /// The interval between heartbeats. A waiter outlives two that are missed.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(600);
@@ -59,8 +56,6 @@ struct Watched {
     is_settled: bool,
     /// How many waiters of other handles were ahead of all local ones at the last read.
     ahead: usize,
-    /// The last poll and its start, if it found the lock free. The next grant needs no read of its own.
-    free: Option<(Loaded, Instant)>,
 }
 
 #[derive(Debug)]
@@ -108,11 +103,6 @@ impl Waiters {
             let is_alone = lock.holders.is_some_and(|(_, members)| members == 1);
             is_alone && lock.ahead > 0 && !lock.waiters.contains_key(&id)
         })
-    }
-
-    /// Takes the last poll of a lock and its start, if it found the lock free.
-    pub(crate) fn take_free(&self, key: &LockKey) -> Option<(Loaded, Instant)> {
-        self.state.lock().locks.get_mut(key)?.free.take()
     }
 
     pub(crate) fn contains(&self, key: &LockKey, id: Id) -> bool {
@@ -202,7 +192,6 @@ impl Watched {
             pace: Duration::ZERO,
             is_settled: false,
             ahead: 0,
-            free: None,
         }
     }
 

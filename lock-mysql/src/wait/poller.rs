@@ -82,8 +82,6 @@ impl Waiters {
                 {
                     watched.notify_missing(&loaded.state, read_at);
                     watched.observe(&loaded.state, read_at, self.poll_interval());
-                    let is_free = loaded.state.group.is_none() && loaded.version.is_some();
-                    watched.free = is_free.then_some((loaded, read_at));
                 }
             }
         }
