@@ -10,7 +10,7 @@ use super::{
     queued::Queued,
     window::{SHORT_QUEUE, Window},
 };
-use crate::{Busy, Mode, Moment, OwnerId, StoreError};
+use crate::{Busy, Mode, Moment, OwnerId, StoreError, store::dispatch::Lookup};
 
 /// The time between two lookups of a lock's holders, over all clients that wait for it.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
@@ -169,18 +169,20 @@ impl Gate {
         !self.backlog.is_empty() || self.holders.wants_lookup
     }
 
-    /// Whether to ask the store now who holds the lock. One lookup serves all local waiters.
+    /// Whether to ask the store now for the lock's holders and queue. One lookup serves all local waiters.
     pub(super) fn start_lookup(&mut self, now: Moment) -> bool {
         let holders = &mut self.holders;
-        let is_due = now >= holders.next_lookup && mem::take(&mut holders.wants_lookup);
+        let is_due = holders.wants_lookup && now >= holders.next_lookup
+            || self.window.wants_look(now) && holders.next_lookup != Moment::NEVER;
         if is_due {
+            holders.wants_lookup = false;
             holders.next_lookup = Moment::NEVER;
         }
         is_due
     }
 
     /// The result of a lookup; `None` if it failed.
-    pub(super) fn finish_lookup(&mut self, holders: Option<Vec<OwnerId>>, now: Moment) {
+    pub(super) fn finish_lookup(&mut self, found: Option<Lookup>, now: Moment) {
         // Each client takes the share of the lookups that it has of the queue.
         let busy = self
             .last_refusal
@@ -188,8 +190,11 @@ impl Gate {
             .and_then(|it| it.0.as_ref().ok());
         let shares = busy.map_or(1, |busy| busy.queued) / self.queued.len().max(1) as u32;
         self.holders.next_lookup = now + LOOKUP_INTERVAL * shares.clamp(1, SHORT_QUEUE as u32);
-        match holders {
-            Some(holders) => self.set_holders(holders, now),
+        // After a failure, the calls go to the store and get its error.
+        let waiters = found.as_ref().map_or(0, |found| found.waiters);
+        self.window.looked(waiters, now);
+        match found {
+            Some(found) => self.set_holders(found.holders, now),
             None => self.holders.wants_lookup = true,
         }
     }

@@ -26,8 +26,9 @@ use gate::Gate;
 pub(crate) use pass::{Pass, Turn};
 
 use crate::{
-    Busy, Clock, LockKey, Mode, Moment, OwnerId,
+    Busy, Clock, LockKey, Mode, Moment,
     metrics::{Metrics, Shed},
+    store::dispatch::Lookup,
 };
 
 /// How often the watchdog looks at a lock that has local waiters.
@@ -136,7 +137,7 @@ impl Admission {
         }
     }
 
-    /// Admits the calls whose time has come. Returns the locks whose holders must be looked up.
+    /// Admits the calls whose time has come. Returns the locks that must be looked up.
     pub(crate) fn tick(&self) -> Vec<LockKey> {
         let now = self.clock.now();
         let mut lookups = Vec::new();
@@ -153,9 +154,9 @@ impl Admission {
     }
 
     /// Passes on the result of a lookup; `None` if it failed.
-    pub(crate) fn looked_up(&self, key: &LockKey, holders: Option<Vec<OwnerId>>) {
+    pub(crate) fn looked_up(&self, key: &LockKey, found: Option<Lookup>) {
         let now = self.clock.now();
-        self.with_gate(key, now, |gate| gate.finish_lookup(holders, now));
+        self.with_gate(key, now, |gate| gate.finish_lookup(found, now));
     }
 
     fn with_gate<T>(

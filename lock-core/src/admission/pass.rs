@@ -220,8 +220,7 @@ impl<'a> Pass<'a> {
         let Some(stay) = stay else {
             return self.admission.metrics.of(&self.key).shed(Shed::Overload);
         };
-        gate.window
-            .withdrawn(self.id, (stay, self.first_position), now);
+        gate.window.withdrawn((stay, self.first_position), now);
         if self.end == End::Dropped {
             gate.dropped(now);
         }

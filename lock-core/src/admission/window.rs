@@ -5,7 +5,7 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::backlog::{Backlog, Call, CallId};
-use crate::{Mode, Moment};
+use crate::{Mode, Moment, backend::jitter};
 
 /// The first size of a window, and how many exclusive calls may await their first reply at most.
 const INITIAL_SIZE: usize = 8;
@@ -32,6 +32,18 @@ pub(super) struct Window {
     patience: Option<Duration>,
     /// Until then, a call has recently given up.
     troubled_until: Moment,
+    rest: Option<Rest>,
+}
+
+/// Even one waiter of each client can be too many. A window that cannot shrink further stays closed, and the client
+/// looks at the queue from time to time, which costs the store far less than a waiter that joins and withdraws.
+#[derive(Debug)]
+struct Rest {
+    next_look: Moment,
+    /// The longest time between two looks.
+    interval: Duration,
+    /// The window opens if the queue is no longer than this. It doubles with each look, so that no client starves.
+    accepted: usize,
 }
 
 #[derive(Debug)]
@@ -56,6 +68,7 @@ impl Default for Window {
             needed: Duration::ZERO,
             patience: None,
             troubled_until: Moment::default(),
+            rest: None,
         }
     }
 }
@@ -66,13 +79,13 @@ impl Window {
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.used() < self.size
+        self.used() < self.size && self.rest.is_none()
     }
 
     /// Whether a call in this mode would get ahead of the store's replies. Only shared calls can gain from that.
     pub(super) fn outruns_store(&self, mode: Mode) -> bool {
         let answered = self.used() - self.unanswered;
-        let is_early = self.is_new && self.unanswered > answered;
+        let is_early = self.is_new && self.unanswered >= answered.max(1);
         mode.is_exclusive() && (is_early || self.unanswered >= INITIAL_SIZE)
     }
 
@@ -123,6 +136,7 @@ impl Window {
         now: Moment,
     ) {
         self.needed = follow(self.needed, stay);
+        self.rest = None;
         // A longer queue would serve no more calls, and costs some stores time on every request. Readers gain from it.
         let is_longer_than_needed = position as usize > INITIAL_SIZE && call.mode != Mode::READ;
         // The queue's pace does not depend on this client's share, so a small window cannot make this true.
@@ -146,18 +160,31 @@ impl Window {
     }
 
     /// A call gave up after `stay` in the store, where it had joined the queue at `position`, or had no reply.
-    pub(super) fn withdrawn(
-        &mut self,
-        call: CallId,
-        (stay, position): (Duration, u32),
-        now: Moment,
-    ) {
+    pub(super) fn withdrawn(&mut self, (stay, position): (Duration, u32), now: Moment) {
         self.shrink();
         self.needed = self.needed.max(stay);
-        // Even one waiter of each client can be too many. The slot then stays taken for as long again.
         let is_crowded = position == 0 || position as usize > INITIAL_SIZE;
         if is_crowded && self.is_minimal() && self.slots.is_empty() {
-            self.occupy(call, now - PERIOD.saturating_sub(stay));
+            let interval = stay.min(PERIOD);
+            self.rest = Some(Rest {
+                next_look: now + jitter(interval),
+                interval,
+                accepted: INITIAL_SIZE,
+            });
+        }
+    }
+
+    /// Whether the window rests, and a look at the queue is due.
+    pub(super) fn wants_look(&self, now: Moment) -> bool {
+        self.rest.as_ref().is_some_and(|rest| now >= rest.next_look)
+    }
+
+    /// The store's queue has this length.
+    pub(super) fn looked(&mut self, length: usize, now: Moment) {
+        self.rest.take_if(|rest| length <= rest.accepted);
+        if let Some(rest) = self.rest.as_mut().filter(|rest| now >= rest.next_look) {
+            rest.accepted *= 2;
+            rest.next_look = now + jitter(rest.interval);
         }
     }
 

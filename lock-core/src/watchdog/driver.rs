@@ -76,7 +76,7 @@ pub(super) async fn rounds(shared: &Shared) {
             }
             () = &mut tick => {
                 for key in shared.admission.tick() {
-                    jobs.push(look_up_holders(shared, &handle, key).boxed());
+                    jobs.push(look_up(shared, &handle, key).boxed());
                 }
                 tick.set(shared.admission.tick_is_due());
             }
@@ -347,13 +347,13 @@ where
     answer
 }
 
-/// Tells admission control who holds a lock.
-async fn look_up_holders(shared: &Shared, handle: &Handle, key: LockKey) {
+/// Tells admission control who holds a lock, and how many wait for it.
+async fn look_up(shared: &Shared, handle: &Handle, key: LockKey) {
     let key = &key;
-    let holders =
-        |store: Arc<dyn DistributedLock>| async move { dispatch::holders(&*store, key).await };
-    let holders = request(shared, handle, holders).await;
-    shared.admission.looked_up(key, holders.ok());
+    let lookup =
+        |store: Arc<dyn DistributedLock>| async move { dispatch::look_up(&*store, key).await };
+    let found = request(shared, handle, lookup).await;
+    shared.admission.looked_up(key, found.ok());
 }
 
 async fn withdraw(shared: &Shared, handle: &Handle, withdrawal: Withdrawal) {

@@ -50,7 +50,7 @@ struct Watched {
     /// The token and the number of members at the last read.
     holders: Option<(FencingToken, usize)>,
     changed_at: Instant,
-    /// How long each of the last handovers took, if the local waiters have moved up.
+    /// How long the local waiters last took to move up by one position.
     pace: Duration,
     /// Whether the last read found an exclusive holder older than [`SETTLED_AFTER`].
     is_settled: bool,
@@ -197,7 +197,7 @@ impl Watched {
 
     /// Notifies the waiters whose turn it is, and schedules the next read.
     ///
-    /// A lock that changes hands quickly is read often: the pause is an eighth of the time since it last did, times
+    /// A lock whose queue moves quickly is read often: the pause is an eighth of the time since it last did, times
     /// the position of the first local waiter. One that is further back sleeps for half the time that it expects to wait.
     fn observe(&mut self, lock: &LockState, read_at: Instant, max_pause: Duration) {
         for queued in lock.next() {
@@ -213,7 +213,8 @@ impl Watched {
         let ahead = queue.position(|it| self.waiters.contains_key(&(it.owner, it.hold)));
         let ahead = ahead.unwrap_or(0);
         let moved = mem::replace(&mut self.ahead, ahead).saturating_sub(ahead);
-        if mem::replace(&mut self.holders, holders(lock)) != self.holders {
+        // Waiters that give up also count. Otherwise each would time out at the front before it had noticed its turn.
+        if mem::replace(&mut self.holders, holders(lock)) != self.holders || moved > 0 {
             let since = mem::replace(&mut self.changed_at, read_at);
             let pace = read_at
                 .saturating_duration_since(since)

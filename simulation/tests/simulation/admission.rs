@@ -338,6 +338,35 @@ fn a_rush_keeps_the_queue_short() {
 }
 
 #[test]
+fn a_client_reads_a_crowded_queue_instead_of_joining_it_but_does_not_starve() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let others = LockClient::builder(server.connect()).strict_fifo(true);
+        let others = others.build().unwrap();
+        let held = others.acquire("k").await.unwrap();
+        spawn_waiters(&others, "k", 300);
+        sleep(100 * MS).await;
+        let buyers = client.clone();
+        let rush = Process::current().spawn(async move {
+            while now() < 20 * SECOND {
+                Process::current().spawn(buyers.lock("k").wait(SECOND).with(async |_| ()));
+                sleep(20 * MS).await;
+            }
+        });
+        sleep(5 * SECOND).await;
+        let before = server.requests(Operation::Release);
+        rush.await.unwrap();
+        // A withdrawal is a release. With one waiter at all times there would be 15.
+        let withdrawals = server.requests(Operation::Release) - before;
+        assert!((2..=5).contains(&withdrawals), "{withdrawals}");
+
+        held.release().await.unwrap();
+        let waited = client.acquire("k").await.unwrap().waited();
+        assert!(waited < 2 * SECOND, "{waited:?}");
+    });
+}
+
+#[test]
 fn a_patient_waiter_and_a_holder_elsewhere_get_through_a_rush() {
     run(async || {
         let (server, client) = setup(|it| it);
