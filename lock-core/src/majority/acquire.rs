@@ -20,9 +20,6 @@ use crate::{
 /// How long the store that keeps the queue may take before the next one is asked.
 pub(super) const FIRST_ANSWER: Duration = Duration::from_secs(2);
 
-/// For how many rounds a reader stays while the stores have different groups, before it starts over.
-const REGROUP_ROUNDS: u32 = 3;
-
 /// The shortest pause between two tries within one attempt.
 pub(super) const MIN_PAUSE: Duration = Duration::from_millis(2);
 
@@ -131,10 +128,10 @@ impl Majority {
             return Step::Done(Ok(SharedAttempt::Admitted(agreed)));
         }
         // Groups begin and end at different moments in each store, so a reader can be admitted to groups
-        // with different tokens. That ends when the earlier members have left. If several readers are in this
-        // state, they all leave, and the first to return starts a new group.
+        // with different tokens. That ends when the earlier members have left, so it tries once more. Several readers
+        // in this state would keep the groups alive, so then they leave, and the first to return starts a new group.
         if !mode.is_exclusive() && grants.len() >= majority {
-            if rounds.count < REGROUP_ROUNDS {
+            if rounds.count == 0 {
                 return Step::Again;
             }
             return self.start_over(claim, mode, first).await;
