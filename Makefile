@@ -29,15 +29,17 @@ proofs: ## the slow tier: server failures, other topologies, lost replies, scale
 	.ci/packages
 	.ci/test proofs
 
+# The tool does not follow re-exports from other crates. Since 949bdaf, `distlock` re-exports the stores' settings, so only
+# tests/released checks it against the first two releases.
 SEMVER_CHECKS = $(CARGO) semver-checks --release-type minor --all-features \
-	-p distlock -p lock-core -p lock-sqlite -p lock-redis -p lock-postgres -p lock-etcd
+	-p lock-core -p lock-sqlite -p lock-redis -p lock-postgres -p lock-etcd
 
 released: ## check API, flags and stored formats against all releases; needs cargo-semver-checks
 	.ci/packages
 	$(CARGO) test --workspace --all-features --test released --test beside_released -- --include-ignored --test-threads 2
 	$(SEMVER_CHECKS) --baseline-rev 6172af1
 	$(SEMVER_CHECKS) --baseline-rev 67e6226 -p lock-zookeeper
-	$(SEMVER_CHECKS) --baseline-rev 949bdaf -p lock-zookeeper -p lock-mysql
+	$(SEMVER_CHECKS) --baseline-rev 949bdaf -p lock-zookeeper -p lock-mysql -p distlock
 
 load: ## 16 processes x 200 runs of one lock, the full size of a test that `test` runs smaller
 	DISTLOCK_TEST_RUNS=200 $(CARGO) test --release -p lock-cli --test cli -- queue:: --nocapture
