@@ -35,7 +35,7 @@
 //!         tasks.spawn(async move {
 //!             locks.lock("counter").with(async |_| {
 //!                 let value = counter.load(SeqCst);
-//!                 tokio::task::yield_now().await; // without the lock, updates would be lost here
+//!                 tokio::task::yield_now().await; // other tasks run here
 //!                 counter.store(value + 1, SeqCst);
 //!             })
 //!             .await

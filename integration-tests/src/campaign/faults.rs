@@ -585,7 +585,13 @@ impl Site {
         let opened = || -> u64 { hit.iter().map(|own| own[0].opened()).sum() };
         let before = opened();
         self.other.as_ref().map(lead_to);
+        let begin = Instant::now();
         sleep(fault.duration()).await;
+        // A client of another member has no reason to connect to the first.
+        while opened() == before && begin.elapsed() < PATIENCE {
+            hit.iter().flatten().for_each(Proxy::reset_all);
+            sleep(fault.duration()).await;
+        }
         let led = opened() - before;
         lead_to(&self.server);
         led
