@@ -1,7 +1,7 @@
 //! The claims of this process, and when they end.
 //!
 //! A session lives as long as its process. So this process itself ends a lease that is not renewed, and the queued
-//! claim of a waiter that does not try again.
+//! claim of a waiter that does not try again. Each node has a timer for that, until the node is known to be gone.
 
 use std::{
     collections::BTreeMap,
@@ -13,13 +13,17 @@ use lock_core::{Busy, backend::CLAIM_WINDOW};
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
-    sync::Notify,
+    sync::{Notify, watch},
     task::AbortHandle,
     time::{sleep, timeout},
 };
 use zookeeper_client::{Client, Error, Stat};
 
-use crate::{connection::session::Slot, ops::snapshot, record::Data};
+use crate::{
+    connection::session::Slot,
+    ops::snapshot,
+    record::{Data, id_of},
+};
 
 /// The claims of a store, by the paths of their nodes without the sequence numbers.
 #[derive(Debug, Default)]
@@ -27,16 +31,34 @@ pub(crate) struct Claims(Mutex<BTreeMap<String, Entry>>);
 
 #[derive(Debug)]
 enum Entry {
-    /// A node was requested through this session; it is unknown whether it exists.
-    Requested(Arc<Slot>),
+    /// A node is being created. The channel closes with the [`Request`].
+    Requested(watch::Receiver<()>),
     Exists(Box<ClaimNode>),
+}
+
+/// The right to create the node of a claim. Other operations on the claim wait until it is dropped.
+pub(crate) struct Request {
+    claims: Arc<Claims>,
+    id: String,
+    pending: watch::Sender<()>,
+}
+
+impl Drop for Request {
+    fn drop(&mut self) {
+        let mut all = self.claims.0.lock();
+        if let Some(Entry::Requested(own)) = all.get(&self.id)
+            && own.same_channel(&self.pending.subscribe())
+        {
+            all.remove(&self.id);
+        }
+    }
 }
 
 /// A claim's own node.
 #[derive(Clone, Debug)]
 pub(crate) struct ClaimNode {
     pub(crate) session: Client,
-    pub(crate) slot: Arc<Slot>,
+    _slot: Arc<Slot>,
     pub(crate) path: String,
     pub(crate) data: Data,
     /// The version of the data that this process has written; a later one has a release request.
@@ -50,7 +72,7 @@ pub(crate) struct ClaimNode {
     pub(crate) busy: Option<Busy>,
     /// Notified when this process has seen that the claim may enter.
     pub(crate) turn: Arc<Notify>,
-    /// Whether the claim may have another node, because the node was requested twice.
+    /// Whether the claim may have another node, from which it moves.
     pub(crate) may_have_two_nodes: bool,
     /// What must happen before another attempt is worthwhile.
     pub(crate) wait_for: Option<WaitFor>,
@@ -83,6 +105,11 @@ pub(crate) enum WaitFor {
 }
 
 impl ClaimNode {
+    /// The path without the mode and the sequence number.
+    pub(crate) fn id(&self) -> &str {
+        id_of(&self.path)
+    }
+
     /// The name of its node.
     pub(crate) fn name(&self) -> &str {
         self.path.rsplit('/').next().unwrap_or_default()
@@ -91,7 +118,7 @@ impl ClaimNode {
     pub(crate) fn new(slot: Arc<Slot>, path: String, data: Data, stat: &Stat) -> Self {
         Self {
             session: slot.session.clone(),
-            slot,
+            _slot: slot,
             path,
             data,
             version: stat.version,
@@ -109,6 +136,19 @@ impl ClaimNode {
             shortened: Arc::default(),
             waiting: 0,
             timer: None,
+        }
+    }
+
+    /// Restarts its time: the TTL of a lease, or the time in which a waiter must try again.
+    fn restart(&mut self) {
+        let time = if self.is_held {
+            Duration::from_millis(self.data.ttl)
+        } else {
+            CLAIM_WINDOW
+        };
+        let before = std::mem::replace(&mut self.ends, Instant::now() + time);
+        if self.ends < before {
+            self.shortened.notify_one();
         }
     }
 
@@ -132,19 +172,33 @@ impl Drop for Entry {
 }
 
 impl Claims {
-    /// Records that a node is about to be requested through a session. Returns whether one was requested before.
-    pub(crate) fn request(&self, id: &str, slot: &Arc<Slot>) -> bool {
-        let requested = Entry::Requested(slot.clone());
-        self.0.lock().insert(id.to_owned(), requested).is_some()
+    /// Reserves the creation of a claim's node. `None` if the claim has one, or one is being created.
+    pub(crate) fn request(self: &Arc<Self>, id: &str) -> Option<Request> {
+        let mut all = self.0.lock();
+        match all.get(id) {
+            Some(Entry::Exists(node)) if node.session.state().is_terminated() => {}
+            Some(_) => return None,
+            None => {}
+        }
+        let (pending, requested) = watch::channel(());
+        all.insert(id.to_owned(), Entry::Requested(requested));
+        Some(Request {
+            claims: self.clone(),
+            id: id.to_owned(),
+            pending,
+        })
     }
 
-    /// The slot for which a claim's node was requested, if its session is alive.
-    pub(crate) fn slot(&self, id: &str) -> Option<Arc<Slot>> {
-        let slot = match self.0.lock().get(id)? {
-            Entry::Requested(slot) => slot.clone(),
-            Entry::Exists(claim_node) => claim_node.slot.clone(),
+    /// As [`get`](Self::get), once a creation in flight has ended.
+    pub(crate) async fn settled(&self, id: &str) -> Option<ClaimNode> {
+        let requested = match self.0.lock().get(id) {
+            Some(Entry::Requested(requested)) => Some(requested.clone()),
+            _ => None,
         };
-        (!slot.session.state().is_terminated()).then_some(slot)
+        if let Some(mut requested) = requested {
+            requested.changed().await.ok();
+        }
+        self.get(id)
     }
 
     /// The claim's node, if its session is alive.
@@ -173,7 +227,8 @@ impl Claims {
     }
 
     /// Records a node that exists, and deletes it when its time is over.
-    pub(crate) fn put(self: &Arc<Self>, id: &str, claim_node: ClaimNode, runtime: &Handle) {
+    pub(crate) fn put(self: &Arc<Self>, claim_node: ClaimNode, runtime: &Handle) {
+        let id = &claim_node.id().to_owned();
         let mut all = self.0.lock();
         // The timer needs the lock that is held here, so it finds the claim.
         let timer = end_in_time(
@@ -188,21 +243,26 @@ impl Claims {
     }
 
     /// Makes room for a node in a longer session. The old one stays until its own lease ends, at the latest.
-    pub(crate) fn replace(&self, id: &str, old: ClaimNode, runtime: &Handle) {
-        self.request(id, &old.slot);
+    pub(crate) fn replace(&self, old: &ClaimNode, runtime: &Handle) {
+        let Some(old) = self.remove(old) else { return };
         runtime.spawn(async move {
             sleep(old.ends.saturating_duration_since(Instant::now())).await;
             old.delete().await;
         });
     }
 
-    /// Records that a claim has its lock, and for how long; `false` when its time was over meanwhile.
-    pub(crate) fn hold(&self, id: &str, data: Data, version: i32) -> bool {
-        self.update(id, |claim_node| {
-            claim_node.is_held = true;
-            claim_node.data = data;
-            claim_node.version = version;
-        })
+    /// Records that a claim has its lock by this node, and for how long; `false` when the node has ended or was
+    /// replaced meanwhile.
+    pub(crate) fn hold(&self, node: &ClaimNode, data: Data, version: i32) -> bool {
+        let mut all = self.0.lock();
+        let Some(own) = current(&mut all, node) else {
+            return false;
+        };
+        own.is_held = true;
+        own.data = data;
+        own.version = version;
+        own.restart();
+        true
     }
 
     /// Records the release request that was written to a claim's node.
@@ -213,32 +273,28 @@ impl Claims {
         }
     }
 
-    /// Changes a claim, and restarts its time: the TTL of a lease, or the time in which a waiter must try again.
-    /// `false` when it was over.
+    /// Changes a claim, and restarts its time. `false` when it was over.
     pub(crate) fn update(&self, id: &str, change: impl FnOnce(&mut ClaimNode)) -> bool {
         match self.0.lock().get_mut(id) {
             Some(Entry::Exists(claim_node)) => {
                 change(claim_node);
-                let time = if claim_node.is_held {
-                    Duration::from_millis(claim_node.data.ttl)
-                } else {
-                    CLAIM_WINDOW
-                };
-                let before = std::mem::replace(&mut claim_node.ends, Instant::now() + time);
-                if claim_node.ends < before {
-                    claim_node.shortened.notify_one();
-                }
+                claim_node.restart();
                 true
             }
             _ => false,
         }
     }
 
-    pub(crate) fn remove(&self, id: &str) -> Option<ClaimNode> {
-        match self.0.lock().remove(id)? {
-            Entry::Exists(ref claim_node) => Some(ClaimNode::clone(claim_node)),
-            Entry::Requested(_) => None,
-        }
+    /// Forgets a node that is gone. If the claim has another one by now, that keeps its timer.
+    pub(crate) fn forget(&self, node: &ClaimNode) {
+        self.remove(node);
+    }
+
+    fn remove(&self, node: &ClaimNode) -> Option<ClaimNode> {
+        let mut all = self.0.lock();
+        let removed = current(&mut all, node)?.clone();
+        all.remove(node.id());
+        Some(removed)
     }
 
     /// Keeps the queue position of a waiter until the result is dropped.
@@ -266,6 +322,17 @@ impl Claims {
         let over = ClaimNode::clone(claim_node);
         all.remove(id);
         Some(over)
+    }
+}
+
+/// The entry of which `node` is a copy.
+fn current<'a>(
+    all: &'a mut BTreeMap<String, Entry>,
+    node: &ClaimNode,
+) -> Option<&'a mut ClaimNode> {
+    match all.get_mut(node.id())? {
+        Entry::Exists(own) if own.created == node.created => Some(own),
+        _ => None,
     }
 }
 
@@ -326,16 +393,15 @@ async fn end_in_time(claims: Weak<Claims>, id: String, shortened: Arc<Notify>) {
             is_its_turn = false;
             continue;
         }
-        let Some(claim_node) = claims.get(&id) else {
-            return;
-        };
-        if claim_node.is_held || is_its_turn {
+        let claim_node = claims.get(&id);
+        let waiter = claim_node.filter(|node| !node.is_held && !is_its_turn);
+        let Some(claim_node) = waiter else {
             let Some(over) = claims.end(&id) else {
                 continue;
             };
             drop(claims);
             return over.delete().await;
-        }
+        };
         drop(claims);
         let (lock, name) = claim_node.path.rsplit_once('/').unwrap_or_default();
         let queue = snapshot::read(&claim_node.session, lock).await;

@@ -55,7 +55,7 @@ where
 }
 
 /// The client reports I/O errors and silent connections as `Custom` (`serve_session` in its source).
-fn is_disconnection(error: &StoreError) -> bool {
+pub(crate) fn is_disconnection(error: &StoreError) -> bool {
     let source = error.source().and_then(|source| source.downcast_ref());
     matches!(source, Some(Error::ConnectionLoss | Error::Custom(_)))
 }

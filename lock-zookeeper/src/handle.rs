@@ -91,13 +91,11 @@ impl StoreState {
         self.sessions.outlasts(&claim_node.session, lease)
     }
 
-    /// A session that sees the result of a claim: the one through which its node was requested, which executes its
-    /// requests in order. Another one might read before the node exists.
-    pub(crate) async fn session_of(&self, id: &str) -> Result<Client, StoreError> {
-        let Some(slot) = self.claims.slot(id) else {
+    /// A session that sees the latest state of a claim whose node in this process is `node`.
+    pub(crate) async fn session_of(&self, node: Option<&ClaimNode>) -> Result<Client, StoreError> {
+        let Some(session) = node.map(|node| node.session.clone()) else {
             return self.sessions.latest().await;
         };
-        let session = slot.session.clone();
         // It may use another member by now.
         self.sessions.sync(&session).await?;
         Ok(session)

@@ -53,6 +53,14 @@ pub(crate) fn node_id(lock: &str, owner: OwnerId, hold: HoldId) -> String {
     format!("{lock}/{owner}-{hold}-")
 }
 
+/// The [`claim_path`] with which the path of a request's node begins.
+pub(crate) fn id_of(path: &str) -> &str {
+    let name = path.rfind('/').unwrap_or_default();
+    // A sequence number can be negative, but an ID has no hyphen.
+    let hyphen = path[name..].match_indices('-').nth(1);
+    hyphen.map_or(path, |(index, _)| &path[..=name + index])
+}
+
 /// The path of the node that a lock request creates, without its number.
 pub(crate) fn node_path(claim_path: &str, mode: Mode) -> String {
     match permits(mode) {

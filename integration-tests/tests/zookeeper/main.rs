@@ -13,6 +13,7 @@ mod views;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use futures_util::FutureExt;
 use integration_tests::{
     claims::*,
     servers::{
@@ -131,30 +132,59 @@ async fn a_longer_lease_gets_a_longer_session() {
     assert!(granted(&other, &next).await.token > token);
 }
 
-/// A longer lease moves the hold to a new node. That must not join the next holder if the old node ends meanwhile.
+/// A longer lease moves the hold to a new node. If the old node ends meanwhile, the new one must neither join the next
+/// holder nor stay in the queue.
 #[tokio::test]
 async fn a_hold_that_ends_while_it_moves_stays_ended() {
     let server = Common::of(1);
     let (store, operator) = (server.open().await, server.open().await);
-    for round in 0..60 {
+    for round in 0..120 {
         let key = format!("l{round}");
         let (short, next) = (with_ttl(claim(&key), 10_000), queuing(&key));
         let token = granted(&*store, &short).await.token;
         busy(&*operator, &next).await;
         let long = with_ttl(short, 20_000);
-        let renew = async {
-            for _ in 0..round % 4 {
+        let delay = async |requests: i32| {
+            for _ in 0..requests {
                 store.inspect(&long.key).await.unwrap();
             }
+        };
+        let lead = round / 2 % 8 - 3;
+        let renew = async {
+            delay(-lead).await;
             store.renew(&long).await.unwrap()
         };
-        let (ended, _) = tokio::join!(operator.force_release(&long.key, Some(token)), renew);
-        assert!(ended.unwrap());
+        let end = async {
+            delay(lead).await;
+            if round % 2 == 0 {
+                let ended = operator.force_release(&long.key, Some(token)).await;
+                assert!(ended.unwrap());
+            } else {
+                store.release(&long).await.unwrap();
+            }
+        };
+        tokio::join!(end, renew);
         granted(&*operator, &next).await;
         let renewal = store.renew(&long).await.unwrap();
         assert!(matches!(renewal, Renewal::Gone { .. }), "round {round}");
         operator.release(&next).await.unwrap();
+        let left = operator.inspect(&next.key).await.unwrap();
+        assert_eq!(left, None, "round {round}");
     }
+}
+
+/// The session outlives the lease, so only the store itself can delete the node.
+#[tokio::test]
+async fn a_canceled_attempt_expires_without_a_release() {
+    let server = Common::of(1);
+    let (store, other) = (server.open().await, server.open().await);
+    // Opens the session, and keeps it open.
+    granted(&*store, &claim("first")).await;
+    let canceled = claim("l");
+    assert!(store.try_acquire(&canceled).now_or_never().is_none());
+    let is_held = async || other.inspect(&canceled.key).await.unwrap().is_some();
+    eventually("it has a node", is_held).await;
+    eventually("the node is gone", async || !is_held().await).await;
 }
 
 /// The first node in the queue gets a release request before its claim knows that it has the lock.

@@ -2,7 +2,6 @@
 
 pub(crate) mod clock;
 pub(crate) mod ensemble;
-pub(crate) mod pacing;
 pub(crate) mod session;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;

@@ -7,15 +7,12 @@ use std::{
 
 use lock_core::{StoreError, backend::KeyBatcher};
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, time::sleep};
+use tokio::{runtime::Handle, sync::Semaphore, time::sleep};
 use zookeeper_client::{Acls, Client, SessionState};
 
 use crate::{
     builder::ZooKeeperLockBuilder,
-    connection::{
-        ensemble::{Ensemble, Limits, Unchecked},
-        pacing::Pacer,
-    },
+    connection::ensemble::{Ensemble, Limits, Unchecked},
     error::{repeat_if_disconnected, store_error},
 };
 
@@ -23,6 +20,11 @@ use crate::{
 /// `jute.maxbuffer`, just under 1 MB by default, members cannot read it from the leader or from their own logs
 /// (ZOOKEEPER-4306).
 const MAX_PATH_BYTES: usize = 512 * 1024;
+
+/// How many nodes a session creates at once. A request cannot be canceled, and a session executes its requests in order.
+/// Callers that give up faster than the server answers would otherwise build a backlog in which every later request
+/// times out, including renewals.
+const MAX_CREATIONS: usize = 32;
 
 /// The default TTL of a client. The first session fits it, so that most processes need no second one.
 pub(crate) const USUAL_LEASE: Duration = Duration::from_secs(30);
@@ -53,7 +55,7 @@ pub(crate) struct Sessions {
 #[derive(Debug)]
 struct Session {
     client: Client,
-    pacer: Pacer,
+    creations: Arc<Semaphore>,
     /// The length that was requested. A member may have granted more.
     length: Duration,
     usage: Arc<Mutex<Usage>>,
@@ -71,7 +73,8 @@ struct Usage {
 #[derive(Debug)]
 pub(crate) struct Slot {
     pub(crate) session: Client,
-    pub(crate) pacer: Pacer,
+    /// A permit for each of the [`MAX_CREATIONS`] of the session.
+    pub(crate) creations: Arc<Semaphore>,
     usage: Arc<Mutex<Usage>>,
     path_bytes: usize,
 }
@@ -110,7 +113,7 @@ impl Sessions {
         self.ensemble.options.operation_timeout
     }
 
-    /// The ACL of new nodes: for the user, or foreverybody if there is no login.
+    /// The ACL of new nodes: for the user, or for everybody if there is no login.
     pub(crate) fn acls(&self) -> Acls<'static> {
         if self.has_user() {
             Acls::creator_all()
@@ -166,7 +169,7 @@ impl Sessions {
         session.usage.lock().path_bytes += path_bytes;
         Ok(Slot {
             session: session.client.clone(),
-            pacer: session.pacer.clone(),
+            creations: session.creations.clone(),
             usage: session.usage.clone(),
             path_bytes,
         })
@@ -275,7 +278,7 @@ impl Session {
         };
         Self {
             client,
-            pacer: Pacer::default(),
+            creations: Arc::new(Semaphore::new(MAX_CREATIONS)),
             length,
             usage: Arc::new(Mutex::new(usage)),
             is_spare,

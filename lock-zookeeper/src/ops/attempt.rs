@@ -2,43 +2,33 @@
 
 use std::sync::Arc;
 
-use futures_util::future::{OptionFuture, join, join3};
+use futures_util::future::join;
 use lock_core::{
     Busy, Claim, Membership, Mode, Result, SharedAttempt, StoreError, backend::permits,
 };
-use zookeeper_client::{Client, CreateMode, CreateSequence, Error, Stat};
+use zookeeper_client::{Client, Error};
 
 use crate::{
     claims::{ClaimNode, WaitFor},
-    connection::clock,
     error::{repeat_if_disconnected, store_error},
     handle::StoreState,
     ops::{
         admin::{read_data, token},
+        create::{OwnNode, Purpose},
         foreign,
         join::{Granted, Joining},
-        snapshot::{Children, Queue, read},
+        snapshot::{Queue, read},
     },
-    record::{Data, Entries, Node, claim_path, lock_path, node_path, to_bytes},
+    record::{Entries, Node, claim_path, lock_path, to_bytes},
 };
 
 /// How many members of a group are read to describe it in a refusal.
 const MEMBERS_READ: usize = 8;
 
-type Created = Result<(Stat, CreateSequence), Error>;
-type Listed = Result<Option<Arc<Queue>>, Error>;
-
-/// The node of a lock request.
-pub(crate) enum OwnNode {
-    /// This attempt has created it, which proves that its session is alive. The queue was listed right after.
-    Created(ClaimNode, Option<Arc<Queue>>),
-    Existing(ClaimNode),
-}
-
 impl StoreState {
     /// One attempt in any mode.
     pub(crate) async fn attempt(
-        &self,
+        self: &Arc<Self>,
         claim: &Claim,
         mode: Mode,
     ) -> Result<SharedAttempt, StoreError> {
@@ -53,12 +43,16 @@ impl StoreState {
         outcome
     }
 
-    async fn attempt_once(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+    async fn attempt_once(
+        self: &Arc<Self>,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedAttempt, StoreError> {
         let lock = lock_path(&self.root, &claim.key);
         let id = claim_path(&lock, claim);
         loop {
             let (claim_node, is_written, queue) =
-                match self.own_node(claim, mode, &id, &lock).await? {
+                match self.own_node(claim, mode, Purpose::Attempt).await? {
                     OwnNode::Created(claim_node, Some(queue)) => (claim_node, true, queue),
                     // The session has just written, so this read is up to date.
                     OwnNode::Created(claim_node, None) => {
@@ -102,16 +96,16 @@ impl StoreState {
                 self.confirm(claim, &claim_node, &queue, is_written).await?
             } else if is_queued && queue.admits(claim, mode) {
                 self.notify_next(&lock, &queue);
-                let joining = self.joining(claim, mode, claim_node, queue);
+                let joining = self.joining(claim, mode, claim_node.clone(), queue);
                 self.join_holders(&lock, joining).await?
             } else if let Some(busy) = self.busy(claim, &claim_node, &lock, &queue).await? {
                 return Ok(SharedAttempt::Busy(busy));
             } else {
                 None
             };
-            match granted.map(|granted| self.record_grant(claim, &id, granted)) {
+            match granted.map(|granted| self.record_grant(claim, &claim_node, granted)) {
                 Some(Some(membership)) => return Ok(SharedAttempt::Admitted(membership)),
-                None if !is_queued => drop(self.claims.remove(&id)),
+                None if !is_queued => self.claims.forget(&claim_node),
                 // The queue has changed, or the lease has expired meanwhile.
                 _ => {}
             }
@@ -119,14 +113,20 @@ impl StoreState {
     }
 
     /// Records a grant. Returns `None` if its lease has expired meanwhile.
-    fn record_grant(&self, claim: &Claim, id: &str, granted: Granted) -> Option<Membership> {
+    fn record_grant(
+        &self,
+        claim: &Claim,
+        node: &ClaimNode,
+        granted: Granted,
+    ) -> Option<Membership> {
         let ttl = self.granted(claim);
         let mut membership = Membership::new(ttl, granted.holds, granted.token, granted.founder);
         membership.revocation = granted.data.revocation.clone();
+        self.claims.update(node.id(), |node| {
+            node.version_if_alone = granted.version_if_alone
+        });
         self.claims
-            .update(id, |node| node.version_if_alone = granted.version_if_alone);
-        self.claims
-            .hold(id, granted.data, granted.version)
+            .hold(node, granted.data, granted.version)
             .then_some(membership)
     }
 
@@ -193,124 +193,6 @@ impl StoreState {
         }
     }
 
-    /// Returns the request's node, and creates it if it is missing.
-    pub(crate) async fn own_node(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        id: &str,
-        lock: &str,
-    ) -> Result<OwnNode, StoreError> {
-        if let Some(claim_node) = self.claims.get(id) {
-            return Ok(OwnNode::Existing(claim_node));
-        }
-        let (lease, path) = (self.granted(claim).as_duration(), node_path(id, mode));
-        // Only the session of an earlier attempt is sure to see whether that attempt created a node.
-        let earlier = self.claims.slot(id);
-        let slot = match earlier.filter(|slot| self.sessions.outlasts(&slot.session, lease)) {
-            Some(slot) => slot,
-            None => self.sessions.reserve(lease, &path).await?,
-        };
-        let session = slot.session.clone();
-        let in_flight = slot.pacer.admit(&session, self.sessions.runtime()).await;
-        if let Some(claim_node) = self.claims.get(id) {
-            // A concurrent attempt has created it.
-            in_flight.answered();
-            return Ok(OwnNode::Existing(claim_node));
-        }
-        let record = |claim_node: ClaimNode| {
-            self.claims
-                .put(id, claim_node.clone(), self.sessions.runtime());
-            claim_node
-        };
-        let may_have_two_nodes = self.claims.request(id, &slot);
-        if may_have_two_nodes
-            && let Some((path, data, stat)) = self.find_earlier_node(&session, claim, lock).await?
-        {
-            return Ok(OwnNode::Existing(record(ClaimNode::new(
-                slot, path, data, &stat,
-            ))));
-        }
-
-        let data = Data {
-            ttl: self.granted(claim).as_millis(),
-            asker: claim.asker.clone(),
-            revocation: None,
-            waited: None,
-        };
-        let sent = clock::now();
-        let (created, listed) = self.create_node(&session, (lock, id), mode, &data).await?;
-        if matches!(created, Err(Error::NoAuth | Error::InvalidAcl)) && !may_have_two_nodes {
-            self.claims.remove(id);
-        }
-        let (stat, sequence) = created.map_err(store_error)?;
-        in_flight.answered();
-        self.clock.observe(sent, stat.ctime);
-        let mut claim_node = ClaimNode::new(slot, format!("{path}{sequence}"), data, &stat);
-        claim_node.may_have_two_nodes = may_have_two_nodes;
-        let claim_node = record(claim_node);
-        Ok(OwnNode::Created(claim_node, listed.map_err(store_error)?))
-    }
-
-    /// Finds the node that an unanswered attempt has created in this session.
-    async fn find_earlier_node(
-        &self,
-        session: &Client,
-        claim: &Claim,
-        lock: &str,
-    ) -> Result<Option<(String, Data, Stat)>, StoreError> {
-        // The session may have moved to a server that lags behind.
-        self.sessions.sync(session).await?;
-        let queue = read(session, lock).await.map_err(store_error)?;
-        for node in queue.nodes_of(claim) {
-            let path = format!("{lock}/{}", node.name);
-            if let Some((data, stat)) = read_data(session, &path).await?
-                && stat.ephemeral_owner == session.session_id().0
-            {
-                return Ok(Some((path, data, stat)));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Creates the node of the request `id`, and its missing parents. Also lists the queue in the same round trip,
-    /// unless a later read can be shared.
-    async fn create_node(
-        &self,
-        session: &Client,
-        (lock, id): (&str, &str),
-        mode: Mode,
-        data: &Data,
-    ) -> Result<(Created, Listed), StoreError> {
-        let (path, bytes) = (node_path(id, mode), to_bytes(data));
-        let options = CreateMode::EphemeralSequential.with_acls(self.sessions.acls());
-        let container = CreateMode::Container.with_acls(self.sessions.acls());
-        let has_others = self.claims.has_others(lock, id);
-        let lists = mode.is_exclusive() || !has_others;
-        // Creating a node that exists fails, but costs the servers as much as a write.
-        let mut creates_lock = !self.created.mark_used(lock) && !has_others;
-        loop {
-            // The requests are pipelined, and executed in this order.
-            let parent =
-                OptionFuture::from(creates_lock.then(|| session.create(lock, &[], &container)));
-            let created = session.create(&path, &bytes, &options);
-            let children = OptionFuture::from(lists.then(|| session.get_children(lock)));
-            let (parent, created, children) = join3(parent, created, children).await;
-            if let Some(Ok(_)) = parent {
-                self.created.insert(lock);
-            }
-            if !matches!(created, Err(Error::NoNode)) {
-                let listed = children.transpose().map(|children| queue_of(children?));
-                return Ok((created, listed));
-            }
-            match parent {
-                None | Some(Ok(_) | Err(Error::NodeExists)) => creates_lock = true,
-                Some(Err(Error::NoNode)) => self.create_root(session).await.map_err(store_error)?,
-                Some(Err(error)) => return Err(store_error(error)),
-            }
-        }
-    }
-
     /// Confirms that the request's node holds the lock. Unless this attempt has written the node, it does so now,
     /// which proves that its session is alive: a server that is cut off from the others still answers reads.
     async fn confirm(
@@ -370,7 +252,7 @@ impl StoreState {
         let withdraws = !claim.queue && claim_node.busy.is_none();
         if withdraws {
             match claim_node.session.delete(&claim_node.path, None).await {
-                Ok(()) | Err(Error::NoNode) => drop(self.claims.remove(&id)),
+                Ok(()) | Err(Error::NoNode) => self.claims.forget(claim_node),
                 Err(error) => return Err(store_error(error)),
             }
         }
@@ -399,13 +281,6 @@ impl StoreState {
         });
         Ok(Some(busy))
     }
-}
-
-/// The queue of a lock, if its children alone determine it: the lock has no list of holders.
-fn queue_of((names, lock): (Vec<String>, Stat)) -> Option<Arc<Queue>> {
-    let children = Children::new(names);
-    let is_complete = lock.data_length == 0 && children.is_ordered();
-    is_complete.then(|| Arc::new(Queue::new(children, &Entries::default(), &lock)))
 }
 
 /// Downgrades a hold if the request has a weaker mode. Returns `false` if the queue must be read again.

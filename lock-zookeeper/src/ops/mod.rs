@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod attempt;
 pub(crate) mod cleanup;
+pub(crate) mod create;
 pub(crate) mod foreign;
 pub(crate) mod join;
 pub(crate) mod release;

@@ -14,7 +14,7 @@ impl StoreState {
     pub(crate) async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         let lock = lock_path(&self.root, &claim.key);
         let id = claim_path(&lock, claim);
-        let was_held = self.claims.get(&id).map(|claim_node| claim_node.is_held);
+        let was_held = self.claims.settled(&id).await.map(|node| node.is_held);
         let mut tries = 0;
         let released = repeat_if_disconnected(|| {
             tries += 1;
@@ -51,7 +51,7 @@ impl StoreState {
             ended.map_err(store_error)?;
             match end.commit().await.map_err(Error::from) {
                 Ok(_) => {
-                    self.claims.remove(&id);
+                    self.claims.forget(&claim_node);
                     return Ok(Release::Released { holds: 0 });
                 }
                 // Another claim has entered the lock, or this one has ended.
@@ -62,7 +62,7 @@ impl StoreState {
         let deleted = session.delete(&claim_node.path, None);
         let (deleted, stat) = join(deleted, session.check_stat(&lock)).await;
         match deleted {
-            Ok(()) | Err(Error::NoNode) => drop(self.claims.remove(&id)),
+            Ok(()) | Err(Error::NoNode) => self.claims.forget(&claim_node),
             Err(error) => return Err(store_error(error)),
         }
         let holds = match stat {
@@ -85,12 +85,17 @@ impl StoreState {
         id: &str,
         lock: &str,
     ) -> Result<Release, StoreError> {
-        let session = self.session_of(id).await?;
+        let known = self.claims.settled(id).await;
+        let session = self.session_of(known.as_ref()).await?;
         let queue = self.read_queue(&session, lock).await?;
         let own = queue.nodes_of(claim);
         let was_held = own.iter().any(|node| queue.is_held_by(&node.name));
         remove(&session, lock, &own).await?;
-        self.claims.remove(id);
+        if was_held {
+            // A renewal may have moved the hold to a new node since the read.
+            self.leave(&session, claim, lock).await?;
+        }
+        known.inspect(|node| self.claims.forget(node));
         Ok(match (own.is_empty(), was_held) {
             (true, _) => Release::NotHeld,
             (false, false) => Release::Withdrawn,

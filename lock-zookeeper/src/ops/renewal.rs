@@ -1,5 +1,7 @@
 //! Renewing a hold, and moving it to another session.
 
+use std::sync::Arc;
+
 use lock_core::{Claim, Mode, Renewal, Result, StoreError};
 use zookeeper_client::Error;
 
@@ -9,7 +11,7 @@ use crate::{
     handle::StoreState,
     ops::{
         admin::read_data,
-        attempt::OwnNode,
+        create::{OwnNode, Purpose},
         join::{Joining, join_one},
         release::remove,
         snapshot::read,
@@ -19,7 +21,11 @@ use crate::{
 
 impl StoreState {
     /// Renews a hold. `mode` is for a new node, if the hold needs one.
-    pub(crate) async fn renew(&self, claim: &Claim, mode: Mode) -> Result<Renewal, StoreError> {
+    pub(crate) async fn renew(
+        self: &Arc<Self>,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<Renewal, StoreError> {
         let lock = lock_path(&self.root, &claim.key);
         let id = claim_path(&lock, claim);
         loop {
@@ -38,7 +44,7 @@ impl StoreState {
             match written.await {
                 Ok(stat) => {
                     let revocation = data.revocation.clone();
-                    return Ok(if self.claims.hold(&id, data, stat.version) {
+                    return Ok(if self.claims.hold(&claim_node, data, stat.version) {
                         Renewal::Renewed {
                             ttl: self.granted(claim),
                             revocation,
@@ -49,7 +55,7 @@ impl StoreState {
                 }
                 // A release request was written, or the reply to an earlier renewal was lost.
                 Err(Error::BadVersion) => self.read_release_request(&id, &claim_node).await?,
-                Err(Error::NoNode | Error::SessionExpired) => drop(self.claims.remove(&id)),
+                Err(Error::NoNode | Error::SessionExpired) => self.claims.forget(&claim_node),
                 Err(error) => return Err(store_error(error)),
             }
         }
@@ -71,57 +77,57 @@ impl StoreState {
     /// Renews a hold whose node would end too early: with the process that created it, or with a session that is
     /// shorter than the new lease. The hold gets another node.
     pub(crate) async fn move_to_session(
-        &self,
+        self: &Arc<Self>,
         claim: &Claim,
         mode: Mode,
         id: &str,
         lock: &str,
     ) -> Result<Renewal, StoreError> {
-        // The member of the new session may be behind, and not know of the hold yet.
-        let mut reader = self.session_of(id).await?;
-        loop {
-            let queue = read(&reader, lock).await.map_err(store_error)?;
-            if !queue.holders().iter().any(|node| node.is_of(claim)) {
-                let taken_over = queue.owner().is_some_and(|owner| owner != claim.owner);
-                return Ok(Renewal::Gone { taken_over });
-            }
+        let known = self.claims.settled(id).await;
+        let reader = self.session_of(known.as_ref()).await?;
+        let mut queue = Arc::new(read(&reader, lock).await.map_err(store_error)?);
+        let mut has_node = false;
+        while queue.holders().iter().any(|node| node.is_of(claim)) {
             if let Some(old) = self.claims.get(id)
                 && !self.outlasts_lease(&old, claim)
             {
-                self.claims.replace(id, old, self.sessions.runtime());
+                self.claims.replace(&old, self.sessions.runtime());
             }
             let (OwnNode::Created(claim_node, _) | OwnNode::Existing(claim_node)) =
-                self.own_node(claim, mode, id, lock).await?;
+                self.own_node(claim, mode, Purpose::Move).await?;
+            has_node = true;
             // This session has created the node, after everything that the other one has read.
             let session = claim_node.session.clone();
-            reader = session.clone();
-            let queue = self.read_queue(&session, lock).await?;
+            queue = self.read_queue(&session, lock).await?;
             // The old node may have ended since the first read. The new one is then a waiter, or holds a new
             // grant, unless an earlier try has added it to the list of holders.
             let is_listed = queue.token.is_some();
             let mut own = queue.holders().iter().filter(|node| node.is_of(claim));
             let Some(old) = own.find(|node| is_listed || node.name != claim_node.name()) else {
-                self.release_all(claim, id, lock).await?;
-                let taken_over = queue.owner().is_some_and(|owner| owner != claim.owner);
-                return Ok(Renewal::Gone { taken_over });
+                break;
             };
             let joining = Joining {
                 moves_from: Some(old.name.clone()),
-                ..self.joining(claim, mode, claim_node, queue)
+                ..self.joining(claim, mode, claim_node, queue.clone())
             };
-            let Some(granted) = join_one(lock, &joining).await? else {
-                continue;
-            };
-            let mut others = joining.queue.nodes_of(claim);
-            others.retain(|node| node.name != joining.node.name());
-            remove(&session, lock, &others).await?;
-            let revocation = granted.data.revocation.clone();
-            if self.claims.hold(id, granted.data, granted.version) {
+            // The old node must stay until the new one has the full lease, since this future may be dropped.
+            if let Some(granted) = join_one(lock, &joining).await?
+                && (self.claims).hold(&joining.node, granted.data.clone(), granted.version)
+            {
+                let mut others = queue.nodes_of(claim);
+                others.retain(|node| node.name != joining.node.name());
+                remove(&session, lock, &others).await?;
                 return Ok(Renewal::Renewed {
                     ttl: self.granted(claim),
-                    revocation,
+                    revocation: granted.data.revocation,
                 });
             }
+            queue = self.read_queue(&session, lock).await?;
         }
+        if has_node {
+            self.release_all(claim, id, lock).await?;
+        }
+        let taken_over = queue.owner().is_some_and(|owner| owner != claim.owner);
+        Ok(Renewal::Gone { taken_over })
     }
 }

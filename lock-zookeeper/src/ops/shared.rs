@@ -1,6 +1,6 @@
 //! Locks that several owners hold together.
 
-use std::{collections::HashMap, num::NonZeroU32};
+use std::{collections::HashMap, num::NonZeroU32, sync::Arc};
 
 use futures_util::future::join_all;
 use lock_core::{
@@ -25,7 +25,7 @@ use crate::{
 impl StoreState {
     /// Extends the lease of one hold, and downgrades it if `mode` is smaller.
     pub(crate) async fn renew_member(
-        &self,
+        self: &Arc<Self>,
         claim: &Claim,
         mode: Mode,
     ) -> Result<SharedRenewal, StoreError> {
