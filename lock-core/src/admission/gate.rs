@@ -10,7 +10,7 @@ use super::{
     queued::Queued,
     window::{SHORT_QUEUE, Window},
 };
-use crate::{Busy, Mode, Moment, OwnerId, StoreError, store::dispatch::Lookup};
+use crate::{Busy, Mode, Moment, OwnerId, StoreError};
 
 /// The time between two lookups of a lock's holders, over all clients that wait for it.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
@@ -83,7 +83,7 @@ impl Gate {
     /// Admits the local waiters for which the window has room.
     pub(super) fn admit(&mut self, now: Moment) {
         self.window.limit_to(self.calls as usize);
-        self.window.expire(now);
+        self.window.expire(&self.backlog, now);
         while self.window.has_room()
             && let Some(id) = self.window.choose(&mut self.backlog, now)
             && self
@@ -165,15 +165,19 @@ impl Gate {
         }
     }
 
-    pub(super) fn needs_ticks(&self) -> bool {
-        !self.backlog.is_empty() || self.holders.wants_lookup
+    /// When the passing of time alone gives the gate something to do.
+    pub(super) fn next_tick(&self) -> Option<Moment> {
+        let is_wanted = |at: &Moment| self.holders.wants_lookup && *at != Moment::NEVER;
+        let lookup = Some(self.holders.next_lookup).filter(is_wanted);
+        let expiry = self.window.next_expiry();
+        let expiry = expiry.filter(|_| !self.backlog.is_empty());
+        lookup.into_iter().chain(expiry).min()
     }
 
-    /// Whether to ask the store now for the lock's holders and queue. One lookup serves all local waiters.
+    /// Whether to ask the store now for the lock's holders. One lookup serves all local waiters.
     pub(super) fn start_lookup(&mut self, now: Moment) -> bool {
         let holders = &mut self.holders;
-        let is_due = holders.wants_lookup && now >= holders.next_lookup
-            || self.window.wants_look(now) && holders.next_lookup != Moment::NEVER;
+        let is_due = holders.wants_lookup && now >= holders.next_lookup;
         if is_due {
             holders.wants_lookup = false;
             holders.next_lookup = Moment::NEVER;
@@ -182,7 +186,7 @@ impl Gate {
     }
 
     /// The result of a lookup; `None` if it failed.
-    pub(super) fn finish_lookup(&mut self, found: Option<Lookup>, now: Moment) {
+    pub(super) fn finish_lookup(&mut self, found: Option<Vec<OwnerId>>, now: Moment) {
         // Each client takes the share of the lookups that it has of the queue.
         let busy = self
             .last_refusal
@@ -190,11 +194,8 @@ impl Gate {
             .and_then(|it| it.0.as_ref().ok());
         let shares = busy.map_or(1, |busy| busy.queued) / self.queued.len().max(1) as u32;
         self.holders.next_lookup = now + LOOKUP_INTERVAL * shares.clamp(1, SHORT_QUEUE as u32);
-        // After a failure, the calls go to the store and get its error.
-        let waiters = found.as_ref().map_or(0, |found| found.waiters);
-        self.window.looked(waiters, now);
         match found {
-            Some(found) => self.set_holders(found.holders, now),
+            Some(holders) => self.set_holders(holders, now),
             None => self.holders.wants_lookup = true,
         }
     }

@@ -14,6 +14,7 @@ mod window;
 
 use std::{
     collections::{BTreeSet, HashMap},
+    mem,
     sync::Arc,
     time::Duration,
 };
@@ -26,12 +27,11 @@ use gate::Gate;
 pub(crate) use pass::{Pass, Turn};
 
 use crate::{
-    Busy, Clock, LockKey, Mode, Moment,
+    Busy, Clock, LockKey, Mode, Moment, OwnerId,
     metrics::{Metrics, Shed},
-    store::dispatch::Lookup,
 };
 
-/// How often the watchdog looks at a lock that has local waiters.
+/// The shortest time between two ticks.
 const TICK: Duration = Duration::from_millis(10);
 
 /// The settings of admission control.
@@ -48,16 +48,24 @@ pub(crate) struct Admission {
     clock: Arc<dyn Clock>,
     metrics: Arc<Metrics>,
     state: Mutex<State>,
-    /// Notified when the first gate needs ticks.
+    /// Notified when a tick is due earlier.
     wake: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     gates: HashMap<LockKey, Gate>,
-    /// The gates that need ticks.
-    ticking: BTreeSet<LockKey>,
+    ticks: Ticks,
     last_call: u64,
+}
+
+#[derive(Debug, Default)]
+struct Ticks {
+    /// The gates that need ticks.
+    keys: BTreeSet<LockKey>,
+    /// When the first of them is due.
+    next: Option<Moment>,
+    last: Moment,
 }
 
 impl Admission {
@@ -81,7 +89,8 @@ impl Admission {
         let mut state = self.state.lock();
         state.last_call += 1;
         let id = (call.started, state.last_call);
-        let gate = state.gates.entry(key.clone()).or_default();
+        let State { gates, ticks, .. } = &mut *state;
+        let gate = gates.entry(key.clone()).or_default();
         let is_holder = gate.is_holder(&call);
         let is_full = self.limits.max_waiters.is_some_and(|max| gate.calls >= max);
         let admitted = if is_full && !is_holder && gate.would_wait(&call) {
@@ -96,9 +105,7 @@ impl Admission {
             gate.calls += 1;
             Ok(self.change(key, gate, now, |gate| gate.arrive(id, call, now)))
         };
-        if gate.needs_ticks() && state.ticking.insert(key.clone()) && state.ticking.len() == 1 {
-            self.wake.notify_one();
-        }
+        self.plan_tick(ticks, key, gate);
         // No pass may be dropped while the state is locked.
         drop(state);
         let call = Call { is_holder, ..call };
@@ -121,6 +128,12 @@ impl Admission {
         })
     }
 
+    /// Whether calls for this lock are waiting in the client.
+    pub(crate) fn has_local_waiters(&self, key: &LockKey) -> bool {
+        let state = self.state.lock();
+        (state.gates.get(key)).is_some_and(|gate| !gate.backlog.is_empty())
+    }
+
     /// The client has sent the release of an exclusive lock to a store that serves requests in order.
     pub(crate) fn released(&self, key: &LockKey) {
         if let Some(gate) = self.state.lock().gates.get(key) {
@@ -130,10 +143,16 @@ impl Admission {
 
     /// Returns when [`tick`](Self::tick) is due.
     pub(crate) async fn tick_is_due(&self) {
-        if self.state.lock().ticking.is_empty() {
-            self.wake.notified().await;
-        } else {
-            self.clock.sleep_until(self.clock.now() + TICK).await;
+        loop {
+            let next = {
+                let ticks = &self.state.lock().ticks;
+                ticks.next.map(|next| next.max(ticks.last + TICK))
+            };
+            tokio::select! {
+                biased;
+                () = self.clock.sleep_until(next.unwrap_or(Moment::NEVER)) => return,
+                () = self.wake.notified() => {}
+            }
         }
     }
 
@@ -141,20 +160,31 @@ impl Admission {
     pub(crate) fn tick(&self) -> Vec<LockKey> {
         let now = self.clock.now();
         let mut lookups = Vec::new();
-        let State { gates, ticking, .. } = &mut *self.state.lock();
-        ticking.retain(|key| {
-            let Some(gate) = gates.get_mut(key) else {
-                return false;
-            };
-            let wants_lookup = self.change(key, gate, now, |gate| gate.start_lookup(now));
-            lookups.extend(wants_lookup.then(|| key.clone()));
-            gate.needs_ticks()
-        });
+        let State { gates, ticks, .. } = &mut *self.state.lock();
+        (ticks.last, ticks.next) = (now, None);
+        for key in mem::take(&mut ticks.keys) {
+            if let Some(gate) = gates.get_mut(&key) {
+                let wants_lookup = self.change(&key, gate, now, |gate| gate.start_lookup(now));
+                self.plan_tick(ticks, &key, gate);
+                lookups.extend(wants_lookup.then_some(key));
+            }
+        }
         lookups
     }
 
+    fn plan_tick(&self, ticks: &mut Ticks, key: &LockKey, gate: &Gate) {
+        let Some(due) = gate.next_tick() else { return };
+        if !ticks.keys.contains(key) {
+            ticks.keys.insert(key.clone());
+        }
+        if ticks.next.is_none_or(|next| due < next) {
+            ticks.next = Some(due);
+            self.wake.notify_one();
+        }
+    }
+
     /// Passes on the result of a lookup; `None` if it failed.
-    pub(crate) fn looked_up(&self, key: &LockKey, found: Option<Lookup>) {
+    pub(crate) fn looked_up(&self, key: &LockKey, found: Option<Vec<OwnerId>>) {
         let now = self.clock.now();
         self.with_gate(key, now, |gate| gate.finish_lookup(found, now));
     }
@@ -165,11 +195,13 @@ impl Admission {
         now: Moment,
         change: impl FnOnce(&mut Gate) -> T,
     ) -> Option<T> {
-        let mut state = self.state.lock();
-        let gate = state.gates.get_mut(key)?;
+        let State { gates, ticks, .. } = &mut *self.state.lock();
+        let gate = gates.get_mut(key)?;
         let result = self.change(key, gate, now, change);
         if gate.calls == 0 {
-            state.gates.remove(key);
+            gates.remove(key);
+        } else {
+            self.plan_tick(ticks, key, gate);
         }
         Some(result)
     }

@@ -9,6 +9,7 @@ use super::{
     backlog::{Call, CallId, Verdict},
     gate::Gate,
     queued::{Rank, Signals},
+    window::Joined,
 };
 use crate::{Busy, LockKey, Moment, StoreError, metrics::Shed};
 
@@ -33,8 +34,7 @@ pub(crate) struct Pass<'a> {
     /// When it may send its first request, or how it learns that.
     admitted: Result<Moment, oneshot::Receiver<Verdict>>,
     sent_at: Option<Moment>,
-    /// The position at which it joined the store's queue, or 0.
-    first_position: u32,
+    joined: Joined,
     queued: Option<(Rank, Arc<Signals>)>,
     end: End,
 }
@@ -63,7 +63,7 @@ impl<'a> Pass<'a> {
             call,
             admitted,
             sent_at: None,
-            first_position: 0,
+            joined: Joined::default(),
             queued: None,
             end: End::Dropped,
         }
@@ -129,22 +129,24 @@ impl<'a> Pass<'a> {
         );
         // A store without a FIFO queue reports no position.
         let position = busy.position.unwrap_or(busy.queued.saturating_add(1));
-        if old.is_none() {
-            self.first_position = position;
-        }
+        let mut joined = self.joined;
         let queued = self.with_gate(|gate, now| {
             let rank = gate.queued.insert(self.id.1, old, position, &signals);
             gate.refused(Ok(busy.clone()), now);
             if old.is_some() {
                 return (rank, true);
             }
-            gate.window.queued(self.id, busy.queued as usize, now);
+            let others = (position as usize).saturating_sub(gate.queued.len());
+            joined = Joined { position, others };
+            let call = (self.id, self.call.mode);
+            gate.window.queued(call, joined, busy.queued as usize, now);
             max.inspect(|max| gate.trim(*max));
             (
                 rank,
                 max.is_none_or(|max| gate.queued.len() <= max as usize),
             )
         });
+        self.joined = joined;
         self.queued = queued.map(|(rank, _)| (rank, signals));
         self.call.is_holder || queued.is_none_or(|(_, fits)| fits)
     }
@@ -207,7 +209,7 @@ impl<'a> Pass<'a> {
         );
         if let End::Granted(_) = self.end {
             rank.inspect(|rank| gate.queued.granted(*rank));
-            let stay = (stay.unwrap_or_default(), self.first_position);
+            let stay = (stay.unwrap_or_default(), self.joined);
             gate.window
                 .granted(&self.call, stay, gate.backlog.len(), now);
             return gate.granted();
@@ -220,7 +222,7 @@ impl<'a> Pass<'a> {
         let Some(stay) = stay else {
             return self.admission.metrics.of(&self.key).shed(Shed::Overload);
         };
-        gate.window.withdrawn((stay, self.first_position), now);
+        gate.window.withdrawn((stay, self.joined), now);
         if self.end == End::Dropped {
             gate.dropped(now);
         }

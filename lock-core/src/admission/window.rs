@@ -1,6 +1,6 @@
 //! The policy: how many calls for one lock may be in the store, and which one is next. Callers pass the time.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use smallvec::SmallVec;
 
@@ -13,17 +13,21 @@ const INITIAL_SIZE: usize = 8;
 /// A queue in the store that is shorter than this costs little, so waiters join it as fast as the store answers.
 pub(super) const SHORT_QUEUE: usize = 64;
 
+/// A queue with more waiters of other clients than this is crowded: it stays busy without this client.
+const CROWD: usize = 16;
+
 /// How long a waiter keeps its slot at most, and how long a call that gave up affects the others.
 const PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Window {
+    /// It is 0 from a pause to the next grant, but there is one slot then.
     size: usize,
     /// Oldest first.
     slots: SmallVec<[Slot; 2]>,
     /// How many of them have calls without a reply.
     unanswered: usize,
-    /// Whether no call has left its slot yet. Many new clients that each filled their window at once would swamp the
+    /// Whether no call has ended or outlasted its slot yet. Many new clients that each filled their window at once would swamp the
     /// store before any of them learned of the others.
     is_new: bool,
     /// How long a call recently needed in the store.
@@ -32,25 +36,24 @@ pub(super) struct Window {
     patience: Option<Duration>,
     /// Until then, a call has recently given up.
     troubled_until: Moment,
-    rest: Option<Rest>,
+    /// Even one waiter of each client can be too many, so a window that cannot shrink further closes for a while.
+    closed_until: Option<Moment>,
 }
 
-/// Even one waiter of each client can be too many. A window that cannot shrink further stays closed, and the client
-/// looks at the queue from time to time, which costs the store far less than a waiter that joins and withdraws.
-#[derive(Debug)]
-struct Rest {
-    next_look: Moment,
-    /// The longest time between two looks.
-    interval: Duration,
-    /// The window opens if the queue is no longer than this. It doubles with each look, so that no client starves.
-    accepted: usize,
+/// Where a call has joined the store's queue. It is all zero for a call that has not.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Joined {
+    pub(super) position: u32,
+    /// How many of the waiters ahead belong to other clients.
+    pub(super) others: usize,
 }
 
 #[derive(Debug)]
 struct Slot {
     call: CallId,
     since: Moment,
-    is_queued: bool,
+    /// `None` until the call has a reply.
+    joined: Option<Joined>,
 }
 
 /// Follows a rising value at once, and a falling one slowly.
@@ -68,7 +71,7 @@ impl Default for Window {
             needed: Duration::ZERO,
             patience: None,
             troubled_until: Moment::default(),
-            rest: None,
+            closed_until: None,
         }
     }
 }
@@ -79,7 +82,7 @@ impl Window {
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.used() < self.size && self.rest.is_none()
+        self.used() < self.size.max(1) && self.closed_until.is_none()
     }
 
     /// Whether a call in this mode would get ahead of the store's replies. Only shared calls can gain from that.
@@ -91,7 +94,7 @@ impl Window {
 
     /// Whether withdrawals have shrunk it as far as they can.
     pub(super) fn is_minimal(&self) -> bool {
-        self.size == 1
+        self.size <= 1
     }
 
     pub(super) fn occupy(&mut self, call: CallId, now: Moment) {
@@ -99,14 +102,13 @@ impl Window {
         self.slots.push(Slot {
             call,
             since: now,
-            is_queued: false,
+            joined: None,
         });
     }
 
     pub(super) fn vacate(&mut self, call: CallId) {
         if let Some(index) = self.slots.iter().position(|slot| slot.call == call) {
-            self.unanswered -= usize::from(!self.slots.remove(index).is_queued);
-            self.is_new = false;
+            self.unanswered -= usize::from(self.slots.remove(index).joined.is_none());
         }
     }
 
@@ -116,35 +118,44 @@ impl Window {
     }
 
     /// A call has joined the store's queue, which now has this length.
-    pub(super) fn queued(&mut self, call: CallId, length: usize, now: Moment) {
+    pub(super) fn queued(
+        &mut self,
+        (call, mode): (CallId, Mode),
+        joined: Joined,
+        length: usize,
+        now: Moment,
+    ) {
         if let Some(slot) = self.slots.iter_mut().rev().find(|slot| slot.call == call) {
-            slot.is_queued = true;
+            slot.joined = Some(joined);
             self.unanswered -= 1;
             self.size += usize::from(length < SHORT_QUEUE && now >= self.troubled_until);
-            if self.is_new && length >= SHORT_QUEUE {
+            let is_crowded = mode.is_exclusive() && joined.others > CROWD;
+            if self.is_new && (is_crowded || length >= SHORT_QUEUE) {
                 self.size = self.size.min(self.used());
             }
         }
     }
 
-    /// A call got the lock after `stay` in the store, where it had joined the queue at `position`.
+    /// A call got the lock after `stay` in the store.
     pub(super) fn granted(
         &mut self,
         call: &Call,
-        (stay, position): (Duration, u32),
+        (stay, Joined { position, others }): (Duration, Joined),
         backlog: usize,
         now: Moment,
     ) {
         self.needed = follow(self.needed, stay);
-        self.rest = None;
+        self.is_new = false;
         // A longer queue would serve no more calls, and costs some stores time on every request. Readers gain from it.
         let is_longer_than_needed = position as usize > INITIAL_SIZE && call.mode != Mode::READ;
         // The queue's pace does not depend on this client's share, so a small window cannot make this true.
         let fifo_wait = || stay.mul_f64(1.0 + backlog as f64 / f64::from(position));
-        if is_longer_than_needed
-            && now < self.troubled_until
-            && fifo_wait() / 2 > self.wait_of(call, now)
-        {
+        let wait = self.wait_of(call, now);
+        if !is_longer_than_needed || now >= self.troubled_until {
+            self.size += 1;
+        } else if others > CROWD && self.is_minimal() && stay > wait / 2 {
+            self.pause(now);
+        } else if fifo_wait() / 2 > wait {
             self.shrink();
         } else {
             self.size += 1;
@@ -159,33 +170,24 @@ impl Window {
             .min(call.deadline.since(call.started))
     }
 
-    /// A call gave up after `stay` in the store, where it had joined the queue at `position`, or had no reply.
-    pub(super) fn withdrawn(&mut self, (stay, position): (Duration, u32), now: Moment) {
-        self.shrink();
+    /// A call gave up after `stay` in the store.
+    pub(super) fn withdrawn(&mut self, (stay, joined): (Duration, Joined), now: Moment) {
         self.needed = self.needed.max(stay);
-        let is_crowded = position == 0 || position as usize > INITIAL_SIZE;
-        if is_crowded && self.is_minimal() && self.slots.is_empty() {
-            let interval = stay.min(PERIOD);
-            self.rest = Some(Rest {
-                next_look: now + jitter(interval),
-                interval,
-                accepted: INITIAL_SIZE,
-            });
+        // Slots that it has never used must not be filled now.
+        if mem::take(&mut self.is_new) {
+            self.size = self.size.min(self.used() + 1);
+        }
+        if joined.others > CROWD && self.is_minimal() {
+            self.pause(now);
+        } else {
+            self.shrink();
         }
     }
 
-    /// Whether the window rests, and a look at the queue is due.
-    pub(super) fn wants_look(&self, now: Moment) -> bool {
-        self.rest.as_ref().is_some_and(|rest| now >= rest.next_look)
-    }
-
-    /// The store's queue has this length.
-    pub(super) fn looked(&mut self, length: usize, now: Moment) {
-        self.rest.take_if(|rest| length <= rest.accepted);
-        if let Some(rest) = self.rest.as_mut().filter(|rest| now >= rest.next_look) {
-            rest.accepted *= 2;
-            rest.next_look = now + jitter(rest.interval);
-        }
+    /// Closes the window for a random time, so that the clients of a crowd take turns.
+    fn pause(&mut self, now: Moment) {
+        self.size = 0;
+        self.closed_until = Some(now + jitter((self.needed * 4).min(PERIOD * 2)));
     }
 
     fn shrink(&mut self) {
@@ -201,17 +203,36 @@ impl Window {
         }
     }
 
-    /// Frees the slots of patient waiters, and of futures that are no longer polled.
-    pub(super) fn expire(&mut self, now: Moment) {
+    /// When [`expire`](Self::expire) has something to do.
+    pub(super) fn next_expiry(&self) -> Option<Moment> {
+        let slot = self.slots.first().map(|slot| slot.since + PERIOD);
+        slot.into_iter().chain(self.closed_until).min()
+    }
+
+    /// Ends a pause, and frees the slots of patient waiters and of futures that are no longer polled.
+    pub(super) fn expire(&mut self, backlog: &Backlog, now: Moment) {
+        self.closed_until.take_if(|end| *end <= now);
         let count = self
             .slots
             .partition_point(|slot| slot.since + PERIOD <= now);
+        let first = self.slots[..count].first().map(|slot| slot.joined);
         let patient = self
             .slots
             .drain(..count)
-            .filter(|slot| slot.is_queued)
+            .filter(|slot| slot.joined.is_some())
             .count();
         self.unanswered -= count - patient;
+        // With a wait of about a period, the first call is about to give up, and so are those that would get its slot.
+        let is_late = |call: Call| call.deadline < now + PERIOD / 10;
+        if let Some(joined) = first.filter(|_| self.is_new)
+            && backlog
+                .oldest()
+                .and_then(|id| backlog.get(id))
+                .is_some_and(is_late)
+        {
+            self.troubled_until = now + PERIOD;
+            self.withdrawn((PERIOD, joined.unwrap_or_default()), now);
+        }
         self.is_new &= count == 0;
         if now >= self.troubled_until {
             self.size += patient;

@@ -49,37 +49,16 @@ pub(crate) async fn release(
     }
 }
 
-/// Who holds a lock, and how many wait for it.
-#[derive(Debug, Default)]
-pub(crate) struct Lookup {
-    pub(crate) holders: Vec<OwnerId>,
-    pub(crate) waiters: usize,
-}
-
-/// Reads a lock, with the members of its group.
-pub(crate) async fn look_up(
-    store: &dyn DistributedLock,
-    key: &LockKey,
-) -> Result<Lookup, StoreError> {
-    let Some(info) = store.inspect(key).await? else {
-        return Ok(Lookup::default());
-    };
-    let owner = info.holder.map(|holder| holder.owner);
-    let is_group = owner == Some(OwnerId::GROUP) && store.capabilities().sharing != Sharing::None;
-    let holders = if is_group {
-        let members = store.inspect_group(key).await?.members;
-        members.iter().map(|member| member.owner).collect()
-    } else {
-        Vec::from_iter(owner)
-    };
-    let waiters = info.waiters.len();
-    Ok(Lookup { holders, waiters })
-}
-
 /// The owners that hold a lock, in any mode.
 pub(crate) async fn holders(
     store: &dyn DistributedLock,
     key: &LockKey,
 ) -> Result<Vec<OwnerId>, StoreError> {
-    Ok(look_up(store, key).await?.holders)
+    let holder = store.inspect(key).await?.and_then(|info| info.holder);
+    let owner = holder.map(|holder| holder.owner);
+    if owner != Some(OwnerId::GROUP) || store.capabilities().sharing == Sharing::None {
+        return Ok(owner.into_iter().collect());
+    }
+    let members = store.inspect_group(key).await?.members;
+    Ok(members.iter().map(|member| member.owner).collect())
 }

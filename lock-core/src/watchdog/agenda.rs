@@ -165,6 +165,11 @@ impl Withdrawal {
         self.queued_until.is_some()
     }
 
+    /// Whether it was sent, and the store has not confirmed it.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.tries > 0 && !self.confirmed
+    }
+
     /// The owner and the lock, if the owner's next acquisition has to wait for this release.
     fn blocks(&self) -> Option<(OwnerId, LockKey)> {
         let blocks = self.of_guard && !self.delayed && !self.confirmed;

@@ -139,6 +139,8 @@ enum Route {
     Own(u32),
     /// The client's, with the number of failures.
     Fallback(u32),
+    /// The client's, to save a connection. The outcome says nothing about the watchdog's.
+    Borrowed,
 }
 
 impl Handle {
@@ -152,6 +154,7 @@ impl Handle {
     /// Records the outcome of a request. Concurrent failures count once.
     fn record(&self, route: Route, has_succeeded: bool) {
         match route {
+            Route::Borrowed => {}
             Route::Own(_) if has_succeeded => self.failures.store(0, Ordering::Relaxed),
             Route::Own(before) | Route::Fallback(before) => {
                 let (failures, order) = (&self.failures, Ordering::Relaxed);
@@ -166,7 +169,7 @@ impl Handle {
         shared: &Shared,
         route: Route,
     ) -> Result<Arc<dyn DistributedLock>, StoreError> {
-        if let Route::Fallback(_) = route {
+        if let Route::Fallback(_) | Route::Borrowed = route {
             return Ok(shared.store.clone());
         }
         if let Some(store) = self.store.lock().clone() {
@@ -318,16 +321,17 @@ async fn send(store: &dyn DistributedLock, locks: &[Arc<Held>], limit: Duration)
     all
 }
 
-/// Sends one request on the watchdog's handle, within the operation timeout.
+/// Sends one request, within the operation timeout.
 async fn request<T, F>(
     shared: &Shared,
     handle: &Handle,
+    route: Route,
     send: impl FnOnce(Arc<dyn DistributedLock>) -> F,
 ) -> Result<T, StoreError>
 where
     F: Future<Output = Result<T, StoreError>>,
 {
-    let (route, mut used) = (handle.route(), None);
+    let mut used = None;
     let work = async {
         let store = used.insert(handle.get(shared, route).await?);
         send(store.clone()).await
@@ -347,12 +351,12 @@ where
     answer
 }
 
-/// Tells admission control who holds a lock, and how many wait for it.
+/// Tells admission control who holds a lock.
 async fn look_up(shared: &Shared, handle: &Handle, key: LockKey) {
     let key = &key;
     let lookup =
-        |store: Arc<dyn DistributedLock>| async move { dispatch::look_up(&*store, key).await };
-    let found = request(shared, handle, lookup).await;
+        |store: Arc<dyn DistributedLock>| async move { dispatch::holders(&*store, key).await };
+    let found = request(shared, handle, handle.route(), lookup).await;
     shared.admission.looked_up(key, found.ok());
 }
 
@@ -366,7 +370,17 @@ async fn withdraw(shared: &Shared, handle: &Handle, withdrawal: Withdrawal) {
     let release = |store: Arc<dyn DistributedLock>| async move {
         dispatch::release(&*store, claim, mode).await
     };
-    let answer = request(shared, handle, release).await;
+    // When a sale overloads the store, all clients would otherwise open a connection at the same moment.
+    let borrows = withdrawal.is_of_waiter()
+        && !withdrawal.has_failed()
+        && handle.store.lock().is_none()
+        && shared.admission.has_local_waiters(&claim.key);
+    let route = if borrows {
+        Route::Borrowed
+    } else {
+        handle.route()
+    };
+    let answer = request(shared, handle, route, release).await;
     if withdrawal.is_first_for_guard() {
         shared.metrics.of(&withdrawal.claim().key).released(&answer);
     }

@@ -77,6 +77,7 @@ struct State {
     lost_notifications: f64,
     spurious_notifications: f64,
     requests: Vec<Operation>,
+    connections: usize,
     /// The queued requests of each process in the memory engine.
     waiters: BTreeMap<(Process, u128), Claim>,
     former_waiters: Vec<Claim>,
@@ -124,6 +125,7 @@ impl Server {
             lost_notifications: 0.0,
             spurious_notifications: 0.0,
             requests: Vec::new(),
+            connections: 0,
             waiters: BTreeMap::new(),
             former_waiters: Vec::new(),
         };
@@ -138,6 +140,7 @@ impl Server {
 
     /// Opens a store for the current process.
     pub fn connect(&self) -> Arc<dyn DistributedLock> {
+        self.0.state.lock().connections += 1;
         let connection = Connection::new(self.clone());
         match self.0.engine {
             Engine::Memory => Arc::new(MemoryStore(connection)),
@@ -171,6 +174,11 @@ impl Server {
     pub fn requests(&self, operation: Operation) -> usize {
         let state = self.0.state.lock();
         state.requests.iter().filter(|it| **it == operation).count()
+    }
+
+    /// Returns how many stores clients have opened.
+    pub fn connections(&self) -> usize {
+        self.0.state.lock().connections
     }
 
     /// Returns the holders and waiters of a lock, without a request.

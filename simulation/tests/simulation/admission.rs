@@ -337,8 +337,39 @@ fn a_rush_keeps_the_queue_short() {
     });
 }
 
+/// Starts a call with a wait of 1 s every 20 ms, until `end`.
+async fn rush(client: LockClient, end: Duration) {
+    while now() < end {
+        Process::current().spawn(client.lock("k").wait(SECOND).with(async |_| ()));
+        sleep(20 * MS).await;
+    }
+}
+
 #[test]
-fn a_client_reads_a_crowded_queue_instead_of_joining_it_but_does_not_starve() {
+fn a_store_that_has_not_answered_yet_gets_one_call_at_a_time() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        server.set_latency(2 * SECOND);
+        rush(client, 2900 * MS).await;
+        assert_eq!(server.requests(Operation::Acquire), 3);
+    });
+}
+
+#[test]
+fn slow_withdrawals_in_a_rush_open_no_connection() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let holder = LockClient::new(server.connect());
+        let _held = holder.lock("k").manual_renewal().await.unwrap();
+        server.set_latency(150 * MS);
+        rush(client, 5 * SECOND).await;
+        assert!(server.requests(Operation::Release) > 0);
+        assert_eq!(server.connections(), 2);
+    });
+}
+
+#[test]
+fn a_client_pauses_between_waiters_in_a_crowded_queue_but_does_not_starve() {
     run(async || {
         let (server, client) = setup(|it| it);
         let others = LockClient::builder(server.connect()).strict_fifo(true);
@@ -346,23 +377,18 @@ fn a_client_reads_a_crowded_queue_instead_of_joining_it_but_does_not_starve() {
         let held = others.acquire("k").await.unwrap();
         spawn_waiters(&others, "k", 300);
         sleep(100 * MS).await;
-        let buyers = client.clone();
-        let rush = Process::current().spawn(async move {
-            while now() < 20 * SECOND {
-                Process::current().spawn(buyers.lock("k").wait(SECOND).with(async |_| ()));
-                sleep(20 * MS).await;
-            }
-        });
+        let rush = Process::current().spawn(rush(client.clone(), 20 * SECOND));
         sleep(5 * SECOND).await;
         let before = server.requests(Operation::Release);
         rush.await.unwrap();
-        // A withdrawal is a release. With one waiter at all times there would be 15.
+        // A withdrawal is a release. With one waiter at all times there would be 15; the pauses last 0.2 to 2 s.
         let withdrawals = server.requests(Operation::Release) - before;
-        assert!((2..=5).contains(&withdrawals), "{withdrawals}");
+        assert!((5..=10).contains(&withdrawals), "{withdrawals}");
 
         held.release().await.unwrap();
         let waited = client.acquire("k").await.unwrap().waited();
-        assert!(waited < 2 * SECOND, "{waited:?}");
+        // One pause, and 2 ms for each waiter ahead.
+        assert!(waited < 2 * SECOND + 610 * MS, "{waited:?}");
     });
 }
 
