@@ -425,6 +425,37 @@ async fn members_of_different_clusters_are_refused() {
     assert_eq!(count(&two).await, 0);
 }
 
+/// The driver replaces a broken connection without notice, and by then its address may lead elsewhere.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_address_that_comes_to_lead_to_another_cluster_decides_nothing() {
+    let (own, other) = (EtcdCluster::one(), EtcdCluster::one());
+    for request in ["acquire", "renew", "release"] {
+        let (moved, stays) = (proxy(&own, 0).await, proxy(&own, 0).await);
+        let store = open(&format!("{},{}", through(&moved), stays.address())).await;
+        let held = claim(request);
+        granted(&store, &held).await;
+
+        for proxy in [&moved, &stays] {
+            proxy.faults().refuse(true);
+            proxy.close_all();
+            eventually("the connections end", async || proxy.open() == 0).await;
+        }
+        moved.retarget(other.address(0));
+        moved.faults().heal();
+        let error = match request {
+            "acquire" => store.try_acquire(&claim(request)).await.unwrap_err(),
+            "renew" => store.renew(&held).await.unwrap_err(),
+            _ => store.release(&held).await.unwrap_err(),
+        };
+        assert!(error.is_transient(), "{request}: {error}");
+
+        stays.faults().heal();
+        let released = store.release(&held).await.unwrap();
+        assert_eq!(released, Release::Released { holds: 0 }, "{request}");
+    }
+    assert_eq!(count(&other).await, 0);
+}
+
 /// A learner refuses every request about a lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_without_a_vote_is_passed_over() {

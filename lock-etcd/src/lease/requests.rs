@@ -10,7 +10,7 @@ use futures_util::{
 use lock_core::{Clock, HoldId, Moment, StoreError, SystemClock, Ttl};
 
 use crate::{
-    connection::{Connection, Link},
+    connection::{Connection, Link, cluster_id},
     error::{Failure, Recovery},
     lease::pool::{Lease, Leases},
     ops::statements::term,
@@ -66,7 +66,7 @@ pub(crate) async fn keep_alive(
     let renewed = ids.chunks(PER_STREAM).map(async |ids| {
         let sent = SystemClock.now();
         let kept = connection.call(|link| renew(link.clone(), ids.to_vec(), sent));
-        let kept = kept.await?;
+        let (kept, _) = kept.await?;
         for (id, lease) in iter::zip(ids, &kept) {
             leases.renewed(*id, *lease);
         }
@@ -76,8 +76,12 @@ pub(crate) async fn keep_alive(
 }
 
 /// Sends keep-alives over an idle stream of the connection, or a new one. The server answers in the
-/// order of the requests.
-async fn renew(link: Arc<Link>, ids: Vec<i64>, sent: Moment) -> Result<Vec<Option<Lease>>, Error> {
+/// order of the requests. Returns also the id of its cluster.
+async fn renew(
+    link: Arc<Link>,
+    ids: Vec<i64>,
+    sent: Moment,
+) -> Result<(Vec<Option<Lease>>, u64), Error> {
     let mut stream = link.keepers.lock().pop();
     let mut kept = Vec::with_capacity(ids.len());
     while stream.is_none() && kept.len() < ids.len() {
@@ -89,16 +93,18 @@ async fn renew(link: Arc<Link>, ids: Vec<i64>, sent: Moment) -> Result<Vec<Optio
         }
     }
     let Some((mut keeper, mut answers)) = stream else {
-        return Ok(kept);
+        return Ok((kept, 0));
     };
     let rest = &ids[kept.len()..];
     for id in rest {
         keeper.id = *id;
         keeper.keep_alive().await?;
     }
+    let mut cluster = 0;
     for _ in rest {
         let ended = || Error::WatchError("the stream of keep-alives has ended".to_owned());
         let answer = answers.message().await?.ok_or_else(ended)?;
+        cluster = cluster_id(answer.header());
         kept.push(lease(
             sent,
             answer.id(),
@@ -107,7 +113,7 @@ async fn renew(link: Arc<Link>, ids: Vec<i64>, sent: Moment) -> Result<Vec<Optio
         ));
     }
     link.keepers.lock().push((keeper, answers));
-    Ok(kept)
+    Ok((kept, cluster))
 }
 
 /// Reads a reply; a faulty server may report any TTL.

@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    connection::{Connection, backoff},
+    connection::{Connection, backoff, cluster_id},
     error::Failure,
     ops::statements::{View, get},
     record::{Entry, Names},
@@ -273,7 +273,7 @@ impl Listener {
         // A stream must begin with a watch, so this one is for a key that never exists.
         let none = self.names.locks("");
         let opened = connection.call(|link| open(link.client.watch_client(), none.clone()));
-        let (mut sender, mut responses) = opened.await?.split();
+        let (mut sender, mut responses) = opened.await?.0.split();
         let options = |number| WatchOptions::new().with_prefix().with_watch_id(number);
         for (number, lock) in self.reset() {
             sender.watch(lock, Some(options(number))).await?;
@@ -347,11 +347,11 @@ fn incomplete() -> Failure {
 
 /// Opens a stream with a first watch. Only that shows whether the server accepts the user's token: it
 /// checks the one with which the stream was opened, but not before a watch begins (etcd's
-/// `server/etcdserver/api/v3rpc/watch.go`).
-async fn open(mut client: WatchClient, key: String) -> Result<WatchStream, Error> {
+/// `server/etcdserver/api/v3rpc/watch.go`). Returns also the id of its cluster.
+async fn open(mut client: WatchClient, key: String) -> Result<(WatchStream, u64), Error> {
     let mut stream = client.watch(key, None).await?;
     match stream.message().await? {
-        Some(first) if !first.canceled() => Ok(stream),
+        Some(first) if !first.canceled() => Ok((stream, cluster_id(first.header()))),
         refused => {
             let error = refused.map(|first| first.cancel_reason().to_owned());
             Err(Error::WatchError(error.unwrap_or_default()))

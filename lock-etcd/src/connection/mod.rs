@@ -3,6 +3,8 @@
 //! Nothing else in this crate knows how many members there are. A request goes to one member, and also
 //! to the next one when that fails or does not answer soon: every request of this crate may be repeated.
 
+mod reply;
+
 use std::{
     collections::HashMap,
     fmt,
@@ -14,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use etcd_client::{Client, ConnectOptions, LeaseKeepAliveStream, LeaseKeeper, ResponseHeader};
+use etcd_client::{Client, ConnectOptions, LeaseKeepAliveStream, LeaseKeeper};
 use futures_util::{
     future::join_all,
     stream::{FuturesUnordered, StreamExt},
@@ -30,6 +32,8 @@ use tokio::{
     time::sleep,
 };
 
+use self::reply::Reply;
+pub(crate) use self::reply::cluster_id;
 use crate::error::{Failure, Recovery};
 
 /// The members of a cluster, for all handles of a store.
@@ -210,19 +214,7 @@ impl Cluster {
     /// same cluster as the others.
     async fn connect(&self, member: &Member) -> Result<Arc<Link>, Failure> {
         let client = self.log_in(member).await?;
-        // Any member can answer this without its leader, and a learner refuses it (etcd's
-        // `server/etcdserver/api/v3rpc/interceptor.go`).
-        let list = client.cluster_client().member_list().await;
-        let id = match list.map_err(Failure::from) {
-            Ok(list) => list.header().map_or(0, ResponseHeader::cluster_id),
-            // Some versions, such as 3.5.28, show the list to root only. Any user may ask for a lease,
-            // even one that does not exist; but that is slower, since a follower asks its leader.
-            Err(cause) if !cause.error.is_transient() && cause.recovery == Recovery::GiveUp => {
-                let answer = client.lease_client().time_to_live(1, None).await?;
-                answer.header().map_or(0, ResponseHeader::cluster_id)
-            }
-            Err(cause) => return Err(cause),
-        };
+        let id = identify(&client).await?;
         if self.is_own(&member.address, id) {
             counter!("distlock_connections_total", "store" => "etcd", "for" => "requests")
                 .increment(1);
@@ -255,6 +247,24 @@ impl Cluster {
         members.id == Some(id)
     }
 
+    /// Fails if a reply is from another cluster. A connection is checked when it is opened, but the driver replaces a
+    /// broken one without notice (tonic's `transport/channel/service/reconnect.rs`), and its address may have moved.
+    async fn check_origin(&self, link: &Link, id: u64) -> Result<(), Failure> {
+        let Some(own) = self.members.lock().id.filter(|own| *own != 0) else {
+            return Ok(());
+        };
+        let id = match id {
+            0 => Box::pin(identify(&link.client)).await?,
+            id => id,
+        };
+        if id == own {
+            return Ok(());
+        }
+        let what = format!("{} leads to another cluster now", link.member.address);
+        let (error, recovery) = (StoreError::transient(what), Recovery::Reconnect);
+        Err(Failure { error, recovery })
+    }
+
     async fn log_in(&self, member: &Member) -> Result<Client, Failure> {
         if let Some(client) = &member.client {
             // The last connection may have been discarded because its token had expired.
@@ -279,6 +289,23 @@ impl Cluster {
             }
         }
         Ok(connect(anonymous).await?)
+    }
+}
+
+/// Asks a member for the id of its cluster.
+async fn identify(client: &Client) -> Result<u64, Failure> {
+    // Any member can answer this without its leader, and a learner refuses it (etcd's
+    // `server/etcdserver/api/v3rpc/interceptor.go`).
+    let list = client.cluster_client().member_list().await;
+    match list.map_err(Failure::from) {
+        Ok(list) => Ok(list.cluster_id()),
+        // Some versions, such as 3.5.28, show the list to root only. Any user may ask for a lease,
+        // even one that does not exist; but that is slower, since a follower asks its leader.
+        Err(cause) if !cause.error.is_transient() && cause.recovery == Recovery::GiveUp => {
+            let answer = client.lease_client().time_to_live(1, None).await?;
+            Ok(answer.cluster_id())
+        }
+        Err(cause) => Err(cause),
     }
 }
 
@@ -389,6 +416,7 @@ impl Connection {
     /// Sends a request that may be repeated.
     pub(crate) async fn call<T, F>(&self, request: impl Fn(&Arc<Link>) -> F) -> Result<T, Failure>
     where
+        T: Reply,
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
         Ok(self.send(request).await?.0)
@@ -401,6 +429,7 @@ impl Connection {
         request: impl Fn(&Arc<Link>) -> F,
     ) -> Result<(T, bool), Failure>
     where
+        T: Reply,
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
         let limit = self.cluster.operation_timeout;
@@ -422,6 +451,7 @@ impl Connection {
     /// answer.
     async fn exchange<T, F>(&self, request: impl Fn(&Arc<Link>) -> F) -> Result<(T, bool), Failure>
     where
+        T: Reply,
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
         let members = self.cluster.len() as u32;
@@ -429,7 +459,7 @@ impl Connection {
             let member = self.cluster.current();
             let asked = async {
                 let link = self.open(&member).await?;
-                let answer = request(&link).await.map_err(Failure::from);
+                let answer = self.ask(&link, request(&link)).await;
                 match &answer {
                     Ok(_) => {
                         *link.answered.lock() = Instant::now();
@@ -486,6 +516,23 @@ impl Connection {
             }
         }
         unreachable!("the last try returns")
+    }
+
+    /// Awaits the reply to a request, and rejects it if another cluster has decided it.
+    async fn ask<T: Reply>(
+        &self,
+        link: &Link,
+        request: impl Future<Output = Result<T, etcd_client::Error>>,
+    ) -> Result<T, Failure> {
+        let answer = request.await.map_err(Failure::from);
+        let id = match &answer {
+            Ok(reply) => reply.cluster_id(),
+            // An error has no header, and another cluster knows none of our leases.
+            Err(failure) if failure.recovery == Recovery::NewLease => 0,
+            Err(_) => return answer,
+        };
+        self.cluster.check_origin(link, id).await?;
+        answer
     }
 
     /// Sends the next request to another member, since the current one has missed an election.

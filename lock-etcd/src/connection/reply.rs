@@ -1,0 +1,45 @@
+//! Which cluster a reply comes from.
+
+use etcd_client::{
+    AlarmResponse, GetResponse, LeaseGrantResponse, LeaseRevokeResponse, LeaseTimeToLiveResponse,
+    MemberListResponse, ResponseHeader, StatusResponse, TxnResponse,
+};
+
+/// The result of a request.
+pub(crate) trait Reply {
+    /// The id of the cluster that sent it, or 0 if it does not say.
+    fn cluster_id(&self) -> u64;
+}
+
+/// The id in a header. `etcd grpc-proxy` may leave it out (etcd's `server/proxy/grpcproxy/watch_broadcast.go`).
+pub(crate) fn cluster_id(header: Option<&ResponseHeader>) -> u64 {
+    header.map_or(0, ResponseHeader::cluster_id)
+}
+
+/// What was read from a stream, and the id in its header.
+impl<T> Reply for (T, u64) {
+    fn cluster_id(&self) -> u64 {
+        self.1
+    }
+}
+
+macro_rules! replies {
+    ($($response:ty),*) => {$(
+        impl Reply for $response {
+            fn cluster_id(&self) -> u64 {
+                cluster_id(self.header())
+            }
+        }
+    )*};
+}
+
+replies!(
+    AlarmResponse,
+    GetResponse,
+    LeaseGrantResponse,
+    LeaseRevokeResponse,
+    LeaseTimeToLiveResponse,
+    MemberListResponse,
+    StatusResponse,
+    TxnResponse
+);
