@@ -1,7 +1,8 @@
 //! Fencing tokens: create revisions.
 
+use etcd_client::PutOptions;
 use integration_tests::servers::etcd::EtcdCluster;
-use lock_core::{DistributedLock, Error, FencingToken, Release};
+use lock_core::{DistributedLock, Error, FencingToken, Mode, Release, SharedRenewal};
 
 use crate::support::*;
 
@@ -118,4 +119,40 @@ async fn an_empty_cluster_is_noticed_and_waiters_go_on() {
     let next = waiting.await.unwrap().unwrap();
     assert!(guard.release().await.is_err());
     assert!(next.is_held());
+}
+
+/// An upgrade puts its key, and then writes its token into the reader's key. If it is canceled in between, a token
+/// that the reader has learned meanwhile stays that of the group.
+#[tokio::test]
+async fn a_canceled_upgrade_takes_back_no_token() {
+    let cluster = EtcdCluster::one();
+    let store = store(&cluster).await;
+    for is_founder in [true, false] {
+        let (other, reader) = (claim("prices"), claim("prices"));
+        let order = if is_founder {
+            [&reader, &other]
+        } else {
+            [&other, &reader]
+        };
+        for claim in order {
+            store.try_acquire_shared(claim, Mode::READ).await.unwrap();
+        }
+        store.release_shared(&other).await.unwrap();
+        let before = key_of(&cluster, reader.owner).await;
+        let upgrade = again(&reader);
+        let upgraded = granted(&*store, &upgrade).await.token;
+        let (mut admin, keep_lease) =
+            (cluster.admin().await, PutOptions::new().with_ignore_lease());
+        let undo = admin.put(before.key(), before.value(), Some(keep_lease));
+        undo.await.unwrap();
+
+        let renewals = store.renew_shared(&[(reader.clone(), Mode::READ)]).await;
+        let [Ok(SharedRenewal::Renewed(member))] = renewals.as_slice() else {
+            panic!("{renewals:?}");
+        };
+        store.release(&upgrade).await.unwrap();
+        let holder = store.inspect(&reader.key).await.unwrap().unwrap().holder;
+        assert_eq!((member.token, holder.unwrap().token), (upgraded, upgraded));
+        store.release_shared(&reader).await.unwrap();
+    }
 }

@@ -140,9 +140,11 @@ impl Handle {
             Ok(read) => read,
             Err(error) => return vec![Err(error); members.len()],
         };
-        // The usual case: the key is there in the same mode, and its lease was just kept alive.
+        // The usual case: the key needs no write, and its lease was just kept alive.
         let confirm = |claim: &Claim, mode| {
-            let entry = lock.members().find(|entry| entry.has(claim))?;
+            let Step::Granted(entry) = &lock.next(claim, mode) else {
+                return None;
+            };
             let lease = kept.get(&entry.lease).copied();
             let ttl = self.shared.granted(claim.ttl);
             let is_held = next(Some(entry), lease, lock.term, claim, ttl, began) == Next::Held;

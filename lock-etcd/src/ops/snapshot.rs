@@ -189,9 +189,9 @@ impl Snapshot {
         if let Some(entry) = self.members().find(|entry| entry.has(claim)) {
             let mut entry = entry.clone();
             let had = entry.value.mode_of(claim.hold);
-            // The key must name its group, or its ticket would change when the others release.
-            let must_join =
-                entry.is_shared() && entry.value.group.is_none() && own_ticket(&entry) != ticket;
+            // The key must have the ticket that its holder learns. Otherwise that would change when other keys are
+            // deleted: those of other members, or that of an upgrade which is canceled.
+            let must_join = entry.is_shared() && entry.value.group.or(own_ticket(&entry)) != ticket;
             if had != mode && had.covers(mode) {
                 entry.value.set_mode(claim.hold, mode);
             } else if !must_join {
