@@ -3,7 +3,7 @@
 use etcd_client::{CompactionOptions, GetOptions};
 use futures_util::future::join_all;
 use integration_tests::{servers::etcd::EtcdCluster, taker::Taker};
-use lock_core::{DistributedLock, Error, LockClient, LockGuard};
+use lock_core::{DistributedLock, Error, LockClient, LockGuard, Renewal};
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep, timeout},
@@ -188,8 +188,8 @@ async fn holder_of(cluster: &EtcdCluster) -> Vec<u8> {
     first.unwrap().key().to_vec()
 }
 
-/// The lease of a waiter ends in the same moment as the lock becomes free: what it is
-/// granted, if anything, is held in the server.
+/// The lease of a waiter is revoked as the lock becomes free. It is granted only a key that has held the lock in the
+/// server.
 #[tokio::test]
 async fn no_grant_without_a_live_lease() {
     let cluster = EtcdCluster::one();
@@ -200,7 +200,8 @@ async fn no_grant_without_a_live_lease() {
         let guard = holder.acquire("l").await.unwrap();
         let claim = queuing("l");
         busy(&*waiter, &claim).await;
-        let lease = key_of(&cluster, claim.owner).await.lease();
+        let queued = key_of(&cluster, claim.owner).await;
+        let lease = queued.lease();
         let (revoked, released) = match round % 2 {
             0 => {
                 let revoked = admin.lease_revoke(lease).await;
@@ -210,8 +211,19 @@ async fn no_grant_without_a_live_lease() {
         };
         revoked.unwrap();
         released.unwrap();
+        let mut grant = granted(&*waiter, &claim).await;
+        if grant.token.as_u64() == queued.create_revision() as u64 {
+            // The watch has reported the release, but not yet the revocation. That is a grant only if the release
+            // came first: then a holder's lease was revoked, and its next renewal says so.
+            let next = GetOptions::new().with_revision(queued.create_revision() + 1);
+            let then = admin.get("", Some(next.with_all_keys())).await.unwrap();
+            let then: Vec<_> = then.kvs().iter().map(|kv| kv.key()).collect();
+            assert_eq!(then, [queued.key()], "round {round}");
+            let renewal = waiter.renew(&claim).await.unwrap();
+            assert_eq!(renewal, Renewal::Gone { taken_over: false });
+            grant = granted(&*waiter, &claim).await;
+        }
         // Its key is gone: this is a new place in the queue, and a new key.
-        let grant = granted(&*waiter, &claim).await;
         let key = key_of(&cluster, claim.owner).await;
         assert_eq!(key.create_revision() as u64, grant.token.as_u64());
         assert!(time_to_live(&cluster, key.lease()).await > 0);
