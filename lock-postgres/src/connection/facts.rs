@@ -1,10 +1,14 @@
 //! What a new session finds out about its server.
 
+use futures_util::StreamExt;
 use lock_core::StoreError;
 use sqlx::{AssertSqlSafe, PgConnection, Row, postgres::PgRow};
 
-use super::Backend;
-use crate::schema::{self, Names};
+use super::{Backend, warm_up};
+use crate::{
+    error::breaks_connection,
+    schema::{self, Names},
+};
 
 /// The settings of a server that matter for locks.
 #[derive(Clone, Debug)]
@@ -58,15 +62,20 @@ impl Probe {
     ) -> Result<Self, sqlx::Error> {
         // Without parameters, so that it is one simple query: behind a pooler, two messages may reach two
         // servers.
-        let mut sql = names.sql(&query(pooled)).to_string();
-        if pooled {
+        let query = query(pooled);
+        let sql = if pooled {
             // A pooler may send a query that begins with SELECT to a replica.
-            sql = format!("BEGIN; SET LOCAL search_path = pg_catalog; {sql}; COMMIT");
+            format!("BEGIN; SET LOCAL search_path = pg_catalog; {query}; COMMIT")
+        } else {
+            format!("BEGIN; {query}; COMMIT; {}", warm_up::statement())
+        };
+        let mut rows = sqlx::raw_sql(AssertSqlSafe(names.sql(&sql))).fetch(connection);
+        let row = rows.next().await.ok_or(sqlx::Error::RowNotFound)??;
+        match rows.next().await {
+            // The session works without the warm-up, which fails if the role may not use PL/pgSQL.
+            Some(Err(error)) if breaks_connection(&error) => Err(error),
+            _ => Self::read(&row),
         }
-        let rows = sqlx::raw_sql(AssertSqlSafe(sql))
-            .fetch_all(connection)
-            .await?;
-        Self::read(rows.first().ok_or(sqlx::Error::RowNotFound)?)
     }
 
     fn read(row: &PgRow) -> Result<Self, sqlx::Error> {

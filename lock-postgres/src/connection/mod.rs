@@ -10,6 +10,7 @@ mod query;
 pub(crate) mod reconnect;
 pub(crate) mod request;
 pub(crate) mod session;
+mod warm_up;
 
 use std::{
     fmt,

@@ -6,3 +6,4 @@ pub(crate) mod read_only;
 pub(crate) mod reconnect;
 pub(crate) mod replication;
 pub(crate) mod tls;
+pub(crate) mod warm_up;

@@ -1,0 +1,58 @@
+//! A new session compiles the functions before its first request.
+
+use std::sync::Arc;
+
+use integration_tests::servers::postgres::PostgresServer;
+use lock_core::DistributedLock;
+use lock_postgres::SchemaMode;
+
+use crate::support::{Place, claim, granted};
+
+/// Connects, and returns how often the statement that locks the row of a lock has run meanwhile.
+async fn row_lookups_while_connecting(place: &Place) -> i64 {
+    place.server.sql("SELECT pg_stat_statements_reset()").await;
+    let builder = place.builder().schema_mode(SchemaMode::Check);
+    builder.connect().await.unwrap();
+    let calls = "SELECT coalesce(sum(calls), 0)::bigint FROM pg_stat_statements
+                 WHERE NOT toplevel AND query LIKE '%FOR UPDATE SKIP LOCKED%'";
+    place.server.value(calls).await
+}
+
+#[tokio::test]
+async fn connecting_runs_only_the_owners_functions_and_writes_nothing() {
+    let place = Place::on(Arc::new(PostgresServer::with(&[
+        "shared_preload_libraries=pg_stat_statements",
+        "pg_stat_statements.track=all",
+        "autovacuum=off",
+    ])));
+    let server = &place.server;
+    server.sql("CREATE EXTENSION pg_stat_statements").await;
+    place.store().await;
+
+    let next_transaction = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text";
+    let before: String = server.value(next_transaction).await;
+    assert_eq!(row_lookups_while_connecting(&place).await, 1);
+    assert_eq!(server.value::<String>(next_transaction).await, before);
+
+    let (run, share) = (place.table("run_v2"), place.table("share_v3"));
+    let give_away = format!(
+        "CREATE ROLE stranger; ALTER FUNCTION {run} OWNER TO stranger; ALTER FUNCTION {share} OWNER TO stranger"
+    );
+    server.sql(&give_away).await;
+    assert_eq!(row_lookups_while_connecting(&place).await, 0);
+}
+
+#[tokio::test]
+async fn a_role_that_may_not_use_plpgsql_acquires_locks() {
+    let place = Place::on(Arc::new(PostgresServer::start()));
+    place.store().await;
+    let schema = &place.schema;
+    let harden = format!(
+        "REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC; CREATE ROLE app LOGIN;
+         GRANT USAGE ON SCHEMA {schema} TO app; GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO app"
+    );
+    place.server.sql(&harden).await;
+    let builder = place.builder_at(&place.server.url_of("app", "postgres"));
+    let store = builder.connect().await.unwrap();
+    granted(store.try_acquire(&claim("k", 30_000)).await.unwrap());
+}
