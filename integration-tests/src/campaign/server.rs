@@ -191,10 +191,7 @@ impl Servers {
             Self::Postgres(server) => server.launch(),
             Self::Pair(pair) => pair.primary.launch(),
             Self::Mysql(server) => server.launch(),
-            Self::MysqlPair(pair) => {
-                pair.primary.launch();
-                pair.wait_for_replica();
-            }
+            Self::MysqlPair(pair) => pair.restart_primary(),
             Self::Etcd(cluster) => cluster.restart(member),
             Self::Zookeeper(ensemble) => ensemble.launch(member),
             Self::Redlock(servers) => servers[member].launch(),

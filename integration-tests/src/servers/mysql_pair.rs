@@ -1,7 +1,8 @@
 //! A MariaDB or MySQL primary with a semisynchronous replica, behind one address.
 
 use std::{
-    mem,
+    fs, mem,
+    path::Path,
     sync::atomic::{AtomicU32, Ordering::Relaxed},
     thread,
 };
@@ -117,6 +118,24 @@ impl MySqlPair {
         self.wait_for_replica();
     }
 
+    /// Starts the primary after a crash, and waits for the replica.
+    ///
+    /// A kill can leave a partial event in the binary log. MariaDB keeps it, and cannot send a replica the events
+    /// after it (error 1236), so the replica is rebuilt as an operator would.
+    pub fn restart_primary(&mut self) {
+        self.primary.launch();
+        let directory = self.on_primary("SELECT @@datadir").remove(0);
+        // Each start begins a new file.
+        let files = self.on_primary("SHOW BINARY LOGS");
+        let crashed = fs::read(Path::new(&directory).join(&files[files.len() - 2]));
+        if has_only_whole_events(&crashed.expect("the binary log")) {
+            return self.wait_for_replica();
+        }
+        // Ends the commits that wait, so that the snapshot has them.
+        self.on_primary("SET GLOBAL rpl_semi_sync_master_enabled = OFF");
+        self.rebuild_replica();
+    }
+
     /// Waits until the replica is connected and acknowledges commits.
     pub fn wait_for_replica(&self) {
         let status = |name: &str| {
@@ -127,6 +146,16 @@ impl MySqlPair {
             status("clients") != "0" && status("status") == "ON"
         });
     }
+}
+
+/// Events follow a magic number of four bytes. Each has its length at offset 9 of its header.
+/// <https://mariadb.com/kb/en/2-binlog-event-header/>
+fn has_only_whole_events(log: &[u8]) -> bool {
+    let mut at = 4;
+    while let Some(&[a, b, c, d]) = log.get(at + 9..at + 13) {
+        at += u32::from_le_bytes([a, b, c, d]).max(1) as usize;
+    }
+    at == log.len()
 }
 
 #[derive(Clone, Copy)]

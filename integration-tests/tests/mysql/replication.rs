@@ -1,6 +1,6 @@
 //! A primary with a semisynchronous replica.
 
-use std::{num::NonZeroU32, time::Duration};
+use std::{fs, num::NonZeroU32, time::Duration};
 
 use integration_tests::{
     claims::{PATIENCE, again, claim, eventually, granted, ms, with_ttl},
@@ -135,4 +135,26 @@ async fn replicas_and_their_mode_are_reported() {
         "SET GLOBAL rpl_semi_sync_master_timeout = 1, rpl_semi_sync_master_enabled = ON; DROP USER app",
     );
     check(&pair.url(), Severity::Warning, "fallen back").await;
+}
+
+/// Fault injection relies on this: a kill can interrupt a write to the binary log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_pair_recovers_from_a_partial_event_in_the_binary_log() {
+    let mut pair = MySqlPair::start();
+    pair.cut_off_replica();
+    pair.on_primary(
+        "SET GLOBAL rpl_semi_sync_master_enabled = OFF; CREATE TABLE t (n INT PRIMARY KEY)",
+    );
+    let name = pair.primary.sql("SELECT @@log_bin_basename").await;
+    let path = format!("{}.000001", name[0]);
+    pair.primary.kill();
+    // The first 30 bytes of the first event, which follows a magic number of four.
+    let log = fs::read(&path).unwrap();
+    fs::write(&path, [&log[..], &log[4..34]].concat()).unwrap();
+    pair.on_replica("START REPLICA IO_THREAD");
+
+    pair.restart_primary();
+    pair.on_primary("INSERT INTO t VALUES (1)");
+    pair.promote();
+    assert_eq!(pair.primary.number("SELECT COUNT(*) FROM t").await, 1);
 }
