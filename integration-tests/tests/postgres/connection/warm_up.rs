@@ -56,3 +56,18 @@ async fn a_role_that_may_not_use_plpgsql_acquires_locks() {
     let store = builder.connect().await.unwrap();
     granted(store.try_acquire(&claim("k", 30_000)).await.unwrap());
 }
+
+#[tokio::test]
+async fn connecting_does_not_wait_for_a_locked_table() {
+    let log_waits = ["log_lock_waits=on", "deadlock_timeout=50ms"];
+    let place = Place::on(Arc::new(PostgresServer::with(&log_waits)));
+    place.store().await;
+    let mut admin = place.server.admin().await;
+    let lock = format!("BEGIN; LOCK TABLE {}", place.table("lock"));
+    let locked = sqlx::raw_sql(sqlx::AssertSqlSafe(lock)).execute(&mut admin);
+    locked.await.unwrap();
+    let builder = place.builder().schema_mode(SchemaMode::Check);
+    builder.connect().await.unwrap();
+    let log = place.server.log();
+    assert!(!log.contains("still waiting"), "{log}");
+}
