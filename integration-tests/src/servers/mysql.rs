@@ -163,6 +163,13 @@ impl MySqlServer {
         ended
     }
 
+    /// The last lines of its error log.
+    pub(super) fn log_tail(&self) -> String {
+        let log = fs::read_to_string(self.directory.path().join("error.log")).unwrap_or_default();
+        let lines = Vec::from_iter(log.lines());
+        lines[lines.len().saturating_sub(40)..].join("\n")
+    }
+
     /// The server's process, unless it was killed.
     pub fn process(&self) -> Option<&Process> {
         self.process.as_ref()

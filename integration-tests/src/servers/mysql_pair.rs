@@ -148,6 +148,16 @@ impl MySqlPair {
     }
 }
 
+impl Drop for MySqlPair {
+    /// The logs are deleted with the servers, and only they say why replication has stopped.
+    fn drop(&mut self) {
+        if thread::panicking() {
+            eprintln!("primary:\n{}", self.primary.log_tail());
+            eprintln!("replica:\n{}", self.replica.log_tail());
+        }
+    }
+}
+
 /// Events follow a magic number of four bytes. Each has its length at offset 9 of its header.
 /// <https://mariadb.com/kb/en/2-binlog-event-header/>
 fn has_only_whole_events(log: &[u8]) -> bool {
@@ -172,7 +182,7 @@ fn options(role: Role) -> Vec<String> {
     static NEXT_ID: AtomicU32 = AtomicU32::new(1);
     let id = NEXT_ID.fetch_add(1, Relaxed);
     let common = "--log-bin=bin --sync-binlog=1 --binlog-format=ROW --rpl-semi-sync-master-wait-point=AFTER_SYNC \
-        --rpl-semi-sync-master-timeout=4294967295";
+        --rpl-semi-sync-master-timeout=4294967295 --slave-net-timeout=5";
     let of_product = if MySqlServer::is_mariadb() {
         "--log-slave-updates"
     } else {

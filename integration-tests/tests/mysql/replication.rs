@@ -8,7 +8,10 @@ use integration_tests::{
     servers::{mysql::MySqlServer, mysql_pair::MySqlPair},
 };
 use lock_core::{Claim, DistributedLock, Finding, Severity};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    net::TcpListener,
+    time::{sleep, timeout},
+};
 
 use crate::support::builder;
 
@@ -157,4 +160,18 @@ async fn the_pair_recovers_from_a_partial_event_in_the_binary_log() {
     pair.on_primary("INSERT INTO t VALUES (1)");
     pair.promote();
     assert_eq!(pair.primary.number("SELECT COUNT(*) FROM t").await, 1);
+}
+
+/// A replica reconnects at once, so it can reach a dying primary that never greets it or resets the connection.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_pair_recovers_from_a_half_open_connection_of_the_replica() {
+    let mut pair = MySqlPair::start();
+    pair.primary.kill();
+    let listener = TcpListener::bind(pair.primary.address()).await.unwrap();
+    let _silent = listener.accept().await.unwrap();
+    drop(listener);
+
+    pair.restart_primary();
+    let store = builder(&pair.url()).connect().await.unwrap();
+    granted(&store, &claim("k")).await;
 }
