@@ -48,6 +48,15 @@ pub(super) struct Joined {
     pub(super) others: usize,
 }
 
+impl Joined {
+    /// Whether other clients had a crowd of waiters for each one of this client. If a few clients paused because of
+    /// their own long queue, they would leave the lock idle.
+    fn is_among_many_clients(self) -> bool {
+        let own = (self.position as usize).saturating_sub(self.others);
+        self.others > CROWD * own.max(1)
+    }
+}
+
 #[derive(Debug)]
 struct Slot {
     call: CallId,
@@ -140,10 +149,11 @@ impl Window {
     pub(super) fn granted(
         &mut self,
         call: &Call,
-        (stay, Joined { position, others }): (Duration, Joined),
+        (stay, joined): (Duration, Joined),
         backlog: usize,
         now: Moment,
     ) {
+        let position = joined.position;
         self.needed = follow(self.needed, stay);
         self.is_new = false;
         // A longer queue would serve no more calls, and costs some stores time on every request. Readers gain from it.
@@ -153,7 +163,7 @@ impl Window {
         let wait = self.wait_of(call, now);
         if !is_longer_than_needed || now >= self.troubled_until {
             self.size += 1;
-        } else if others > CROWD && self.is_minimal() && stay > wait / 2 {
+        } else if joined.is_among_many_clients() && self.is_minimal() && stay > wait / 2 {
             self.pause(now);
         } else if fifo_wait() / 2 > wait {
             self.shrink();
@@ -177,7 +187,7 @@ impl Window {
         if mem::take(&mut self.is_new) {
             self.size = self.size.min(self.used() + 1);
         }
-        if joined.others > CROWD && self.is_minimal() {
+        if joined.is_among_many_clients() && self.is_minimal() {
             self.pause(now);
         } else {
             self.shrink();

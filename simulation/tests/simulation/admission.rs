@@ -1,6 +1,6 @@
 //! Admission control does no harm, and keeps a hot lock's throughput.
 
-use std::time::Duration;
+use std::{cell::RefCell, rc::Rc, time::Duration};
 
 use futures_util::{future::join_all, poll};
 use lock_core::{Error, LockClient, LockClientBuilder, LockKey};
@@ -390,6 +390,31 @@ fn a_client_pauses_between_waiters_in_a_crowded_queue_but_does_not_starve() {
         // One pause, and 2 ms for each waiter ahead.
         assert!(waited < 2 * SECOND + 610 * MS, "{waited:?}");
     });
+}
+
+/// The queue grows until the first wait is over, and then many waiters of each client give up together.
+#[test]
+fn a_few_clients_with_many_waiters_each_do_not_leave_the_lock_idle() {
+    for clients in [2, 4, 8] {
+        run(move || async move {
+            let server = Server::new("store", Engine::Memory);
+            server.set_latency(MS / 2);
+            let clients = Vec::from_iter((0..clients).map(|_| LockClient::new(server.connect())));
+            let sales = Rc::new(RefCell::new(Vec::new()));
+            for client in clients.iter().cycle().take(4000) {
+                let sales = sales.clone();
+                Process::current().spawn(client.lock("k").wait(SECOND).with(async move |_| {
+                    sales.borrow_mut().push(now());
+                    sleep(5 * MS).await;
+                }));
+                sleep(MS).await;
+            }
+            let mut sales = sales.take();
+            sales.push(now());
+            let gap = sales.windows(2).map(|it| it[1] - it[0]).max().unwrap();
+            assert!(gap < 50 * MS, "{} clients: {gap:?}", clients.len());
+        });
+    }
 }
 
 #[test]
