@@ -18,6 +18,8 @@ use crate::{
 };
 
 const SCENARIO: Scenario = Scenario::Rush;
+/// Fewer than in other scenarios, since each sale has a ramp. The median still discards one disturbed sale.
+const ROUNDS: usize = 3;
 const CLIENTS: usize = 4;
 /// The clients of [`MANY_CLIENTS`], unless the plan has fewer idle ones.
 const CROWD: usize = 100;
@@ -29,8 +31,6 @@ const WORK: Duration = Duration::from_millis(5);
 /// Short, so that what a collapsed contender leaves in the store expires soon.
 const TTL: Duration = Duration::from_secs(5);
 
-/// Measures each rate in a new process, which is killed afterwards: a contender that collapses leaves no
-/// tasks behind, and cannot delay the run.
 pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
     if !participants.target.kind.is_shared() {
         return Ok(());
@@ -51,22 +51,9 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
             (CLIENTS, [&[CALM][..], &plan.arrivals].concat())
         };
         for rate in rates {
-            let sale = plan.sale;
-            let measured = async {
-                let mut worker = Worker::start(name, &target).await?;
-                worker
-                    .ask(&Job::Rush {
-                        clients,
-                        rate,
-                        sale,
-                    })
-                    .await?;
-                let figures: Figures = worker.answer().await?;
-                worker.kill().await;
-                Ok(figures)
-            };
+            let rounds = plan.rounds.min(ROUNDS);
             let results = &mut participants.results;
-            match in_time(sale.ramp + sale.window + sale.drain(), measured).await {
+            match measure(name, &target, (clients, rate), plan.sale, rounds).await {
                 Ok(figures) => {
                     for (metric, value) in figures {
                         results.number(name, SCENARIO, rate, metric, value);
@@ -82,6 +69,38 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
 }
 
 type Figures = Vec<(Metric, f64)>;
+
+/// Runs each sale in a new process and on a new key. The process is killed afterwards, so a contender that
+/// collapses leaves no tasks behind and cannot delay the run.
+async fn measure(
+    name: &str,
+    target: &Target,
+    (clients, rate): (usize, usize),
+    sale: Sale,
+    rounds: usize,
+) -> Result<Figures> {
+    let mut figures = Figures::new();
+    for round in 0..rounds {
+        let target = Target {
+            prefix: format!("{}-{round}", target.prefix),
+            ..target.clone()
+        };
+        let measured = async {
+            let mut worker = Worker::start(name, &target).await?;
+            let job = Job::Rush {
+                clients,
+                rate,
+                sale,
+            };
+            worker.ask(&job).await?;
+            let figures: Figures = worker.answer().await?;
+            worker.kill().await;
+            Ok(figures)
+        };
+        figures.extend(in_time(sale.ramp + sale.window + sale.drain(), measured).await?);
+    }
+    Ok(figures)
+}
 
 /// Runs one sale in this process, with `rate` arrivals per second, or the calm one.
 pub(crate) async fn sell(

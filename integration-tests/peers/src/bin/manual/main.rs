@@ -33,7 +33,11 @@ impl Run {
             (it.store, &*it.contender, (it.scenario, it.tasks, it.metric))
                 == (store, contender, figure)
         });
-        record.map(|it| it.median)
+        // A median would hide the errors of a single sale.
+        record.map(|it| match it.metric {
+            Metric::FailedBuyers => it.high,
+            _ => it.median,
+        })
     }
 
     /// The contenders of a store in a scenario: distlock, the baseline, and then the others by name.
