@@ -163,7 +163,10 @@ impl Bench {
                 .await
                 .map_err(|error| Error::failed(kind, error))?;
             let mut probe = Probe::open(&target).await?;
-            report.versions.push(probe.version().await?);
+            let version = probe.version().await?;
+            // Redis and Redlock can run the same server.
+            let new = version.filter(|version| !report.versions.contains(version));
+            report.versions.extend(new);
             let contenders = (self.roster)(*kind);
             let libraries = contenders
                 .iter()

@@ -9,12 +9,19 @@ mod postgres;
 #[cfg(feature = "redis")]
 mod redis;
 
-use crate::{Kind, Result, Target};
+#[cfg(any(
+    feature = "redis",
+    feature = "postgres",
+    feature = "mysql",
+    feature = "etcd"
+))]
+use crate::Kind;
+use crate::{Result, Target};
 
 /// A connection for querying the store.
 pub(crate) enum Probe {
     /// The store has no server, or the benchmark has no client for it.
-    None(Kind),
+    None,
     #[cfg(feature = "redis")]
     Redis(redis::Redis),
     #[cfg(feature = "postgres")]
@@ -42,29 +49,25 @@ impl Probe {
             Kind::MySql => Self::MySql(mysql::MySql::open(url).await?),
             #[cfg(feature = "etcd")]
             Kind::Etcd => Self::Etcd(Box::new(etcd::Etcd::open(url).await?)),
-            kind => {
+            _ => {
                 let _ = url;
-                Self::None(kind)
+                Self::None
             }
         })
     }
 
-    /// The store's name and version, for humans.
-    pub(crate) async fn version(&mut self) -> Result<String> {
+    /// The server's name and version, for humans; `None` if there is no server to ask.
+    pub(crate) async fn version(&mut self) -> Result<Option<String>> {
         match self {
-            Self::None(kind) => Ok(match kind {
-                Kind::Memory => "memory of this process".to_owned(),
-                kind if kind.has_server() => kind.to_string(),
-                kind => format!("{kind}, embedded"),
-            }),
+            Self::None => Ok(None),
             #[cfg(feature = "redis")]
-            Self::Redis(probe) => probe.version().await,
+            Self::Redis(probe) => probe.version().await.map(Some),
             #[cfg(feature = "postgres")]
-            Self::Postgres(probe) => probe.version().await,
+            Self::Postgres(probe) => probe.version().await.map(Some),
             #[cfg(feature = "mysql")]
-            Self::MySql(probe) => probe.version().await,
+            Self::MySql(probe) => probe.version().await.map(Some),
             #[cfg(feature = "etcd")]
-            Self::Etcd(probe) => probe.version().await,
+            Self::Etcd(probe) => probe.version().await.map(Some),
         }
     }
 
@@ -72,7 +75,7 @@ impl Probe {
     pub(crate) async fn requests(&mut self, commands: &[&str]) -> Option<f64> {
         let _ = commands;
         match self {
-            Self::None(_) => None,
+            Self::None => None,
             #[cfg(feature = "redis")]
             Self::Redis(probe) => probe.requests(commands).await,
             #[cfg(feature = "postgres")]
