@@ -50,16 +50,18 @@ impl Scenario {
         Self::Handover,
         Self::HandoverProcesses,
         Self::Death,
+        Self::Readers,
+        Self::Semaphore,
+        Self::LockAll,
+        Self::Latency,
+        // Overload and idle waiters come after everything that hands a lock over. They cancel many waits at once,
+        // which deadlocks etcd's lock API until the server restarts (etcd-io/etcd#13336 and #20716).
+        Self::Rush,
         Self::Held,
         Self::Waiting,
         Self::WaitingApart,
         Self::Clients,
         Self::Growth,
-        Self::Rush,
-        Self::Readers,
-        Self::Semaphore,
-        Self::LockAll,
-        Self::Latency,
     ];
 
     /// Its name in the records.

@@ -56,13 +56,13 @@ fn every_scenario_has_every_figure_of_everybody() {
                         && record["contender"] == *contender
                         && record["scenario"] == scenario
                         && record["metric"] == metric
+                        // A collapse in overload is a result, but everybody sells in the calm sale.
+                        && (metric != "sales_per_second" || record["tasks"] == 0)
                 });
                 let what = format!("{store}, {contender}, {scenario}, {metric}");
                 let record = record.unwrap_or_else(|| panic!("{what} is missing:\n{tables}"));
                 let value = record["median"].as_f64().unwrap();
-                // For another library, a collapse in overload is a result.
-                let may_collapse = metric == "sales_per_second" && others.contains(contender);
-                let may_be_none = MAY_BE_NONE.contains(&metric) || may_collapse;
+                let may_be_none = MAY_BE_NONE.contains(&metric);
                 assert!(value.is_finite(), "{what}: {value}");
                 assert!(
                     value > 0.0 || (may_be_none && value == 0.0),

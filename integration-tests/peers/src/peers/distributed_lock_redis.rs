@@ -45,6 +45,8 @@ impl Contender for DistributedLockRedis {
             .url(&target.url)
             .expiry(target.ttl)
             .extension_cadence(target.ttl / 3)
+            // The same share as in its defaults (27 s of 30 s). An attempt has only the rest of the TTL to finish.
+            .min_validity(target.ttl * 9 / 10)
             .build()
             .await
             .map_err(failed)?;
