@@ -143,12 +143,15 @@ fn wait_until_healthy(cluster: &mut RedisCluster) {
     });
 }
 
-/// The ID, address, role, master and slots of each node, as one node sees them.
+/// The ID, address, role, master, link state and slots of each node, as one node sees them.
+///
+/// A master drops its vote for a restarted replica until it has reconnected (`clusterSendFailoverAuth` in Redis' source),
+/// and a lost election is repeated only after four node timeouts.
 fn topology(node: &RedisServer) -> BTreeSet<String> {
     let nodes = node.command(&["CLUSTER", "NODES"]).replace("myself,", "");
     let describe = |line: &str| {
         let fields: Vec<_> = line.split(' ').collect();
-        [&fields[..4], &fields[8..]].concat().join(" ")
+        [&fields[..4], &fields[7..]].concat().join(" ")
     };
     nodes.lines().map(describe).collect()
 }
