@@ -47,7 +47,7 @@ impl Statement for Acquire {
         if is_busy {
             check::refused(&self.0);
         }
-        if is_busy && self.0.queue && check::has_ended(&self.0) {
+        if is_busy && self.0.queue && (check::has_ended(&self.0) || server.was_released(&self.0)) {
             // A late request leaves a dead waiter. It expires by itself, as in the SQL stores.
             let (server, claim) = (server.clone(), self.0.clone());
             at(now() + CLAIM_WINDOW, move || server.drop_if_waiting(claim));
@@ -111,6 +111,7 @@ impl Statement for Leave {
 
     fn executed(&self, server: &Server, process: Process, _: &Release) {
         server.set_waiting(process, &self.0, false);
+        server.set_released(&self.0);
     }
 
     fn describe(&self, release: &Release) -> String {

@@ -1,6 +1,11 @@
 //! A server: its data, its clock, and the faults on the way to it.
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use lock_core::{Claim, Clock, DistributedLock, GroupInfo, LockKey, MemoryLock, Moment};
@@ -81,6 +86,8 @@ struct State {
     /// The queued requests of each process in the memory engine.
     waiters: BTreeMap<(Process, u128), Claim>,
     former_waiters: Vec<Claim>,
+    /// The holds whose release has arrived.
+    released: BTreeSet<u128>,
 }
 
 /// What a server stores. Each engine uses one of the two.
@@ -128,6 +135,7 @@ impl Server {
             connections: 0,
             waiters: BTreeMap::new(),
             former_waiters: Vec::new(),
+            released: BTreeSet::new(),
         };
         Self(Arc::new(Shared {
             name,
@@ -253,6 +261,14 @@ impl Server {
         } else if let Some(claim) = state.waiters.remove(&id) {
             state.former_waiters.push(claim);
         }
+    }
+
+    pub(super) fn set_released(&self, claim: &Claim) {
+        self.0.state.lock().released.insert(claim.hold.as_u128());
+    }
+
+    pub(super) fn was_released(&self, claim: &Claim) -> bool {
+        self.0.state.lock().released.contains(&claim.hold.as_u128())
     }
 
     pub(super) fn data(&self) -> Arc<Data> {
