@@ -313,8 +313,9 @@ impl History {
             };
             let joins_downgraded = !is_exclusive && holds.downgraded.is_some_and(spans_switch);
             // A voter that has lost the earlier token accepts the one of a request that was in flight by then.
-            let is_forgotten =
-                self.votes_lost_at >= Some(earlier.job_started.max(holder.job_started));
+            // A later reader can get it from a group that another voter has kept. See "Fencing" in the Redlock manual.
+            let is_forgotten = self.votes_lost_at >= Some(earlier.job_started)
+                && (!is_exclusive || self.votes_lost_at >= Some(holder.job_started));
             if (token < earlier.token || token == earlier.token && !may_repeat)
                 && !self.is_excused_since(key, since)
                 && !is_forgotten
