@@ -124,8 +124,12 @@ impl Majority {
         // Any later majority includes a store that knows this token, and so gets a larger one. An owner
         // that reenters keeps its token, even if a store has another one for it.
         if let Some(agreed) = agreed(&grants, majority) {
-            self.disputes.forget(claim);
+            self.disputes.granted(claim);
             return Step::Done(Ok(SharedAttempt::Admitted(agreed)));
+        }
+        let reentered = grants.iter().filter(|it| it.holds > 1).map(|it| it.token);
+        if let Some(token) = reentered.min().filter(|_| grants.len() >= majority) {
+            self.disputes.stall(claim, token);
         }
         // Groups begin and end at different moments in each store, so a reader can be admitted to groups
         // with different tokens. That ends when the earlier members have left, so it tries once more. Several readers

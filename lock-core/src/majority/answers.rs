@@ -38,7 +38,7 @@ impl<T> Answers<T> {
         let failed: Vec<_> = self.by_store.into_iter().filter_map(Result::err).collect();
         let count = all - failed.len();
         if count >= majority {
-            return StoreError::transient("the stores do not agree on one grant");
+            return no_agreement();
         }
         // A permanent error is reported first.
         let worst = failed.iter().find(|error| !error.is_transient());
@@ -74,6 +74,10 @@ pub(super) fn agreed(parts: &[Membership], majority: usize) -> Option<Membership
         revocation: with(agreed.token).find_map(|part| part.revocation.clone()),
         ..agreed.clone()
     })
+}
+
+pub(super) fn no_agreement() -> StoreError {
+    StoreError::transient("the stores do not agree on one grant")
 }
 
 pub(super) fn no_answer() -> StoreError {

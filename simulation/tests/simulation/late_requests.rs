@@ -73,6 +73,28 @@ fn a_waiter_that_has_returned_its_votes_survives_late_releases() {
 }
 
 #[test]
+fn an_owner_lets_the_vote_of_its_late_request_expire() {
+    for is_shared in [false, true] {
+        run(|| async move {
+            let (servers, ttl) = (voters(), 30 * SECOND);
+            let owner = majority(&servers).owner();
+            servers[2].set_faults(|_| Some(Fault::Refused));
+            servers[1].set_faults(|request| {
+                let is_late = request.operation == Operation::Acquire && now() < SECOND;
+                is_late.then_some(Fault::LateCopy(SECOND))
+            });
+            drop(owner.lock("k").ttl(ttl).await.unwrap());
+            sleep(2 * SECOND).await;
+            // The next request reenters that hold, and so gets another token there than from the first server.
+            assert_eq!(servers[1].view(&key()).members.len(), 1);
+            let request = owner.lock("k").ttl(ttl).wait(5 * ttl);
+            let request = if is_shared { request.shared() } else { request };
+            assert!(request.await.unwrap().is_held());
+        });
+    }
+}
+
+#[test]
 fn a_request_that_has_undone_half_a_grant_survives_late_releases() {
     run(async || {
         let [new, old] = ["new", "old"].map(|name| Server::new(name, Engine::Memory));
