@@ -11,7 +11,11 @@ pub(crate) mod server;
 pub(crate) mod uptime;
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    mem,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -22,7 +26,12 @@ use lock_core::{
 };
 use parking_lot::Mutex;
 use redis::{Cmd, Value};
-use tokio::{select, sync::watch, time::sleep};
+use tokio::{
+    runtime::Handle,
+    select,
+    sync::{Semaphore, watch},
+    time::sleep,
+};
 
 use crate::{
     connection::{
@@ -49,6 +58,9 @@ pub(crate) struct Connection {
     lacks_eval_ro: AtomicBool,
     /// When the connection was opened or last carried a reply.
     active: Mutex<Instant>,
+    /// One permit, for the running [probe](Self::probe).
+    probes: Arc<Semaphore>,
+    this: Weak<Self>,
     closed: AtomicBool,
 }
 
@@ -68,6 +80,14 @@ pub(crate) struct Reply {
     pub(crate) resent: bool,
 }
 
+struct ProbeOnDrop<'a>(&'a Connection);
+
+impl Drop for ProbeOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.probe();
+    }
+}
+
 /// The failures to connect since the last success.
 #[derive(Debug, Default)]
 struct Failures {
@@ -76,16 +96,18 @@ struct Failures {
 }
 
 impl Connection {
-    pub(crate) fn new(server: Server) -> Self {
-        Self {
+    pub(crate) fn new(server: Server) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
             server,
             current: Mutex::new(None),
             connecting: tokio::sync::Mutex::default(),
             opened: watch::Sender::default(),
             lacks_eval_ro: AtomicBool::new(false),
             active: Mutex::new(Instant::now()),
+            probes: Arc::new(Semaphore::new(1)),
+            this: this.clone(),
             closed: AtomicBool::new(false),
-        }
+        })
     }
 
     pub(crate) fn server(&self) -> &Server {
@@ -184,6 +206,30 @@ impl Connection {
     }
 
     async fn send(&self, command: &Cmd, acks: u32) -> Result<Reply, Failure> {
+        let if_canceled = ProbeOnDrop(self);
+        let answer = self.send_in_time(command, acks).await;
+        mem::forget(if_canceled);
+        answer
+    }
+
+    /// Tests the connection in the background, with a command that runs until its timeout. A caller with a shorter
+    /// timeout, such as Redlock once a majority has answered, would never replace a dead connection.
+    fn probe(&self) {
+        let permit = self.probes.clone().try_acquire_owned();
+        let (Ok(permit), Ok(runtime)) = (permit, Handle::try_current()) else {
+            return;
+        };
+        let this = self.this.clone();
+        runtime.spawn(async move {
+            if let Some(this) = this.upgrade() {
+                // Unlike PING, the ACL rule in the manual allows it.
+                let _ = this.send_in_time(&redis::cmd("TIME"), 0).await;
+            }
+            drop(permit);
+        });
+    }
+
+    async fn send_in_time(&self, command: &Cmd, acks: u32) -> Result<Reply, Failure> {
         let limit = self.server.operation_timeout();
         // A firewall may have dropped an idle connection silently.
         let may_be_dead = self.active.lock().elapsed() >= limit;

@@ -31,7 +31,7 @@ pub(crate) type Batcher = backend::Batcher<Commands>;
 
 #[derive(Debug)]
 pub(crate) struct Commands {
-    pub(crate) connection: Connection,
+    pub(crate) connection: Arc<Connection>,
     pub(crate) scripts: Arc<Scripts>,
     pub(crate) format: Format,
     /// Whether a script may use the keys of several locks: not in a cluster. That may be discovered

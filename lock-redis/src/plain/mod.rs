@@ -56,7 +56,7 @@ const YIELD_MS: u64 = 250;
 /// ```
 #[derive(Debug)]
 pub struct PlainLock {
-    connection: Connection,
+    connection: Arc<Connection>,
     template: Template,
     capabilities: Capabilities,
 }

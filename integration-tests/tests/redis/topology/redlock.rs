@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use integration_tests::{
     clock::ShiftedClock,
+    proxy::Proxy,
     servers::{Shared, redis::RedisServer},
 };
 use lock_core::{
@@ -106,6 +107,26 @@ async fn one_of_three_servers_may_die() {
         })
         .await;
     }
+}
+
+/// The other servers answer, so each renewal stops waiting for this one long before the operation timeout.
+#[tokio::test]
+async fn a_holder_replaces_a_dead_connection_to_one_server() {
+    const CLAIM: &str = "distlock:{l}:claim";
+    let [a, b, server] = &independent();
+    let proxy = Proxy::start(server.address()).await.unwrap();
+    let (a, b) = (a.address(), b.address());
+    let url = format!("redlock://{a},{b},{}", proxy.address());
+    let holder = distlock::connect(&url).await.unwrap();
+    let guard = holder.lock("l").ttl(ms(6000)).await.unwrap();
+    let restores_the_vote = async |what| {
+        server.command(&["DEL", CLAIM]);
+        eventually(what, async || !server.keys(CLAIM).is_empty()).await;
+    };
+    restores_the_vote("renewals have a connection").await;
+    proxy.forget_all();
+    restores_the_vote("renewals have a new connection").await;
+    guard.release().await.unwrap();
 }
 
 #[tokio::test]

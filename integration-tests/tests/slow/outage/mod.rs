@@ -17,6 +17,8 @@ test_deployments! {
         except MysqlPair: "its replica changes nothing here";
     a_dead_idle_connection_hides_no_loss, except Sqlite: "it has no network",
         except MysqlPair: "its replica changes nothing here";
+    a_short_timeout_does_not_keep_a_dead_connection, except Sqlite: "it has no network",
+        except MysqlPair: "its replica changes nothing here";
     waiters_that_gave_up_meanwhile_leave_the_queue, except Sqlite: "it has no network",
         except MysqlPair: "its replica changes nothing here";
     #[ignore = "slow"]
@@ -60,6 +62,24 @@ async fn a_dead_idle_connection_hides_no_loss(deployment: Deployment) {
         case("closed", Network::close_all),
         case("dropped", Network::forget_all)
     );
+}
+
+/// The client cancels every request before any timeout of the store has elapsed.
+#[tokio::main(worker_threads = 2)]
+async fn a_short_timeout_does_not_keep_a_dead_connection(deployment: Deployment) {
+    let servers = deployment.shared();
+    let network = Network::to(&servers).await;
+    let store = distlock::open(network.url()).await.unwrap();
+    let client = LockClient::builder(store).operation_timeout(ms(250));
+    let client = client.build().unwrap();
+    let mut names = (0..).map(|number| format!("l{number}"));
+    let mut locks = async || {
+        let lock = client.lock(names.next().unwrap()).wait(Duration::ZERO);
+        lock.run(async |_| ()).await.is_ok()
+    };
+    eventually("a lock is granted", &mut locks).await;
+    network.forget_all();
+    eventually("a lock is granted again", &mut locks).await;
 }
 
 /// Each of them would keep those behind it waiting, as long as their process has other waiters.
