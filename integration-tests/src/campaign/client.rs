@@ -11,8 +11,10 @@ use std::{
 };
 
 use clap::Args;
-use lock_core::{DistributedLock, Error, LockClient, LockGuard, OwnerId, Sharing, StoreError};
+use distlock::LockConfig;
+use lock_core::{Error, LockClient, LockGuard, OwnerId, Sharing, StoreError};
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use serde_json::json;
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 
 use super::{TTLS, lock_name, long_holds::LongHold};
@@ -59,7 +61,10 @@ pub(super) const READER: u32 = 1;
 pub(super) const SHARED: u32 = 4;
 
 /// How long a call of the store may take.
-const OPERATION_TIMEOUT: Duration = Duration::from_secs(1);
+const CLIENT_TIMEOUT: &str = "1s";
+
+/// How long the store waits for its server, and so how soon it replaces a dead connection.
+const STORE_TIMEOUT: &str = "900ms";
 
 /// What the driver wants, over standard input.
 #[derive(Clone, Copy, Debug, Default)]
@@ -136,23 +141,41 @@ fn obey(orders: &watch::Sender<Orders>) {
 }
 
 async fn client(options: &ClientOptions) -> Result<LockClient, Error> {
-    let mut store = open(&options.url).await?;
-    if let Some(bug) = options.bug {
-        store = Arc::new(Sabotaged::new(store, bug, Arc::default()));
-    }
-    if options.group.is_some() {
-        return Ok(LockClient::new(store));
-    }
-    LockClient::builder(store)
-        .operation_timeout(OPERATION_TIMEOUT)
-        .build()
+    let config = config(options);
+    let client = connect(&config).await?;
+    let Some(bug) = options.bug else {
+        return Ok(client);
+    };
+    let store = Sabotaged::new(client.store().clone(), bug, Arc::default());
+    config.client(Arc::new(store))
 }
 
-/// Opens the store; a fault may be on just now.
-async fn open(url: &str) -> Result<Arc<dyn DistributedLock>, Error> {
+/// Maintenance uses the defaults, and fault injection a short timeout.
+fn config(options: &ClientOptions) -> LockConfig {
+    if options.group.is_some() {
+        return LockConfig::new(&options.url);
+    }
+    let mut config = json!({ "url": options.url, "operation_timeout": CLIENT_TIMEOUT });
+    // For these stores, docs/configuration.md requires a timeout below the client's.
+    let sections = [
+        ("redis", "redis"),
+        ("redlock", "redis"),
+        ("etcd", "etcd"),
+        ("zk", "zookeeper"),
+    ];
+    for (scheme, section) in sections {
+        if options.url.starts_with(scheme) {
+            config[section] = json!({ "operation_timeout": STORE_TIMEOUT });
+        }
+    }
+    serde_json::from_value(config).expect("valid settings")
+}
+
+/// Connects to the store; a fault may be on just now.
+async fn connect(config: &LockConfig) -> Result<LockClient, Error> {
     let mut tries = 0;
     loop {
-        match distlock::open(url).await {
+        match config.connect().await {
             Err(why) if tries < 100 && why.store_error().is_some_and(StoreError::is_transient) => {
                 tries += 1;
                 sleep(Duration::from_millis(100)).await;

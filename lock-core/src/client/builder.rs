@@ -96,7 +96,8 @@ impl LockClientBuilder {
 
     /// Sets the timeout for one request to the store. The default is 5 s.
     ///
-    /// It must be greater than zero.
+    /// It must be greater than zero. If you lower it, lower the store's own timeout too: that one
+    /// determines how soon a dead connection is replaced.
     pub fn operation_timeout(mut self, limit: Duration) -> Self {
         self.options.operation_timeout = limit;
         self
