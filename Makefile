@@ -36,10 +36,12 @@ SEMVER_CHECKS = $(CARGO) semver-checks --release-type minor --all-features \
 
 released: ## check API, flags and stored formats against all releases; needs cargo-semver-checks
 	.ci/packages
-	$(CARGO) test --workspace --all-features --test released --test beside_released -- --include-ignored --test-threads 2
+	DISTLOCK_TEST_ALL_RELEASES=1 $(CARGO) test --workspace --all-features --test released --test beside_released \
+		-- --include-ignored --test-threads 2
 	$(SEMVER_CHECKS) --baseline-rev 6172af1
 	$(SEMVER_CHECKS) --baseline-rev 67e6226 -p lock-zookeeper
 	$(SEMVER_CHECKS) --baseline-rev 949bdaf -p lock-zookeeper -p lock-mysql -p distlock
+	$(SEMVER_CHECKS) --baseline-rev f3bfe24 -p lock-zookeeper -p lock-mysql -p distlock
 
 load: ## 16 processes x 200 runs of one lock, the full size of a test that `test` runs smaller
 	DISTLOCK_TEST_RUNS=200 $(CARGO) test --release -p lock-cli --test cli -- queue:: --nocapture

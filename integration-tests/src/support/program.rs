@@ -10,7 +10,7 @@ use std::{
 };
 
 /// A released commit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Release {
     /// Exclusive locks on SQLite, Redis, Postgres and etcd.
     First,
@@ -18,16 +18,26 @@ pub enum Release {
     Second,
     /// Adds MySQL, switching stores and plain Redis locks.
     Third,
+    /// Adds the recorded offset of a move.
+    Fourth,
 }
 
 impl Release {
-    /// Every release, oldest first.
-    pub const ALL: [Self; 3] = [Self::First, Self::Second, Self::Third];
+    /// The releases to test, from this one on. Each takes a build, so these are only the oldest and the newest
+    /// unless `DISTLOCK_TEST_ALL_RELEASES` is set.
+    pub fn and_later(self) -> impl Iterator<Item = Self> {
+        let releases: &[Self] = match env::var_os("DISTLOCK_TEST_ALL_RELEASES") {
+            Some(_) => &[Self::First, Self::Second, Self::Third, Self::Fourth],
+            None => &[Self::First, Self::Fourth],
+        };
+        releases.iter().copied().filter(move |it| *it >= self)
+    }
 
     fn version(self) -> &'static str {
         match self {
             Self::First | Self::Second => "0.1.0",
             Self::Third => "0.1.1",
+            Self::Fourth => "0.1.2",
         }
     }
 
@@ -36,6 +46,7 @@ impl Release {
             Self::First => "6172af1593c59ac52238a49d18ac1077bba5beac",
             Self::Second => "67e622631f1ab67b13fb61981e6fda6d889d6a46",
             Self::Third => "949bdafb44bdd74955195c0c74cd304c64f5e77d",
+            Self::Fourth => "f3bfe24184a0bacef8d4c66d267f93651c9679dc",
         }
     }
 

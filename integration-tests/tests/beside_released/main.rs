@@ -26,7 +26,7 @@ use side::{Side, Store, until};
 #[test]
 #[ignore = "slow"]
 fn both_use_one_file_of_sqlite() {
-    for release in Release::ALL {
+    for release in Release::First.and_later() {
         let folder = tempfile::tempdir().unwrap();
         let url = |name| format!("sqlite://{}", folder.path().join(name).display());
         share(release, ["old.db", "new.db"].map(url).map(Store::at));
@@ -36,7 +36,7 @@ fn both_use_one_file_of_sqlite() {
 #[test]
 #[ignore = "slow"]
 fn both_use_one_redis() {
-    for release in Release::ALL {
+    for release in Release::First.and_later() {
         let servers = [RedisServer::start(), RedisServer::start()];
         share(
             release,
@@ -48,7 +48,7 @@ fn both_use_one_redis() {
 #[test]
 #[ignore = "slow"]
 fn both_use_one_postgres() {
-    for release in Release::ALL {
+    for release in Release::First.and_later() {
         let servers = [PostgresServer::start(), PostgresServer::start()];
         share(
             release,
@@ -60,7 +60,7 @@ fn both_use_one_postgres() {
 #[test]
 #[ignore = "slow"]
 fn both_use_one_etcd() {
-    for release in Release::ALL {
+    for release in Release::First.and_later() {
         let servers = [EtcdCluster::one(), EtcdCluster::one()];
         share(
             release,
@@ -73,14 +73,14 @@ fn both_use_one_etcd() {
 #[ignore = "slow"]
 fn both_use_one_sentinel_master() {
     let servers = Watched::start();
-    share_by_prefix(&format!("{}?acks=1", servers.url()));
+    share_by_prefix(Release::Second, &format!("{}?acks=1", servers.url()));
 }
 
 #[test]
 #[ignore = "slow"]
 fn both_use_one_redis_cluster() {
     let cluster = RedisCluster::start();
-    share_by_prefix(&cluster.url());
+    share_by_prefix(Release::Second, &cluster.url());
 }
 
 #[test]
@@ -88,7 +88,10 @@ fn both_use_one_redis_cluster() {
 fn both_use_one_redlock() {
     let servers = [(); 3].map(|()| RedisServer::durable());
     let addresses = servers.each_ref().map(RedisServer::address);
-    share_by_prefix(&format!("redlock://{}", addresses.join(",")));
+    share_by_prefix(
+        Release::Second,
+        &format!("redlock://{}", addresses.join(",")),
+    );
 }
 
 #[test]
@@ -96,7 +99,7 @@ fn both_use_one_redlock() {
 fn both_use_one_zookeeper() {
     // The test leaves a lock with a TTL of ten minutes.
     let server = ZooKeeper::with(1, &["maxSessionTimeout=3600000"]);
-    share_by_prefix(&server.url());
+    share_by_prefix(Release::Second, &server.url());
 }
 
 #[test]
@@ -104,14 +107,13 @@ fn both_use_one_zookeeper() {
 fn both_use_one_mysql() {
     let server = MySqlServer::start();
     // Each prefix has its own tables.
-    let store = |prefix| Store::at(server.url()).with("DISTLOCK_PREFIX", prefix);
-    share(Release::Third, ["old", "new"].map(store));
+    share_by_prefix(Release::Third, &server.url());
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_database_of_postgres_is_migrated_while_it_is_used() {
-    for release in Release::ALL {
+    for release in Release::First.and_later() {
         migrate_while_in_use(release).await;
     }
 }
@@ -156,12 +158,11 @@ async fn migrate_while_in_use(release: Release) {
     assert!(!server.log().contains("ERROR"), "{}", server.log());
 }
 
-/// For the stores that the second release added. They have no schema, so two prefixes are as good as
-/// two servers.
-fn share_by_prefix(url: &str) {
-    for release in [Release::Second, Release::Third] {
+/// For a store that the release `since` added, and on which two prefixes are as good as two servers.
+fn share_by_prefix(since: Release, url: &str) {
+    for release in since.and_later() {
         let store = |first| {
-            let prefix = format!("{release:?}_{first}");
+            let prefix = format!("{release:?}_{first}").to_lowercase();
             Store::at(url.to_owned()).with("DISTLOCK_PREFIX", &prefix)
         };
         share(release, ["old", "new"].map(store));
@@ -182,7 +183,7 @@ fn share(release: Release, stores: [Store; 2]) {
         one.is_followed_by(other);
         match release {
             Release::First => sides[0].waits_for_readers(&sides[1]),
-            Release::Second | Release::Third => shared::check(one, other),
+            _ => shared::check(one, other),
         }
     }
 }

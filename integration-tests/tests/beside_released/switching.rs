@@ -1,4 +1,6 @@
-//! Locks in two stores, which version 0.1.1 added: the mark of a move, and plain Redis locks.
+//! Locks in two stores: the mark of a move and plain Redis locks since 0.1.1, and the recorded offset since 0.1.2.
+
+use std::path::PathBuf;
 
 use integration_tests::{
     program::{Release, distlock, released},
@@ -10,11 +12,19 @@ use crate::side::{Side, Store};
 /// Far more than the test lasts, in microseconds.
 const OFFSET: u64 = 1_000_000_000_000;
 
-/// The release and this version, in this order if `first` is 0.
-fn sides(store: &Store, first: usize) -> [Side; 2] {
-    let mut programs = [released(Release::Third), distlock()];
-    programs.rotate_left(first);
-    programs.map(|program| Side::new(&program, store))
+/// Each release from `since` on with this version, in both orders.
+fn pairs(since: Release) -> impl Iterator<Item = [PathBuf; 2]> {
+    let both_orders = |release| {
+        [
+            [released(release), distlock()],
+            [distlock(), released(release)],
+        ]
+    };
+    since.and_later().flat_map(both_orders)
+}
+
+fn sides(programs: &[PathBuf; 2], store: &Store) -> [Side; 2] {
+    programs.each_ref().map(|program| Side::new(program, store))
 }
 
 fn token(side: &Side, key: &str) -> u64 {
@@ -25,14 +35,14 @@ fn token(side: &Side, key: &str) -> u64 {
 #[test]
 #[ignore = "slow"]
 fn each_reads_the_mark_of_the_others_move() {
-    for first in 0..2 {
+    for programs in pairs(Release::Third) {
         let folder = tempfile::tempdir().unwrap();
         let url = |name| format!("sqlite://{}", folder.path().join(name).display());
         let store = Store::at(url("new.db"))
             .with("DISTLOCK_ALSO", &url("old.db"))
             .with("DISTLOCK_MOVE", "m1")
             .with("DISTLOCK_TOKEN_OFFSET", &OFFSET.to_string());
-        let [one, other] = sides(&store, first);
+        let [one, other] = sides(&programs, &store);
         let before = token(&other, "before");
         assert_eq!(one.json("move")["switched"], true);
 
@@ -45,19 +55,44 @@ fn each_reads_the_mark_of_the_others_move() {
     }
 }
 
+/// After the move, neither version has `token_offset` in its settings.
+#[test]
+#[ignore = "slow"]
+fn each_applies_the_offset_that_the_other_has_recorded() {
+    for programs in pairs(Release::Fourth) {
+        let folder = tempfile::tempdir().unwrap();
+        let url = |name| format!("sqlite://{}", folder.path().join(name).display());
+        let moved = Store::at(url("new.db"));
+        let moving = moved
+            .clone()
+            .with("DISTLOCK_ALSO", &url("old.db"))
+            .with("DISTLOCK_MOVE", "m1")
+            .with("DISTLOCK_TOKEN_OFFSET", &OFFSET.to_string());
+        let [mover, _] = sides(&programs, &moving);
+        assert_eq!(mover.json("move")["switched"], true);
+        let last = token(&mover, "last");
+
+        let [one, other] = sides(&programs, &moved);
+        assert_eq!(other.json("inspect last")["holder"]["token"], last);
+        let next = token(&other, "next");
+        assert!((last..last + OFFSET / 2).contains(&next), "{next}");
+        one.is_read_by(&other);
+    }
+}
+
 /// The versions use different first stores, so only the plain key keeps them apart.
 #[test]
 #[ignore = "slow"]
 fn both_use_one_plain_redis_key() {
-    for first in 0..2 {
+    for programs in pairs(Release::Third) {
         let (folder, server) = (tempfile::tempdir().unwrap(), RedisServer::start());
         let plain = format!("redis+plain://{}/0?key=lock:{{}}", server.address());
         let store = |name| {
             let url = format!("sqlite://{}", folder.path().join(name).display());
             Store::at(url).with("DISTLOCK_ALSO", &plain)
         };
-        let [one, _] = sides(&store("one.db"), first);
-        let [_, other] = sides(&store("other.db"), first);
+        let [one, _] = sides(&programs, &store("one.db"));
+        let [_, other] = sides(&programs, &store("other.db"));
 
         let taken = one.json("try k --ttl 10m");
         let owner = taken["owner"].as_str().unwrap();
