@@ -573,7 +573,8 @@ mod tests {
             prop_assert_eq!((&*read.asker, read.token.as_u64()), (&holder, token));
             prop_assert_eq!(read.revocation.as_deref(), reason.as_deref());
 
-            let (head, tail) = stored.split_at(stored.floor_char_boundary(cut.index(stored.len())));
+            let starts: Vec<_> = stored.char_indices().map(|(start, _)| start).collect();
+            let (head, tail) = stored.split_at(*cut.get(&starts));
             for damaged in [head.to_owned(), format!("{head}{junk}{tail}")] {
                 Claimed::read(&damaged);
                 Waiting::read(&damaged);

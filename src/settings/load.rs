@@ -396,12 +396,12 @@ fn with_origin(key: &str, what: &str, origins: &Origins) -> Error {
 }
 
 pub(super) fn invalid(what: impl Into<String>) -> Error {
-    /// How much of each end of a message is kept. Between them is a value that is far too long.
+    /// How many characters are kept at each end of a message. Between them is a value that is far too long.
     const KEPT: usize = 400;
     let mut what = what.into();
-    if what.len() > 2 * KEPT {
-        let middle = what.floor_char_boundary(KEPT)..what.ceil_char_boundary(what.len() - KEPT);
-        what.replace_range(middle, "…");
+    let mut starts = what.char_indices().map(|(start, _)| start);
+    if let (Some(from), Some(to)) = (starts.nth(KEPT), starts.nth_back(KEPT - 1)) {
+        what.replace_range(from..to, "…");
     }
     Error::InvalidConfig { what }
 }

@@ -122,7 +122,9 @@ fn host_name() -> String {
     #[cfg(not(unix))]
     let name = name.to_string_lossy();
     let mut name = name.replace(char::is_control, "");
-    name.truncate(name.floor_char_boundary(LockKey::MAX_LEN));
+    while name.len() > LockKey::MAX_LEN {
+        name.pop();
+    }
     if name.is_empty() {
         name.push_str("localhost");
     }

@@ -336,13 +336,15 @@ impl Agenda {
         if releasing.and_then(|it| it.failure.take()).is_none() {
             return false;
         }
-        let is_own = |_: &_, it: &mut Withdrawal| it.blocks().as_ref() == Some(hold);
-        let own: Vec<_> = self.withdrawals.extract_if(.., is_own).collect();
-        for (_, withdrawal) in own {
-            self.plan_withdrawal(Withdrawal {
-                at: now,
-                ..withdrawal
-            });
+        let own = self.withdrawals.iter();
+        let own = own.filter(|(_, it)| it.blocks().as_ref() == Some(hold));
+        for key in Vec::from_iter(own.map(|(key, _)| *key)) {
+            if let Some(withdrawal) = self.withdrawals.remove(&key) {
+                self.plan_withdrawal(Withdrawal {
+                    at: now,
+                    ..withdrawal
+                });
+            }
         }
         true
     }

@@ -280,11 +280,13 @@ impl Connection {
                 Err(error) => error,
             };
             let failure = Failure::from(error.clone());
+            if failure.is(Refusal::Asked)
+                && let Some(node) = self.server.ask_target(&error)
+            {
+                return ask(&node, command, acks).boxed().await;
+            }
             let is_demoted = match failure.refusal {
                 Some(Refusal::Demoted) => true,
-                Some(Refusal::Asked) if let Some(node) = self.server.ask_target(&error) => {
-                    return ask(&node, command, acks).boxed().await;
-                }
                 // A node that was demoted answers this, too.
                 Some(Refusal::Moved) if !self.server.is_node() => {
                     let role = Box::pin(self.server.check_role(&mut open.link.connection));

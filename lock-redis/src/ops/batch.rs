@@ -113,9 +113,7 @@ pub(crate) enum Shared {}
 
 impl Shared {
     /// The requests of each lock.
-    fn locks<'a, 'b>(
-        requests: &'a [&'b Request],
-    ) -> impl Iterator<Item = &'a [&'b Request]> + Clone {
+    fn locks<'a, 'b>(requests: &'a [&'b Request]) -> impl Iterator<Item = &'a [&'b Request]> {
         requests.chunk_by(|a, b| a.claim.key == b.claim.key)
     }
 }
@@ -132,14 +130,13 @@ impl Batch for Shared {
     }
 
     fn fill(format: &Format, command: &mut Cmd, requests: &[&Request]) {
-        let locks = Self::locks(requests);
-        command.arg(locks.clone().count() * Part::GROUP_WITHOUT_QUEUE.len());
-        for lock in locks.clone() {
+        command.arg(Self::locks(requests).count() * Part::GROUP_WITHOUT_QUEUE.len());
+        for lock in Self::locks(requests) {
             let key = &lock[0].claim.key;
             add_keys(command, &format.prefix, key, &Part::GROUP_WITHOUT_QUEUE);
         }
         let mut previous = Previous::default();
-        for lock in locks {
+        for lock in Self::locks(requests) {
             let leaves = lock.partition_point(|request| request.operation == Operation::Leave);
             command.arg(leaves).arg(lock.len() - leaves);
             for Request { claim, operation } in lock {
