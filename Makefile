@@ -2,7 +2,7 @@ CARGO ?= cargo
 
 DEPLOYMENTS = redis sentinel cluster redlock postgres pair mysql mysqlpair etcd etcd3 zookeeper sqlite
 
-.PHONY: help demo test simulate versions proofs released load campaign maintenance evidence fuzz endurance mutants lint features doc bench peers wear
+.PHONY: help demo test simulate versions proofs released load campaign maintenance evidence fuzz endurance mutants lint features msrv doc bench peers wear
 
 help: ## what there is to make
 	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 13
@@ -84,6 +84,10 @@ lint: ## formatting, and clippy for everything with every feature
 
 features: ## clippy for each feature on its own, and what a feature brings along
 	.ci/features
+
+msrv: ## each crate with its oldest Rust version and the oldest versions of its dependencies
+	.ci/packages
+	.ci/msrv
 
 doc: ## the documentation of the crates, in target/doc
 	# With an example, dependencies have the features that they have for the lints.

@@ -14,7 +14,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-latest
-    # The minimum supported Rust version, on the Debian release whose servers the tests expect.
+    # The Debian release whose servers the tests expect.
     container:
       image: rust:1.95-bookworm
       # The outage tests create network namespaces, and the servers keep their data in /dev/shm.
@@ -27,6 +27,13 @@ jobs:
           fetch-depth: 0
       - run: git config --global --add safe.directory '*'
       - run: .ci/run
+
+  msrv:
+    runs-on: ubuntu-latest
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - run: make msrv
 
   dependencies:
     runs-on: ubuntu-latest

@@ -17,12 +17,18 @@ mod run;
 mod sharing;
 mod signals;
 mod store;
+mod warnings;
 
-use std::{env, process};
+use std::{
+    env,
+    io::{self, IsTerminal},
+    process,
+};
 
 use args::{Args, Command, global::Global};
 use failure::{Failure, Kind};
 use store::Store;
+use warnings::Warnings;
 
 fn main() {
     let mut args = env::args_os().skip(1);
@@ -58,6 +64,10 @@ fn program() -> i32 {
 
 fn dispatch(args: Args) -> Result<i32, Failure> {
     let global = args.global;
+    // `doctor` lists the findings itself, and cron would mail the same ones after every run.
+    let is_doctor = matches!(args.command, Command::Doctor(_));
+    let shows_findings = !is_doctor && (global.verbose || io::stderr().is_terminal());
+    Warnings::install(global.json, shows_findings);
     match args.command {
         Command::Completions { shell } => commands::locks::completions(shell),
         Command::Man { command } => commands::locks::man(command.as_deref()),

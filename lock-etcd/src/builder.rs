@@ -42,7 +42,7 @@ enum Source {
         login: Option<Credentials>,
         /// Whether the login is the application's callback.
         rotates: bool,
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         tls: Option<Box<etcd_client::TlsOptions>>,
     },
     Client(Box<Client>),
@@ -71,7 +71,7 @@ impl EtcdLockBuilder {
             addresses: target.addresses,
             login: target.login.map(fixed),
             rotates: false,
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "tls-no-provider")]
             tls: target
                 .uses_tls
                 .then(|| Box::new(etcd_client::TlsOptions::new().with_native_roots())),
@@ -159,7 +159,7 @@ impl EtcdLockBuilder {
     /// # Errors
     ///
     /// Returns [`Error::InvalidConfig`] if the URL does not use TLS.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     pub fn tls(mut self, options: etcd_client::TlsOptions) -> Result<Self> {
         match &mut self.source {
             Source::Members {
@@ -178,7 +178,8 @@ impl EtcdLockBuilder {
     ///
     /// # Errors
     ///
-    /// * [`Error::InvalidConfig`] if an option is out of range.
+    /// * [`Error::InvalidConfig`] if an option is out of range, or if `tls-no-provider` finds no crypto
+    ///   provider for an `etcds://` URL.
     /// * [`Error::Store`] if no member is reachable or the user is rejected.
     ///
     /// # Cancel safety
@@ -201,7 +202,7 @@ impl EtcdLockBuilder {
                 addresses,
                 login,
                 rotates,
-                #[cfg(feature = "tls")]
+                #[cfg(feature = "tls-no-provider")]
                 tls,
             } => {
                 let options = ConnectOptions::new()
@@ -210,7 +211,13 @@ impl EtcdLockBuilder {
                     // The server allows a ping every five seconds, and only on streams.
                     .with_keep_alive(Duration::from_secs(6), Duration::from_secs(3))
                     .with_keep_alive_while_idle(false);
-                #[cfg(feature = "tls")]
+                // With `tls`, tonic falls back on ring without installing it (`service/tls.rs` of tonic 0.14).
+                #[cfg(all(feature = "tls-no-provider", not(feature = "tls")))]
+                if tls.is_some() {
+                    lock_core::backend::tls::ensure_provider()
+                        .map_err(|what| Error::InvalidConfig { what: what.into() })?;
+                }
+                #[cfg(feature = "tls-no-provider")]
                 let options = match tls {
                     // The timeout above covers only TCP.
                     Some(tls) => options.with_tls(tls.timeout(limit)),
@@ -227,7 +234,7 @@ impl EtcdLockBuilder {
             source,
         })?;
         for warning in &handle.shared.capabilities.warnings {
-            tracing::warn!(cluster = ?handle.connection.cluster(), "{warning}");
+            tracing::warn!(finding = true, cluster = ?handle.connection.cluster(), "{warning}");
         }
         Ok(EtcdLock { handle })
     }

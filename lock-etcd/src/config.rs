@@ -53,7 +53,7 @@ impl StoreConfig for EtcdConfig {
             .prefix(target.prefix)
             .operation_timeout(self.operation_timeout)
             .lease_pool(self.lease_pool as usize);
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         let builder = match target.read_certificates()? {
             Some(pem) => builder.tls(tls_options(pem))?,
             None => builder,
@@ -62,7 +62,7 @@ impl StoreConfig for EtcdConfig {
     }
 }
 
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 fn tls_options(pem: lock_core::backend::config::Pem) -> etcd_client::TlsOptions {
     use etcd_client::{Certificate, Identity, TlsOptions};
 

@@ -1,6 +1,6 @@
 //! Parses `etcd://[user:password@]host[:port],…`.
 
-use lock_core::backend::url::Parts;
+use lock_core::backend::{parameter::advice_for_query, tls::NEEDS_FEATURE, url::Parts};
 use url::Url;
 
 const DEFAULT_PORT: u16 = 2379;
@@ -11,28 +11,32 @@ pub(crate) struct Target {
     /// The HTTP or HTTPS address of each member.
     pub(crate) addresses: Vec<String>,
     pub(crate) login: Option<(String, String)>,
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     pub(crate) uses_tls: bool,
 }
 
 /// Parses a URL. The error does not repeat it, because it may contain a password.
-pub(crate) fn parse(url: &str) -> Result<Target, &'static str> {
+pub(crate) fn parse(url: &str) -> Result<Target, String> {
     let parts =
         Parts::split_with_raw_password(url.trim_end_matches('/')).ok_or("it has no `://`")?;
     let transport = match parts.scheme.to_ascii_lowercase().as_str() {
         "etcd" => "http",
-        "etcds" if cfg!(feature = "tls") => "https",
-        "etcds" => return Err("`etcds://` needs the feature `tls`"),
-        _ => return Err("it begins with neither `etcd://` nor `etcds://`"),
+        "etcds" if cfg!(feature = "tls-no-provider") => "https",
+        "etcds" => return Err(format!("`etcds://` {NEEDS_FEATURE}")),
+        _ => return Err("it begins with neither `etcd://` nor `etcds://`".into()),
     };
-    if !parts.path.is_empty() || parts.query.is_some() || parts.fragment.is_some() {
-        return Err(NOT_A_MEMBER);
+    if let Some(query) = parts.query {
+        let advice = advice_for_query("etcd", query);
+        return Err(format!("it takes no parameters{advice}"));
+    }
+    if !parts.path.is_empty() || parts.fragment.is_some() {
+        return Err(NOT_A_MEMBER.into());
     }
     let addresses = parts.hosts().map(|host| address(transport, host.trim()));
     Ok(Target {
         login: parts.user_and_password()?,
         addresses: addresses.collect::<Result<_, _>>()?,
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         uses_tls: transport == "https",
     })
 }

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use lock_core::{
     Error, Result,
-    backend::{Boxed, DEFAULT_PREFIX, url::warn_ignored},
+    backend::{Boxed, DEFAULT_PREFIX, parameter::warn_ignored},
 };
 use serde::Deserialize;
 use sqlx::{MySqlPool, mysql::MySqlConnectOptions};

@@ -84,6 +84,9 @@ pub(crate) fn login_error(error: sqlx::Error, options: &MySqlConnectOptions) -> 
              also needs distlock's `tls` feature, without ssl-mode=disabled: {}",
             server.message()
         )),
+        (sqlx::Error::Tls(cause), _) if cause.to_string().contains("built without TLS") => {
+            Some(lock_core::backend::tls::SQLX_NEEDS_FEATURE.to_owned())
+        }
         // rustls parses the certificate even if it verifies nothing.
         (sqlx::Error::Io(cause), _)
             if is_about_certificate(cause) && matches!(mode, Preferred | Required) =>

@@ -57,7 +57,7 @@ impl MySqlLock {
             .capabilities
             .warn(health::of_server(&store.connection).await?);
         for warning in &store.capabilities.warnings {
-            tracing::warn!("{warning}");
+            tracing::warn!(finding = true, "{warning}");
         }
         let sweep = |interval| tokio::spawn(sweeper::run(store.connection.clone(), interval));
         store.sweeper = sweep_interval.map(|interval| sweep(interval).abort_handle());

@@ -2,7 +2,10 @@
 
 use lock_core::{
     Error, Result,
-    backend::url::{Parts, has_scheme, parameter_name, redact},
+    backend::{
+        parameter::{advice, shown_name},
+        url::{Parts, has_scheme, redact},
+    },
 };
 use sqlx::{
     ConnectOptions,
@@ -83,12 +86,11 @@ pub(crate) fn parse(url: &str) -> Result<MySqlConnectOptions> {
     let url = Url::parse(url).map_err(|_| malformed())?;
     for (name, value) in url.query_pairs() {
         if !PARAMETERS.contains(&&*name) && !IGNORED.contains(&&*name) {
-            let (name, known) = (
-                parameter_name(&name, parts.query),
-                PARAMETERS[..6].join(", "),
-            );
+            let name = shown_name(&name, parts.query);
             return Err(invalid(&format!(
-                "the parameter `{name}` is unknown; remove it, or use one of {known}"
+                "the parameter `{name}` is unknown; remove it, or use one of {}{}",
+                PARAMETERS[..6].join(", "),
+                advice("MySQL", &name)
             )));
         }
         if matches!(&*name, "ssl-mode" | "sslmode") && value.parse::<MySqlSslMode>().is_err() {
@@ -212,6 +214,7 @@ mod tests {
                 "`tls`",
             ),
             ("mysql://u:hunter2@h/d?unix_socket=/s", "`unix_socket`"),
+            ("mysql://u@h/d?schema=hunter2", "DISTLOCK_MYSQL__SCHEMA"),
             ("mysql://u@h/d?password=hunter2", "`password`"),
             ("mysql://u@h/d?ssl-mode=hunter2", "verify_identity"),
         ] {

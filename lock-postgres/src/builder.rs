@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use lock_core::{
     Result,
-    backend::{Boxed, url::warn_ignored},
+    backend::{Boxed, parameter::warn_ignored},
 };
 
 use crate::{

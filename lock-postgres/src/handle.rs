@@ -78,7 +78,7 @@ impl PostgresLock {
         };
         let capabilities = health::capabilities(basic, &session.facts, polls);
         for warning in &capabilities.warnings {
-            tracing::warn!("{warning}");
+            tracing::warn!(finding = true, "{warning}");
         }
         let task = ConnectionTask::new(
             connector.clone(),

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use lock_core::{
     Error, Result,
-    backend::url::{Parts, parameter_name},
+    backend::{
+        parameter::{advice, asks_for_security, normalize, shown_name},
+        url::Parts,
+    },
 };
 use sqlx::{
     ConnectOptions,
@@ -81,17 +84,73 @@ pub(crate) fn parse(url: &str) -> Result<Target> {
         read_write: false,
     };
     let (mut known, mut ignored) = (Vec::new(), Vec::new());
+    let mut demands = Vec::new();
     for (name, value) in urls[0].query_pairs().into_owned() {
         if is_known(&name) {
+            check_value(&name, &value)?;
             known.push((name, value));
+        } else if asks_for_security(&name, &value) {
+            demands.push((name, value));
         } else if !hosts.apply(&name, &value, count)? {
-            ignored.push(parameter_name(&name, parts.query));
+            ignored.push(shown_name(&name, parts.query));
         }
+    }
+    // `ssl=true` is short for `sslmode=require` (`conninfo_uri_parse_params` in libpq), which a later mode overrides.
+    if let Some(mode) = demands
+        .iter()
+        .find_map(|(name, value)| ssl_mode_for(name, value))
+    {
+        known.insert(0, ("sslmode".to_owned(), mode.to_owned()));
     }
     for (index, url) in urls.into_iter().enumerate() {
         hosts.each.push(host_options(url, &known, index, count)?);
     }
+    for (name, value) in demands {
+        let shown = shown_name(&name, parts.query);
+        match (ssl_mode_for(&name, &value), hosts.each[0].get_ssl_mode()) {
+            (Some("require"), PgSslMode::Require | PgSslMode::VerifyCa)
+            | (Some("verify-ca"), PgSslMode::VerifyCa)
+            | (Some(_), PgSslMode::VerifyFull) => {}
+            (Some(_), _) => {
+                return Err(invalid(&format!(
+                    "its parameter {shown:?} asks for more than its sslmode"
+                )));
+            }
+            // The server is authenticated, which is what parameters such as `channel_binding` are for.
+            (None, PgSslMode::VerifyFull) if !name.starts_with("sslcrl") => ignored.push(shown),
+            (None, _) => {
+                return Err(invalid(&format!(
+                    "its parameter {shown:?} asks for a protection that the driver lacks; remove it, and verify \
+                     the server with sslmode=verify-full{}",
+                    advice("Postgres", &shown)
+                )));
+            }
+        }
+    }
     Ok(Target { hosts, ignored })
+}
+
+/// Refuses an `sslmode` that sqlx does not know, which it would report like a malformed URL.
+fn check_value(name: &str, value: &str) -> Result<()> {
+    if matches!(name, "sslmode" | "ssl-mode") && value.parse::<PgSslMode>().is_err() {
+        return Err(invalid(
+            "sslmode must be disable, allow, prefer, require, verify-ca or verify-full",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the `sslmode` that another driver's parameter stands for, if it only turns TLS on.
+fn ssl_mode_for(name: &str, value: &str) -> Option<&'static str> {
+    if !["ssl", "tls", "usessl", "requiressl", "sslmode"].contains(&&*normalize(name)) {
+        return None;
+    }
+    match &*normalize(value) {
+        "1" | "true" | "yes" | "on" | "require" | "required" | "noverify" => Some("require"),
+        "verifyca" => Some("verify-ca"),
+        "verifyfull" => Some("verify-full"),
+        _ => None,
+    }
 }
 
 /// Returns a URL for each host. The hosts are listed in the authority, or in the parameters [`LISTS`].
@@ -270,6 +329,11 @@ mod tests {
             ),
             ("sslrootcert=system", PgSslMode::VerifyFull),
             ("sslmode=disable&sslrootcert=ca.pem", PgSslMode::Disable),
+            ("ssl=true", PgSslMode::Require),
+            ("ssl=true&sslrootcert=ca.pem", PgSslMode::VerifyCa),
+            ("sslmode=verify-full&ssl=true", PgSslMode::VerifyFull),
+            ("ssl_mode=verify_full", PgSslMode::VerifyFull),
+            ("ssl=false", PgSslMode::Prefer),
         ] {
             let hosts = parse(&format!("postgres://a,b/d?{parameters}"))
                 .unwrap()
@@ -283,6 +347,26 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn a_protection_that_the_driver_lacks_is_refused() {
+        for (parameters, expected) in [
+            ("channel_binding=require", "\"channel_binding\""),
+            ("sslmode=require&channel_binding=require", "verify-full"),
+            ("sslmode=require&sslaccept=strict", "\"sslaccept\""),
+            ("gssencmode=require", "\"gssencmode\""),
+            ("sslmode=verify-full&sslcrl=revoked.pem", "\"sslcrl\""),
+            ("ssl=true&sslmode=disable", "more than its sslmode"),
+            ("ssl=verify-full&sslmode=require", "more than its sslmode"),
+            ("sslmode=no-verify", "sslmode must be"),
+        ] {
+            let error = parse(&format!("postgres://h/d?{parameters}")).map(drop);
+            let error = error.expect_err(parameters).to_string();
+            assert!(error.contains(expected), "{parameters}: {error}");
+        }
+        let verified = parse("postgres://h/d?sslmode=verify-full&channel_binding=require");
+        assert_eq!(verified.unwrap().ignored, ["channel_binding"]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::{
 
 use lock_core::{
     DistributedLock, Error, Result, StoreError,
-    backend::{Boxed, Credentials, DEFAULT_PREFIX, url::warn_ignored},
+    backend::{Boxed, Credentials, DEFAULT_PREFIX, parameter::warn_ignored},
 };
 use redis::{Client, ConnectionInfo, io::tcp::TcpSettings};
 
@@ -230,7 +230,7 @@ impl RedisLockBuilder {
     ///
     /// Returns [`Error::InvalidConfig`] if the certificates are invalid or the URL does not use
     /// TLS.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     pub fn tls(mut self, certificates: redis::TlsCertificates) -> Result<Self> {
         let info = self.client.get_connection_info().clone();
         self.client =
@@ -242,8 +242,8 @@ impl RedisLockBuilder {
 
     /// Connects, and logs a warning if the server's settings weaken the guarantees.
     ///
-    /// For a `rediss://` URL, rustls needs a process-wide crypto provider. This installs `ring` if
-    /// there is none; to use another provider, install it first.
+    /// For a `rediss://` URL, rustls needs a process-wide crypto provider. If there is none, the feature
+    /// `tls` installs `ring`, and `tls-no-provider` returns [`Error::InvalidConfig`].
     ///
     /// # Errors
     ///
@@ -312,14 +312,10 @@ impl RedisLockBuilder {
     fn servers(self) -> Result<(Server, Vec<Server>, Options)> {
         self.options.check()?;
         warn_ignored("Redis", &self.ignored);
-        #[cfg(feature = "tls")]
-        if matches!(
-            self.client.get_connection_info().addr(),
-            redis::ConnectionAddr::TcpTls { .. }
-        ) && rustls::crypto::CryptoProvider::get_default().is_none()
-        {
-            // redis-rs uses the provider of the process, and panics if there is none.
-            let _ = rustls::crypto::ring::default_provider().install_default();
+        #[cfg(feature = "tls-no-provider")]
+        if let redis::ConnectionAddr::TcpTls { .. } = self.client.get_connection_info().addr() {
+            lock_core::backend::tls::ensure_provider()
+                .map_err(|what| Error::InvalidConfig { what: what.into() })?;
         }
         let limit = self.options.operation_timeout;
         let sentinels = match &self.sentinel {
@@ -403,7 +399,7 @@ mod tests {
     }
 
     /// A process has one crypto provider, and the application may want to choose it.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     #[tokio::test]
     async fn no_provider_is_installed_without_tls() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

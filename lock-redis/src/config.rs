@@ -115,7 +115,7 @@ impl StoreConfig for RedisConfig {
             Some((server, _)) => self.builder(server)?,
             None => self.builder(target.url)?.prefix(target.prefix),
         };
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         let builder = match target.read_certificates()? {
             Some(pem) => builder.tls(redis::TlsCertificates {
                 root_cert: pem.ca,

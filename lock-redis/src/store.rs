@@ -158,7 +158,7 @@ impl RedisLock {
 /// Logs the warnings.
 fn warn(found: &Capabilities, server: &dyn fmt::Debug) {
     for warning in &found.warnings {
-        tracing::warn!(?server, "{warning}");
+        tracing::warn!(finding = true, ?server, "{warning}");
     }
 }
 

@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
-use lock_core::backend::url::{Parts, parameter_name, split_port};
+use lock_core::backend::{
+    parameter::{advice, asks_for_security, shown_name},
+    tls::NEEDS_FEATURE,
+    url::{Parts, split_port},
+};
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
 
 use crate::error::store_error;
@@ -97,6 +101,7 @@ fn single(url: &str, is_redlock: bool) -> Result<Target, String> {
     let mut target = Target::new(info(url)?);
     target.is_redlock = is_redlock;
     let is_socket = matches!(target.info.addr(), ConnectionAddr::Unix(_));
+    let uses_tls = matches!(target.info.addr(), ConnectionAddr::TcpTls { .. });
     let query = url.split_once('?').map(|(_, query)| query);
     for (name, value) in pairs(query) {
         let has_effect = match &*name {
@@ -115,10 +120,16 @@ fn single(url: &str, is_redlock: bool) -> Result<Target, String> {
             _ if matches!(&*name.to_ascii_lowercase(), "ack" | "acks") => {
                 return Err(format!("its parameter {name:?} is unknown; write `acks`"));
             }
+            _ if !uses_tls && asks_for_security(&name, &value) => {
+                return Err(format!(
+                    "its parameter {:?} asks for TLS, which only a scheme such as `rediss://` turns on",
+                    shown_name(&name, query)
+                ));
+            }
             _ => false,
         };
         if !has_effect {
-            target.ignored.push(parameter_name(&name, query));
+            target.ignored.push(shown_name(&name, query));
         }
     }
     Ok(target)
@@ -180,10 +191,11 @@ fn sentinels(parts: Parts<'_>) -> Result<Target, String> {
             "sentinel_username" => config.user = Some(value),
             "sentinel_password" => config.password = Some(value),
             _ => {
+                let name = shown_name(&name, parts.query);
                 return Err(format!(
-                    "its parameter {:?} is unknown; there are sentinelMasterId, \
-                     sentinel_username, sentinel_password and acks",
-                    parameter_name(&name, parts.query)
+                    "its parameter {name:?} is unknown; there are sentinelMasterId, \
+                     sentinel_username, sentinel_password and acks{}",
+                    advice("Redis", &name)
                 ));
             }
         }
@@ -261,8 +273,16 @@ fn seconds(max_ttl: &str) -> Result<Duration, String> {
 }
 
 fn info(url: &str) -> Result<ConnectionInfo, String> {
-    url.into_connection_info()
-        .map_err(|error| store_error(&error).to_string())
+    url.into_connection_info().map_err(|error| {
+        // The driver decides, because the application may have enabled native-tls in it.
+        if error
+            .to_string()
+            .contains("TLS, the feature is not enabled")
+        {
+            return format!("TLS {NEEDS_FEATURE}");
+        }
+        store_error(&error).to_string()
+    })
 }
 
 #[cfg(test)]
@@ -314,15 +334,15 @@ mod tests {
     #[test]
     fn every_node_of_a_cluster_is_found() {
         let target = parse("rediss-cluster://me:p,a@a,[::1]:7001/?acks=1&protocol=resp3");
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         {
             let target = target.unwrap();
             assert_eq!(target.nodes, [("a".into(), 6379), ("::1".into(), 7001)]);
             assert_eq!(target.info.redis_settings().password(), Some("p,a"));
             assert_eq!(target.acks, 1);
         }
-        #[cfg(not(feature = "tls"))]
-        assert!(target.unwrap_err().contains("TLS"));
+        #[cfg(not(feature = "tls-no-provider"))]
+        assert!(target.unwrap_err().contains("the feature `tls`"));
         let target = parse("redis-cluster://a:7000,b").unwrap();
         assert_eq!(target.nodes, [("a".into(), 7000), ("b".into(), 6379)]);
     }
@@ -368,6 +388,17 @@ mod tests {
     }
 
     #[test]
+    fn a_parameter_that_asks_for_tls_is_refused_without_it() {
+        for url in [
+            "redis://h?ssl=true",
+            "redis-cluster://h?tls=1",
+            "redlock://a,b,c?ssl_cert_reqs=required",
+        ] {
+            assert!(parse(url).unwrap_err().contains("`rediss://`"), "{url}");
+        }
+    }
+
+    #[test]
     fn replicas_can_be_asked_for_in_every_form() {
         for url in [
             "redis://h/0?acks=2",
@@ -388,6 +419,7 @@ mod tests {
             ("redis+sentinel://:hunter2@a/ma*in", "which master"),
             ("redis+sentinel://:hunter2@a/main/x", "NAME/DATABASE"),
             ("redis+sentinel://a/main?passwort=hunter2", "\"passwort\""),
+            ("redis+sentinel://a/main?prefix=hunter2", "DISTLOCK_PREFIX"),
             ("redis+sentinel://me:x?hunter2@a/main", "is unknown"),
             ("redis+sentinel://:hunter2@/main", ""),
             ("redis+sentinel://:hunter2@a:x/main", ""),

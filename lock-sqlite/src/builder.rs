@@ -126,7 +126,16 @@ impl SqliteLockBuilder {
                 "busy_timeout_ms" => builder = builder.busy_timeout(millis?),
                 "poll_interval_ms" => builder = builder.poll_interval(millis?),
                 "claim_window_ms" => builder = builder.claim_window(millis?),
-                _ => return Err(wrong(format!("there is no setting {name:?}"))),
+                // SQLite has no prefix, so there is no setting to recommend for it.
+                "prefix" => {
+                    return Err(wrong(
+                        "it has no prefix; use one file per application".into(),
+                    ));
+                }
+                _ => {
+                    let advice = lock_core::backend::parameter::advice("SQLite", &name);
+                    return Err(wrong(format!("there is no parameter {name:?}{advice}")));
+                }
             }
         }
         builder.check()?;

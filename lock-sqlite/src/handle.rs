@@ -109,7 +109,7 @@ pub(crate) async fn open(path: PathBuf, settings: Settings) -> Result<SqliteLock
     capabilities.in_order = true;
     capabilities.warn([disk::finding(&file.path), version::finding(&version)]);
     for warning in &capabilities.warnings {
-        tracing::warn!(file = %file.path.display(), "{warning}");
+        tracing::warn!(finding = true, file = %file.path.display(), "{warning}");
     }
     let writer = Connection::open(file.clone(), connection).await?;
     let waiters = waiters_of(&file.path, settings.claim_window);

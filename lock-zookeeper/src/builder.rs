@@ -13,7 +13,7 @@ use lock_core::{
     backend::{Boxed, Credentials, DEFAULT_PREFIX},
 };
 
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 use crate::connection::tls::{Certificates, Tls};
 use crate::{
     ZooKeeperLock, settings,
@@ -45,10 +45,10 @@ pub struct ZooKeeperLockBuilder {
     /// `None` if the URL has no parameter `auth`, which means `digest`.
     pub(crate) auth: Option<Auth>,
     /// For `zks://` URLs.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     certificates: Option<Certificates>,
     /// The same, after they were read.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     pub(crate) tls: Option<Tls>,
     /// The path above the node of the prefix: empty, or with a slash before each part.
     chroot: String,
@@ -81,9 +81,9 @@ impl ZooKeeperLockBuilder {
             login: None,
             rotates: false,
             auth: target.auth,
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "tls-no-provider")]
             certificates: target.uses_tls.then(Certificates::default),
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "tls-no-provider")]
             tls: None,
             chroot: target.chroot,
             prefix: DEFAULT_PREFIX.to_owned(),
@@ -156,7 +156,7 @@ impl ZooKeeperLockBuilder {
     ///
     /// Returns [`Error::InvalidConfig`] if the URL does not use TLS. [`connect`](Self::connect)
     /// validates the certificates before it sends anything.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     pub fn ca_certificate(mut self, pem: impl Into<String>) -> Result<Self> {
         self.secure()?.ca = Some(pem.into());
         Ok(self)
@@ -167,7 +167,7 @@ impl ZooKeeperLockBuilder {
     /// # Errors
     ///
     /// Same as [`ca_certificate`](Self::ca_certificate).
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     pub fn identity(
         mut self,
         certificate: impl Into<String>,
@@ -177,7 +177,7 @@ impl ZooKeeperLockBuilder {
         Ok(self)
     }
 
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     fn secure(&mut self) -> Result<&mut Certificates> {
         self.certificates
             .as_mut()
@@ -188,8 +188,8 @@ impl ZooKeeperLockBuilder {
 
     /// Connects, and determines the minimum TTL that the ensemble supports.
     ///
-    /// For a `zks://` URL, rustls needs a process-wide crypto provider. This installs `ring` if
-    /// there is none; to use another provider, install it first.
+    /// For a `zks://` URL, rustls needs a process-wide crypto provider. If there is none, the feature
+    /// `tls` installs `ring`, and `tls-no-provider` returns [`Error::InvalidConfig`].
     ///
     /// # Errors
     ///
@@ -210,8 +210,10 @@ impl ZooKeeperLockBuilder {
 
     async fn connect_here(#[allow(unused_mut)] mut self) -> Result<ZooKeeperLock> {
         self.check()?;
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         if let Some(certificates) = &self.certificates {
+            lock_core::backend::tls::ensure_provider()
+                .map_err(|what| Error::InvalidConfig { what: what.into() })?;
             let read = certificates.read().map_err(|error| Error::InvalidConfig {
                 what: format!("the certificates cannot be used: {error}"),
             });
@@ -239,7 +241,7 @@ impl ZooKeeperLockBuilder {
 
     /// Returns the address of a member in zookeeper-client's format.
     pub(crate) fn address(&self, member: &str) -> String {
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         if self.tls.is_some() {
             return format!("tcp+tls://{member}");
         }

@@ -48,7 +48,7 @@ impl StoreConfig for ZooKeeperConfig {
         let mut builder = ZooKeeperLock::builder(target.url)?
             .prefix(target.prefix)
             .operation_timeout(self.operation_timeout);
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         if let Some(pem) = target.read_certificates()? {
             // A file that is not UTF-8 is rejected later, as an invalid certificate.
             let text = |pem: Vec<u8>| String::from_utf8_lossy(&pem).into_owned();

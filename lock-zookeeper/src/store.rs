@@ -69,7 +69,7 @@ impl ZooKeeperLock {
         let (checked, setup) = join(checked, within(limit, setup)).await;
         let capabilities = checked.and(setup)?.capabilities(&sessions);
         for warning in &capabilities.warnings {
-            tracing::warn!("{warning}");
+            tracing::warn!(finding = true, "{warning}");
         }
         let shared = Arc::new(StoreState {
             sessions,

@@ -1,7 +1,11 @@
 //! Parses `zk://[user:password@]host[:port],…[/path][?auth=sasl]`.
 
-use lock_core::backend::url::{Parts, decode};
-#[cfg(feature = "tls")]
+use lock_core::backend::{
+    parameter::advice_for_query,
+    tls::NEEDS_FEATURE,
+    url::{Parts, decode},
+};
+#[cfg(feature = "tls-no-provider")]
 use rustls::pki_types::ServerName;
 use url::Url;
 
@@ -18,7 +22,7 @@ pub(crate) struct Target {
     pub(crate) auth: Option<Auth>,
     /// The parent of the prefix node: empty, or with a slash before each part.
     pub(crate) chroot: String,
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     pub(crate) uses_tls: bool,
 }
 
@@ -49,8 +53,8 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
     let parts = Parts::split(url).ok_or(WRONG_SCHEME)?;
     let uses_tls = match parts.scheme.to_ascii_lowercase().as_str() {
         "zk" => false,
-        "zks" if cfg!(feature = "tls") => true,
-        "zks" => return Err("`zks://` needs the feature `tls`".to_owned()),
+        "zks" if cfg!(feature = "tls-no-provider") => true,
+        "zks" => return Err(format!("`zks://` {NEEDS_FEATURE}")),
         _ => return Err(WRONG_SCHEME.to_owned()),
     };
     if parts.fragment.is_some() {
@@ -66,7 +70,12 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
         None | Some("") => None,
         Some("auth=digest") => Some(Auth::Digest),
         Some("auth=sasl") => Some(Auth::Sasl),
-        _ => return Err("its parameters can only be `auth=digest` or `auth=sasl`".to_owned()),
+        Some(query) => {
+            let advice = advice_for_query("ZooKeeper", query);
+            return Err(format!(
+                "its parameters can only be `auth=digest` or `auth=sasl`{advice}"
+            ));
+        }
     };
     let login = parts.user_and_password()?;
     if let (Some(auth), Some((user, _))) = (auth, &login) {
@@ -77,18 +86,18 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
         login,
         auth,
         chroot,
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         uses_tls,
     })
 }
 
 /// Returns `HOST:PORT` of a member.
-#[cfg_attr(not(feature = "tls"), expect(unused_variables))]
+#[cfg_attr(not(feature = "tls-no-provider"), expect(unused_variables))]
 fn member(host: &str, uses_tls: bool) -> Result<String, String> {
     let url = Url::parse(&format!("zk://{host}")).map_err(|error| error.to_string())?;
     let name = url.host_str().filter(|name| !name.is_empty());
     let name = name.ok_or("it names a member without a host")?;
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     if uses_tls && server_name(name).is_none() {
         return Err("it names a member that no certificate can be for".to_owned());
     }
@@ -96,7 +105,7 @@ fn member(host: &str, uses_tls: bool) -> Result<String, String> {
 }
 
 /// The name that a certificate must have; `None` if no certificate can have it.
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 pub(crate) fn server_name(host: &str) -> Option<ServerName<'static>> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     ServerName::try_from(host.to_owned()).ok()
@@ -134,6 +143,7 @@ mod tests {
             ("zk://a/b//c", "path"),
             ("zk://a/../c", "path"),
             ("zk://a?x=hunter2", "parameters"),
+            ("zk://a?auth=sasl&prefix=hunter2", "DISTLOCK_PREFIX"),
         ] {
             let error = parse(url).map(drop).unwrap_err();
             assert!(

@@ -6,6 +6,7 @@ use humantime::format_duration;
 use lock_core::backend::{
     NameRule,
     config::{InvalidSetting, Key, Range, StoreConfig, Target, Value, duration},
+    tls::NEEDS_FEATURE,
     url::has_scheme,
 };
 
@@ -223,8 +224,8 @@ fn check_tls(config: &LockConfig) -> Result<(), InvalidSetting> {
     let Some(tls) = &config.tls else {
         return Ok(());
     };
-    if !cfg!(feature = "tls") {
-        return Err(InvalidSetting::new("tls", "it needs the feature `tls`"));
+    if !cfg!(feature = "tls-no-provider") {
+        return Err(InvalidSetting::new("tls", format!("it {NEEDS_FEATURE}")));
     }
     // `None` for a store that is not compiled in.
     let tls_schemes = |url| Some(Store::of(url)?.descriptor()?.tls_schemes);

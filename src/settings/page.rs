@@ -35,6 +35,21 @@ fn the_page_lists_every_key() {
 /// The file on the page is valid.
 #[cfg(feature = "redis")]
 #[test]
+fn advice_on_url_parameters_knows_every_key() {
+    let mut known = BTreeSet::new();
+    for (section, names) in lock_core::backend::parameter::SETTINGS {
+        let key = |name| {
+            format!("{section}.{name}")
+                .trim_start_matches('.')
+                .to_owned()
+        };
+        known.extend(names.split_whitespace().map(key));
+    }
+    known.insert("url".to_owned());
+    assert_eq!(known, KEYS.iter().map(|key| key.name.clone()).collect());
+}
+
+#[test]
 fn the_page_shows_a_good_file() {
     let page = include_str!("../../docs/configuration.md");
     let (_, file) = page.split_once("# locks.toml\n").unwrap();

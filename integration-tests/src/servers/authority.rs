@@ -1,6 +1,6 @@
 //! Certificates for servers.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
 use tempfile::TempDir;
 
@@ -27,6 +27,21 @@ impl Authority {
         self.openssl(&format!("{sign} -extfile names -out server.pem"));
         let read = |name| std::fs::read(self.0.path().join(name)).expect("a temporary file");
         (read("server.pem"), read("server.key"))
+    }
+
+    /// Writes `ca.pem`, a new `certificate.pem` with its `key.pem`, and the last two as `both.pem`. The certificate
+    /// suits a server or a client.
+    pub fn issue_into(&self, directory: &Path) {
+        let (certificate, key) = self.sign();
+        let ca = std::fs::read(self.certificate()).expect("a temporary file");
+        for (name, contents) in [
+            ("both.pem", [&key[..], &certificate].concat()),
+            ("ca.pem", ca),
+            ("certificate.pem", certificate),
+            ("key.pem", key),
+        ] {
+            std::fs::write(directory.join(name), contents).expect("a temporary file");
+        }
     }
 
     /// The path of the CA's certificate.

@@ -12,6 +12,7 @@ mod ports;
 pub mod postgres;
 pub mod redis;
 pub mod sentinel;
+pub mod tls;
 pub mod zookeeper;
 
 use std::{

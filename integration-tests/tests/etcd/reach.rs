@@ -61,7 +61,7 @@ async fn clusters_are_reached_over_tls() {
          subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE -days 2 -keyout \
          {key} -out {certificate}"
     ));
-    let cluster = EtcdCluster::with_tls(&certificate, &key);
+    let cluster = EtcdCluster::with_tls(&certificate, &key, &[]);
     let error = EtcdLock::connect(&cluster.tls_url()).await.unwrap_err();
     assert!(error.to_string().contains("certificate"), "{error}");
     assert!(!error.is_retryable());

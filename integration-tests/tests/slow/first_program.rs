@@ -1,6 +1,8 @@
 //! What people build at first, as they do it: the examples of README and the quick start in an empty directory,
 //! and the command line from its package.
 
+mod tls;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -17,18 +19,25 @@ fn sources() -> PathBuf {
     sources.canonicalize().unwrap()
 }
 
-/// `cargo run` in `folder`, with the versions that are here, so that a new one elsewhere does not fail a test,
-/// and with what is compiled of them.
+/// Runs the application in `folder`, and returns what it prints.
 fn run(folder: &Path, configure: impl FnOnce(&mut Command)) -> String {
+    let mut cargo = in_application(folder, "run");
+    configure(&mut cargo);
+    succeeded(&mut cargo)
+}
+
+/// A cargo command in `folder`, with the versions that are here, so that a new one elsewhere does not fail a test,
+/// and with what is compiled of them.
+fn in_application(folder: &Path, command: &str) -> Command {
     fs::copy(sources().join("Cargo.lock"), folder.join("Cargo.lock")).unwrap();
     let compiled = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
     let mut cargo = cargo();
     cargo
-        .args(["run", "--quiet", "--target-dir"])
+        .args([command, "--quiet", "--target-dir"])
         .arg(folder.join("target"));
     cargo.env("CARGO_BUILD_BUILD_DIR", compiled);
-    configure(cargo.current_dir(folder));
-    succeeded(&mut cargo)
+    cargo.current_dir(folder);
+    cargo
 }
 
 /// What `command` prints.

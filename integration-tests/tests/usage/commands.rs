@@ -11,7 +11,7 @@ use integration_tests::{
     deployment::{Deployment, Network},
     process::Process,
     program::distlock,
-    servers::redis::RedisServer,
+    servers::{postgres::PostgresServer, redis::RedisServer},
     test_deployments,
 };
 
@@ -146,6 +146,44 @@ fn an_outage_is_in_the_log_of_the_page() {
     server.launch();
     let back = log.next().unwrap();
     assert!(back.contains("reachable again"), "{back}");
+}
+
+#[test]
+fn the_warnings_of_the_library_are_printed() {
+    let (redis, postgres) = (RedisServer::start(), PostgresServer::start());
+    let stderr = |url: &str, args: &str| {
+        let ended = command(url, args).output().unwrap();
+        assert!(ended.status.success(), "{ended:?}");
+        String::from_utf8(ended.stderr).unwrap()
+    };
+    for (url, parameter, variable) in [
+        (redis.url(), "prefix", "DISTLOCK_PREFIX"),
+        (postgres.url(), "schema", "DISTLOCK_POSTGRES__SCHEMA"),
+    ] {
+        assert_eq!(stderr(&url, "run k -- true"), "");
+        let url = format!("{url}?{parameter}=hunter2");
+        for args in ["run k -- true", "doctor"] {
+            let said = stderr(&url, args);
+            assert!(said.starts_with("distlock: warning: "), "{said}");
+            assert!(
+                said.contains(variable) && !said.contains("hunter2"),
+                "{said}"
+            );
+        }
+        let said: serde_json::Value = stderr(&url, "--json list").parse().unwrap();
+        assert!(said["warning"].as_str().unwrap().contains(variable));
+    }
+    let said = stderr(&redis.url(), "--verbose run k -- true");
+    assert!(
+        said.contains("warning: the server keeps nothing on disk"),
+        "{said}"
+    );
+
+    // The server has no TLS.
+    for (parameter, code) in [("ssl=true", 204), ("channel_binding=require", 205)] {
+        let ended = command(&format!("{}?{parameter}", postgres.url()), "list").output();
+        assert_eq!(ended.unwrap().status.code(), Some(code), "{parameter}");
+    }
 }
 
 /// As managed ones are.

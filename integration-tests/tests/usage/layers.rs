@@ -29,7 +29,7 @@ const STORE: Layers = &[
 
 const COMMAND_LINE: Layers = &[
     "failure signals sharing probe",
-    "output observe",
+    "output observe warnings",
     "args",
     "store",
     "run",

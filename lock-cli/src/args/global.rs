@@ -26,7 +26,7 @@ pub(crate) struct Global {
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
 
-    /// Print the selected store to stderr
+    /// Print the selected store, and warnings about its settings, to stderr
     #[arg(short, long, global = true)]
     pub(crate) verbose: bool,
 

@@ -40,6 +40,8 @@ pub(crate) async fn watch(prefix: String, store: &Store) -> Result<i32, Failure>
         trouble: None,
         table: TableState::default().with_selected(0),
     };
+    // A warning would garble the screen, which shows the store's errors itself.
+    let _silence = tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new());
     let mut terminal = ratatui::init();
     let ended = follow(&mut terminal, screen, observer).await;
     ratatui::restore();

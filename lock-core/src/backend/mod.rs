@@ -8,6 +8,7 @@ mod grant;
 mod group;
 mod key_batcher;
 mod modes;
+pub mod parameter;
 mod queue;
 mod rotation;
 mod rows;
@@ -15,6 +16,7 @@ mod setting;
 mod state;
 mod text;
 mod time;
+pub mod tls;
 pub mod url;
 
 pub use batcher::{Batcher, QueuedRequest, Transport};

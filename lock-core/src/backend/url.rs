@@ -125,20 +125,6 @@ pub fn decode(text: &str) -> Result<String, &'static str> {
     String::from_utf8(bytes).map_err(|_| "a percent-encoded part is not UTF-8")
 }
 
-/// Returns the name of a parameter for a message, or `…` if it may be part of a password that
-/// contains a `?`.
-pub fn parameter_name(name: &str, query: Option<&str>) -> String {
-    let may_be_secret = query.is_some_and(|query| query.contains('@'));
-    if may_be_secret { "…" } else { name }.to_owned()
-}
-
-/// Logs a warning for each parameter that has no effect. Pass names from [`parameter_name`].
-pub fn warn_ignored(store: &str, parameters: &[String]) {
-    for parameter in parameters {
-        tracing::warn!(parameter, "a parameter of the {store} URL is ignored");
-    }
-}
-
 /// Whether `url` has one of `schemes`, in any case.
 pub fn has_scheme(url: &str, schemes: &[&str]) -> bool {
     url.split_once(':')

@@ -73,8 +73,11 @@ impl Connector {
             .set_names(false)
             .found_rows(true)
             .disable_statement_logging();
-        #[cfg(feature = "tls")]
-        install_crypto_provider(&options);
+        // Only in this mode does sqlx use the process's provider (`tls_rustls.rs` of sqlx-core 0.9).
+        #[cfg(feature = "tls-no-provider")]
+        if matches!(options.get_ssl_mode(), sqlx::mysql::MySqlSslMode::VerifyCa) {
+            lock_core::backend::tls::ensure_provider().map_err(StoreError::permanent)?;
+        }
         let connected = options
             .connect()
             .await
@@ -129,16 +132,6 @@ impl Connector {
     pub(crate) fn no_answer(&self) -> StoreError {
         let limit = self.options.operation_timeout;
         StoreError::transient(format!("the server did not answer within {limit:?}"))
-    }
-}
-
-/// In the mode `verify_ca`, sqlx builds its verifier with the process's default provider, and rustls panics if two
-/// are compiled in and none is installed.
-#[cfg(feature = "tls")]
-fn install_crypto_provider(options: &sqlx::mysql::MySqlConnectOptions) {
-    if matches!(options.get_ssl_mode(), sqlx::mysql::MySqlSslMode::VerifyCa) {
-        // This fails if the application has installed its own.
-        let _ = rustls::crypto::ring::default_provider().install_default();
     }
 }
 

@@ -6,7 +6,7 @@ use crate::{
     error::{sqlstate, store_error},
     schema::{self},
 };
-use lock_core::StoreError;
+use lock_core::{StoreError, backend::tls::SQLX_NEEDS_FEATURE};
 use sqlx::{AssertSqlSafe, ConnectOptions, PgConnection, postgres::PgConnectOptions};
 use std::{
     io,
@@ -41,12 +41,11 @@ impl LoginError {
 
 impl Connector {
     pub(super) async fn log_in(&self, host: &PgConnectOptions) -> Result<Session, LoginError> {
-        #[cfg(feature = "tls")]
-        if matches!(host.get_ssl_mode(), sqlx::postgres::PgSslMode::VerifyCa)
-            && rustls::crypto::CryptoProvider::get_default().is_none()
-        {
-            // In this mode sqlx uses the provider of the process, and panics if there is none.
-            let _ = rustls::crypto::ring::default_provider().install_default();
+        // Only in this mode does sqlx use the process's provider (`tls_rustls.rs` of sqlx-core 0.9).
+        #[cfg(feature = "tls-no-provider")]
+        if matches!(host.get_ssl_mode(), sqlx::postgres::PgSslMode::VerifyCa) {
+            lock_core::backend::tls::ensure_provider()
+                .map_err(|what| sqlx::Error::Configuration(what.into()))?;
         }
         let mode = self.mode.load(Ordering::Relaxed);
         if mode != POOLED {
@@ -193,6 +192,9 @@ fn refused(host: &PgConnectOptions, cause: sqlx::Error) -> StoreError {
             StoreError::permanent(format!(
                 "a file that sslrootcert, sslcert or sslkey names is missing: {error}"
             ))
+        }
+        sqlx::Error::Tls(error) if error.to_string().contains("built without TLS") => {
+            StoreError::permanent(SQLX_NEEDS_FEATURE)
         }
         sqlx::Error::Protocol(what) if what.starts_with("unsupported") => {
             StoreError::permanent(format!("cannot log in: {what}"))

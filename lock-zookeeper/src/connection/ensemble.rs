@@ -294,7 +294,7 @@ impl Ensemble {
             // Otherwise the client leaves a silent member only after two fifths of the session.
             .with_connection_timeout(limit)
             .with_fail_eagerly();
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         if let Some(tls) = &self.options.tls {
             connector = connector.with_tls(tls.options.clone());
         }
@@ -321,7 +321,7 @@ impl Ensemble {
             let message = format!("ZooKeeper cannot be reached at {member}");
             return Err(StoreError::transient(message).with_source(error));
         }
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         if let Some(tls) = &self.options.tls
             && let Some(error) = tls.refusal(member).await
         {

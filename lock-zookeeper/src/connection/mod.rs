@@ -3,6 +3,6 @@
 pub(crate) mod clock;
 pub(crate) mod ensemble;
 pub(crate) mod session;
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 pub(crate) mod tls;
 pub(crate) mod version;

@@ -7,7 +7,6 @@ use lock_core::StoreError;
 use rustls::{
     AlertDescription::{BadCertificate, CertificateRequired, CertificateUnknown, UnknownCA},
     ClientConfig, RootCertStore,
-    crypto::{CryptoProvider, ring},
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 use tokio::{
@@ -36,12 +35,8 @@ pub(crate) struct Tls {
 }
 
 impl Certificates {
-    /// Reads them all; nothing is sent.
+    /// Reads them all; nothing is sent. The process must have a crypto provider.
     pub(crate) fn read(&self) -> Result<Tls, String> {
-        if CryptoProvider::get_default().is_none() {
-            // zookeeper-client uses the provider of the process, and panics if there is none.
-            let _ = ring::default_provider().install_default();
-        }
         let system;
         let ca = match &self.ca {
             Some(pem) => pem,

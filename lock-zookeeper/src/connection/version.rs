@@ -19,7 +19,7 @@ impl Version {
     /// Asks a member; `None` if it does not tell.
     pub(crate) async fn of(member: &str, options: &ZooKeeperLockBuilder) -> Option<Self> {
         let asked = async {
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "tls-no-provider")]
             if let Some(tls) = &options.tls {
                 return Self::ask(tls.connect(member).await?.ok()?).await;
             }

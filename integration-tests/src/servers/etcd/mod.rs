@@ -87,8 +87,8 @@ impl EtcdCluster {
     }
 
     /// One member that clients reach over TLS as well, with a certificate and its key in PEM files.
-    pub fn with_tls(certificate: &str, key: &str) -> Self {
-        let options = ["--cert-file", certificate, "--key-file", key];
+    pub fn with_tls(certificate: &str, key: &str, options: &[&str]) -> Self {
+        let options = [&["--cert-file", certificate, "--key-file", key], options].concat();
         Self::start(1, &options, None, Some(free_port()), folder())
     }
 

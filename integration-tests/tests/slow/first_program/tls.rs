@@ -1,0 +1,86 @@
+//! The features `tls` and `tls-no-provider`, in an application that uses aws-lc-rs.
+
+use std::{fs, path::Path, process::Command};
+
+use integration_tests::servers::{
+    authority::Authority,
+    tls::{STORES, TlsServer},
+};
+
+use super::{in_application, sources, succeeded};
+
+const LOCKED_WITH_OWN_PROVIDER: &str = "locked\nprovider: AwsLcRs\nown TLS: AwsLcRs\n";
+
+/// Starts a server of each store. `check` gets its name, and a function that runs `program` on it with one argument.
+fn on_every_store(program: &Path, check: impl Fn(&str, &dyn Fn(&str) -> String)) {
+    let (authority, files) = (Authority::new(), tempfile::tempdir().unwrap());
+    authority.issue_into(files.path());
+    for store in STORES {
+        let server = TlsServer::start(store, &authority);
+        // In the other modes, sqlx does not use the process's provider.
+        let query = match store {
+            "postgres" => "?sslmode=verify-ca",
+            "mysql" => "?ssl-mode=verify_ca",
+            _ => "",
+        };
+        check(store, &|argument| {
+            let mut command = Command::new(program);
+            command.arg(argument).current_dir(&files).envs([
+                ("DISTLOCK_URL", &*format!("{}{query}", server.url())),
+                ("DISTLOCK_TLS__CA", "ca.pem"),
+                ("DISTLOCK_TLS__CERTIFICATE", "certificate.pem"),
+                ("DISTLOCK_TLS__KEY", "key.pem"),
+            ]);
+            if store == "zookeeper" {
+                // The first handshake of a JVM is slow.
+                command.env("DISTLOCK_ZOOKEEPER__OPERATION_TIMEOUT", "30s");
+            }
+            String::from_utf8(command.output().unwrap().stdout).unwrap()
+        });
+    }
+}
+
+/// The workspace builds the program with `tls`.
+#[test]
+fn tls_installs_ring_unless_the_application_has_a_provider() {
+    let program = Path::new(env!("CARGO_BIN_EXE_own-rustls"));
+    on_every_store(program, |store, run| {
+        assert_eq!(run("install"), LOCKED_WITH_OWN_PROVIDER, "{store}");
+        let expected = match store {
+            "etcd" => "locked\nprovider: none\n",
+            _ => "locked\nprovider: Ring\nown TLS: Ring\n",
+        };
+        assert_eq!(run("nothing"), expected, "{store}");
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn tls_no_provider_uses_the_provider_of_the_application_and_installs_none() {
+    let folder = tempfile::tempdir().unwrap();
+    let manifest = format!(
+        r#"package = {{ name = "no-provider", edition = "2024" }}
+        [[bin]]
+        name = "no-provider"
+        path = {:?}
+        [dependencies]
+        distlock = {{ path = {:?}, features = ["config", "tls-no-provider", "{}"] }}
+        rustls = "0.23"
+        sqlx = {{ version = "0.9", default-features = false, features = ["tls-rustls-aws-lc-rs-native-roots"] }}
+        tokio = {{ version = "1", features = ["full"] }}"#,
+        sources().join("integration-tests/src/bin/own-rustls.rs"),
+        sources(),
+        STORES.join("\", \""),
+    );
+    fs::write(folder.path().join("Cargo.toml"), manifest).unwrap();
+    succeeded(&mut in_application(folder.path(), "build"));
+
+    let program = folder.path().join("target/debug/no-provider");
+    on_every_store(&program, |store, run| {
+        assert_eq!(run("install"), LOCKED_WITH_OWN_PROVIDER, "{store}");
+        let said = run("nothing");
+        assert!(said.contains("install_default()"), "{store}: {said}");
+        let is_untouched = said.ends_with("provider: none\nown TLS: AwsLcRs\n");
+        assert!(is_untouched, "{store}: {said}");
+    });
+}
