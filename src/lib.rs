@@ -71,7 +71,11 @@
 //! | etcd | `etcd://h1,h2,h3` | `etcd` |
 //! | ZooKeeper | `zk://h1,h2,h3` | `zookeeper` |
 //!
-//! The `tls` feature enables `rediss:`, `valkeys:`, `etcds:`, `zks:` and TLS for Postgres and MySQL.
+//! The `tls` feature enables `rediss:`, `valkeys:`, `etcds:`, `zks:` and TLS for Postgres and MySQL,
+//! with rustls and ring. If your application uses another crypto provider, such as aws-lc-rs, enable
+//! `tls-no-provider` instead, and install your provider before you connect. For Postgres and MySQL,
+//! that feature also needs one of sqlx's `tls-…` features.
+//!
 //! The `config` feature adds `LockConfig`, which loads settings from files and the environment. To
 //! set client-wide defaults in code, combine [`open`] with [`LockClient::builder`]:
 //!
@@ -295,4 +299,17 @@ mod pages {
     #[cfg(feature = "config")]
     #[doc = include_str!("../docs/configuration.md")]
     struct Configuration;
+    #[doc = include_str!("../docs/coming-from.md")]
+    struct ComingFrom;
+    #[doc = include_str!("../docs/tls.md")]
+    struct Tls;
+    #[cfg(all(feature = "full", feature = "mysql"))]
+    #[doc = include_str!("../docs/stores/etcd.md")]
+    #[doc = include_str!("../docs/stores/mysql.md")]
+    #[doc = include_str!("../docs/stores/postgres.md")]
+    #[doc = include_str!("../docs/stores/redis.md")]
+    #[doc = include_str!("../docs/stores/redlock.md")]
+    #[doc = include_str!("../docs/stores/sqlite.md")]
+    #[doc = include_str!("../docs/stores/zookeeper.md")]
+    struct Stores;
 }

@@ -146,6 +146,45 @@ async fn a_row_lets_the_newest_ticket_pass() {
     assert_eq!(kind, StoreErrorKind::Permanent, "{text}");
 }
 
+/// The statements of the manual, with only the parameter types that every driver has.
+#[tokio::test]
+async fn the_plain_sql_of_the_manual_agrees_with_the_row_fence() {
+    let page = include_str!("../../../docs/recipes.md");
+    let blocks = page.split("```sql\n").skip(1);
+    let blocks = blocks.map(|rest| rest.split("```").next().unwrap());
+    let [alter, pass, write] = Vec::from_iter(blocks)[..] else {
+        panic!("the page has other statements");
+    };
+    let server = PostgresServer::start();
+    let table = "CREATE TABLE stock (id bigint PRIMARY KEY, items bigint); INSERT INTO stock VALUES (42, 0)";
+    server.sql(&format!("{table}; {alter}")).await;
+    let pool = PgPool::connect(&server.url()).await.unwrap();
+    let query = |sql, ticket: Ticket| {
+        let query = sqlx::query(sql).bind(42_i64);
+        let query = query.bind(ticket.token.as_u64() as i64);
+        query.bind(ticket.owner.to_string())
+    };
+    let (alice, bob) = (OwnerId::random(), OwnerId::random());
+    for (token, owner, rows) in [(5, alice, 1), (5, alice, 1), (5, bob, 0), (4, alice, 0)] {
+        let passed = query(pass, ticket(token, owner)).execute(&pool).await;
+        assert_eq!(passed.unwrap().rows_affected(), rows, "{token}");
+        let written = query(write, ticket(token, owner)).bind(7_i64);
+        let written = written.execute(&pool).await;
+        assert_eq!(written.unwrap().rows_affected(), rows, "{token}");
+    }
+
+    let fence = RowFence::new("stock", "id").unwrap();
+    let mut transaction = pool.begin().await.unwrap();
+    fenced(fence.pass(&mut transaction, 42, &ticket(5, bob)).await);
+    for ticket in [ticket(5, alice), ticket(6, bob)] {
+        fence.pass(&mut transaction, 42, &ticket).await.unwrap();
+    }
+    transaction.commit().await.unwrap();
+    let late = query(write, ticket(5, alice)).bind(8_i64).execute(&pool);
+    assert_eq!(late.await.unwrap().rows_affected(), 0);
+    assert_eq!(server.value::<i64>("SELECT items FROM stock").await, 7);
+}
+
 /// Who passes keeps others off the row until its transaction ends; who waited is judged by what was
 /// committed meanwhile.
 #[tokio::test]

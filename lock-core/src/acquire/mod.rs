@@ -284,6 +284,9 @@ impl Acquire {
     /// # async fn read_stock() -> std::io::Result<u32> { Ok(3) }
     /// ```
     ///
+    /// If the compiler asks for type annotations because the work uses `?` itself, use
+    /// [`run_fallible`](Self::run_fallible), which infers the error type.
+    ///
     /// # Errors
     ///
     /// Returns the error from [`acquire`](Self::acquire), or [`Error::Lost`] if the lock was lost at

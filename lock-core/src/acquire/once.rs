@@ -39,7 +39,8 @@ impl Acquire {
     ///
     /// # Errors
     ///
-    /// Same as [`Acquire::run`], except that a busy lock is not an error.
+    /// Same as [`Acquire::run`], except that a busy lock is not an error. If your error type converts
+    /// only from [`Error`], write `.map_err(Error::from)?`.
     ///
     /// # Cancel safety
     ///

@@ -27,6 +27,9 @@ use crate::{
 /// must run on a tokio runtime with the timer enabled. A background thread, the watchdog, renews
 /// the leases; it starts with the first acquisition.
 ///
+/// A store's connections run on the runtime that opened them. While that runtime exists but is not
+/// driven, as a current-thread runtime is outside `block_on`, calls from other runtimes can time out.
+///
 /// * Exclusive locks: [`lock`](Self::lock), [`acquire`](Self::acquire),
 ///   [`try_acquire`](Self::try_acquire) and [`lock_all`](Self::lock_all).
 /// * Read-write locks and semaphores: [`read`](Self::read), [`write`](Self::write) and
