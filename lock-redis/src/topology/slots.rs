@@ -200,7 +200,7 @@ impl Topology {
     fn sample(&self, known: &Slots) -> Vec<Server> {
         let learned = known.masters.values().chain(&known.replicas);
         let learned = fastrand::choose_multiple(learned, MAX_ASKED);
-        let named = fastrand::choose_multiple(&self.named, MAX_ASKED);
+        let named = fastrand::choose_multiple(self.named.iter(), MAX_ASKED);
         let by_address = learned
             .into_iter()
             .chain(named)

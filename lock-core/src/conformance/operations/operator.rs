@@ -161,7 +161,7 @@ pub async fn a_forced_release_with_a_token_acts_on_that_grant_only(subject: &dyn
     holder.expect_release().await;
     assert!(!operator.force_release(Some(old)).await, "it is free");
     let token = holder.expect_grant().await.token;
-    let beside = |by: i64| FencingToken::new(token.as_u64().strict_add_signed(by));
+    let beside = |by: i64| FencingToken::new(token.as_u64().saturating_add_signed(by));
     for wrong in [
         Some(old),
         beside(1),
