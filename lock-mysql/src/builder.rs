@@ -36,6 +36,8 @@ pub struct MySqlLockBuilder {
     pub(crate) ignored: Vec<String>,
     pub(crate) prefix: String,
     pub(crate) schema_mode: SchemaMode,
+    /// Whether to create nothing, and to read a database without the tables as empty.
+    pub(crate) only_reads: bool,
     pub(crate) operation_timeout: Duration,
     pub(crate) poll_interval: Duration,
     pub(crate) sweep_interval: Option<Duration>,
@@ -69,6 +71,7 @@ impl MySqlLockBuilder {
             ignored: Vec::new(),
             prefix: DEFAULT_PREFIX.to_owned(),
             schema_mode: SchemaMode::Ensure,
+            only_reads: false,
             operation_timeout: settings::OPERATION_TIMEOUT.default,
             poll_interval: settings::POLL_INTERVAL.default,
             sweep_interval: Some(settings::SWEEP_INTERVAL.default),
@@ -117,7 +120,7 @@ impl MySqlLockBuilder {
     /// Sets how often this process deletes the rows of idle locks, from 1 ms to 366 days, or `None`
     /// for never. The default is 60 s.
     ///
-    /// This affects only the size of the tables.
+    /// It does so only after an acquisition. This affects only the size of the tables.
     pub fn sweep_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
         self.sweep_interval = interval.into();
         self

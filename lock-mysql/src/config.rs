@@ -36,6 +36,10 @@ pub struct MySqlConfig {
     /// How long a row is kept after its lock was last held.
     #[serde(deserialize_with = "duration::required")]
     pub keep_idle: Duration,
+    /// For the command line: create nothing, and read a database without the tables as empty.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub only_reads: bool,
 }
 
 impl Default for MySqlConfig {
@@ -47,6 +51,7 @@ impl Default for MySqlConfig {
             poll_interval: settings::POLL_INTERVAL.default,
             sweep_interval: Some(settings::SWEEP_INTERVAL.default),
             keep_idle: settings::KEEP_IDLE.default,
+            only_reads: false,
         }
     }
 }
@@ -101,6 +106,7 @@ impl StoreConfig for MySqlConfig {
             .sweep_interval(self.sweep_interval)
             .keep_idle(self.keep_idle);
         builder.ignored = url::ignored(target.url);
+        builder.only_reads = self.only_reads && self.schema_mode == SchemaMode::Ensure;
         if let Some(schema) = &self.schema {
             builder = builder.schema(schema);
         }

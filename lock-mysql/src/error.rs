@@ -66,6 +66,15 @@ fn server_error(error: &sqlx::Error) -> Option<&MySqlDatabaseError> {
     error.as_database_error()?.try_downcast_ref()
 }
 
+/// Whether a statement has named a table that does not exist.
+pub(crate) fn is_missing_table(error: &StoreError) -> bool {
+    let source = std::error::Error::source(error).and_then(|source| source.downcast_ref());
+    source
+        .and_then(server_error)
+        .map(MySqlDatabaseError::number)
+        == Some(1146)
+}
+
 /// The driver has no error kind for a rejected certificate.
 fn is_about_certificate(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::InvalidData && error.to_string().contains("certificate")

@@ -2,15 +2,19 @@
 
 use std::sync::Arc;
 
-use lock_core::{Capabilities, Durability, Sharing, StoreError, TokenSource, backend::RowEngine};
-use tokio::task::{AbortHandle, JoinHandle};
+use lock_core::{
+    Capabilities, Durability, Sharing, StoreError, TokenSource,
+    backend::{RowEngine, SweepSchedule},
+};
+use tokio::task::JoinHandle;
 
 use crate::{
     MySqlLockBuilder,
     connection::{Connection, Connector},
+    error::is_missing_table,
     health,
     ops::rows::Tables,
-    schema, sweeper,
+    schema,
     wait::Waiters,
 };
 
@@ -41,7 +45,9 @@ pub struct MySqlLock {
     /// The waiters of the handle that this one is dedicated to.
     pub(crate) origin: Option<Arc<Waiters>>,
     pub(crate) engine: RowEngine<Tables>,
-    sweeper: Option<AbortHandle>,
+    pub(crate) sweeps: Option<SweepSchedule>,
+    /// Whether the store only reads, and has found no tables.
+    pub(crate) may_lack_tables: bool,
 }
 
 impl MySqlLock {
@@ -50,17 +56,17 @@ impl MySqlLock {
             Capabilities::new("mysql", TokenSource::ServerClock, Durability::Disk);
         capabilities.sharing = Sharing::Full;
         capabilities.in_order = true;
-        let (mode, sweep_interval) = (options.schema_mode, options.sweep_interval);
+        let mode = options.schema_mode;
+        let sweeps = options.sweep_interval.map(SweepSchedule::new);
         let mut store = Self::new(Arc::new(Connector::new(options)), capabilities);
-        schema::prepare(&store.connection, mode).await?;
+        store.sweeps = sweeps;
+        store.may_lack_tables = !schema::prepare(&store.connection, mode).await?;
         store
             .capabilities
             .warn(health::of_server(&store.connection).await?);
         for warning in &store.capabilities.warnings {
             tracing::warn!(finding = true, "{warning}");
         }
-        let sweep = |interval| tokio::spawn(sweeper::run(store.connection.clone(), interval));
-        store.sweeper = sweep_interval.map(|interval| sweep(interval).abort_handle());
         Ok(store)
     }
 
@@ -83,7 +89,19 @@ impl MySqlLock {
             connection,
             capabilities,
             origin: None,
-            sweeper: None,
+            sweeps: None,
+            may_lack_tables: false,
+        }
+    }
+
+    /// For a store that only reads, a database without the tables has no locks.
+    pub(crate) fn empty_without_tables<T: Default>(
+        &self,
+        read: Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        match read {
+            Err(error) if self.may_lack_tables && is_missing_table(&error) => Ok(T::default()),
+            read => read,
         }
     }
 
@@ -91,7 +109,6 @@ impl MySqlLock {
     pub(crate) fn stop(&self) -> Option<JoinHandle<()>> {
         let task = self.connection.close();
         self.waiters.clear();
-        self.sweeper.iter().for_each(AbortHandle::abort);
         task
     }
 }

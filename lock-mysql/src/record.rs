@@ -7,15 +7,17 @@
 //! | Column | Content |
 //! | --- | --- |
 //! | `name` | The key, as the primary key |
-//! | `version` | A random number that every write replaces |
+//! | `version` | A random number that every write replaces; a renewal of shared holds adds 1 instead |
 //! | `token` | The last token, or 0 |
 //! | `since`, `expires` | The grant's start and the end of its last lease, or the time of release |
 //! | `permit_limit` | The `set_limit` override, or 0 |
 //! | `holder` | Owner, hold and mode of a lock with a single hold and no release request; otherwise empty |
 //! | `state` | JSON: with a `holder`, its requester; otherwise `revocation` and `group`, in the JSON format that `lock-sqlite/src/record.rs` describes. Empty after a release. |
 //!
-//! A lock with a `holder` is granted, renewed and released by one conditional statement. For any other change, the
-//! client reads the row and the queue, decides, and writes the row if `version` is unchanged.
+//! A lock with a `holder` is granted, renewed and released by one conditional statement. Another one renews a shared
+//! hold in a group, by replacing the digits of its member's `expires`; for that, `state` must have no whitespace, and
+//! a member's `owner` must come first. For any other change, the client reads the row and the queue, decides, and
+//! writes the row if `version` is unchanged. If that has grown by at most 2^16, it takes the leases from the row.
 //!
 //! `distlock_waiter` has a row per waiter: `name`, `id` (owner and hold), `mode`, `place` (order), `since`, `asker`
 //! (the requester as JSON) and `alive_until`. Every 0.6 s, a client sets `alive_until` of its waiters 1.9 s ahead. Rows
@@ -23,8 +25,8 @@
 //!
 //! # Cleanup
 //!
-//! By default, once a minute, each process deletes waiters that expired ten minutes ago, and locks without a limit
-//! whose `expires` and `token` are that old.
+//! By default, after an acquisition and at most about once a minute, a process deletes waiters that expired ten minutes
+//! ago, and locks without a limit whose `expires` and `token` are that old.
 
 use std::{
     collections::BTreeMap,
@@ -119,7 +121,26 @@ impl LockRecord {
         }
     }
 
-    fn group(&self) -> Option<Group> {
+    /// Parses the columns that [`Statements::rows`](crate::statements::Statements::rows) returns.
+    pub(crate) fn parse(row: &Row) -> Result<Self, StoreError> {
+        Ok(Self {
+            token: row.number(2)?,
+            since: row.number(3)?,
+            expires: row.number(4)?,
+            permit_limit: row.number(5)?,
+            holder: row.bytes(6).to_vec(),
+            state: row.bytes(7).to_vec(),
+        })
+    }
+
+    /// The owner in `holder`.
+    pub(crate) fn sole_owner(&self) -> Option<OwnerId> {
+        let owner = self.holder.first_chunk()?;
+        Some(OwnerId::from_u128(u128::from_be_bytes(*owner)))
+    }
+
+    /// The holders, including those whose lease has ended.
+    pub(crate) fn group(&self) -> Option<Group> {
         let (token, since) = (FencingToken::new(self.token)?, moment(self.since));
         if self.holder.is_empty() {
             let state: GroupState = serde_json::from_slice(&self.state).ok()?;
@@ -128,9 +149,8 @@ impl LockRecord {
             state.group.restore(&mut group);
             return Some(group);
         }
-        let (owner, rest) = self.holder.split_first_chunk()?;
-        let (hold, mode) = rest.split_first_chunk()?;
-        let owner = OwnerId::from_u128(u128::from_be_bytes(*owner));
+        let owner = self.sole_owner()?;
+        let (hold, mode) = self.holder[size_of::<u128>()..].split_first_chunk()?;
         let mode = match mode {
             [] => None,
             mode => permits_of(u64::from_be_bytes(mode.try_into().ok()?))?,
@@ -164,13 +184,20 @@ fn single_hold(group: &Group) -> Option<(&GroupMember, HoldId, Mode)> {
     (is_founder && group.revocation.is_none()).then_some((member, hold, mode))
 }
 
+/// The row of a lock as it was read.
+#[derive(Debug)]
+pub(crate) struct OldRow {
+    pub(crate) version: i64,
+    pub(crate) record: LockRecord,
+    pub(crate) loaded_at: i64,
+}
+
 /// A lock as it was read.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) state: LockState,
     /// `None` if it has no row.
-    pub(crate) version: Option<i64>,
-    pub(crate) last_token: u64,
+    pub(crate) row: Option<OldRow>,
     /// All live rows of the queue, including any whose request holds the lock already.
     pub(crate) queued: Vec<Id>,
     /// The `place` for the next waiter.
@@ -189,14 +216,7 @@ impl Loaded {
                 continue;
             }
             version = Some(row.number(1)?);
-            record = LockRecord {
-                token: row.number(2)?,
-                since: row.number(3)?,
-                expires: row.number(4)?,
-                permit_limit: row.number(5)?,
-                holder: row.bytes(6).to_vec(),
-                state: row.bytes(7).to_vec(),
-            };
+            record = LockRecord::parse(row)?;
         }
         let group = match record.state[..] {
             [] => None,
@@ -217,8 +237,11 @@ impl Loaded {
         );
         Ok(Self {
             state: LockState::new(now, next_token, group, waiters, 0, limit),
-            version,
-            last_token: record.token,
+            row: version.map(|version| OldRow {
+                version,
+                record,
+                loaded_at: millis(now),
+            }),
             queued,
             next_place,
         })

@@ -22,12 +22,16 @@ const TABLES: [(&str, &str, &str); 2] = [
     ),
 ];
 
-/// Makes sure that both tables exist and are suitable.
-pub(crate) async fn prepare(connection: &Connection, mode: SchemaMode) -> Result<(), StoreError> {
-    let prefix = &connection.connector.options.prefix;
+/// Makes sure that both tables exist and are suitable. Returns `false` if a store that only reads finds neither.
+pub(crate) async fn prepare(connection: &Connection, mode: SchemaMode) -> Result<bool, StoreError> {
+    let options = &connection.connector.options;
+    let prefix = &options.prefix;
     let mut missing = missing_tables(connection).await?;
+    if options.only_reads && missing.len() == TABLES.len() {
+        return Ok(false);
+    }
     // `IF NOT EXISTS` needs the CREATE permission even if the table exists.
-    if mode == SchemaMode::Ensure && !missing.is_empty() {
+    if mode == SchemaMode::Ensure && !options.only_reads && !missing.is_empty() {
         let statements = SCHEMA.split("CREATE TABLE").skip(1).map(|definition| {
             let definition = definition.trim_end().trim_end_matches(';');
             format!(
@@ -46,7 +50,7 @@ pub(crate) async fn prepare(connection: &Connection, mode: SchemaMode) -> Result
         missing = missing_tables(connection).await?;
     }
     match missing.first() {
-        None => Ok(()),
+        None => Ok(true),
         Some(table) => Err(StoreError::permanent(format!(
             "the table {table} is missing, or the user has no permission for it; run lock-mysql/sql/schema.sql, \
              then GRANT SELECT, INSERT, UPDATE, DELETE on both tables"

@@ -17,7 +17,7 @@ use crate::{
     health,
     ops::admin,
     record::id,
-    url,
+    sweeper, url,
 };
 
 impl MySqlLock {
@@ -75,7 +75,11 @@ impl MySqlLock {
 impl Operations for MySqlLock {
     async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
         let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
-        Ok(match self.engine.change(&claim.key, enter).await? {
+        let outcome = self.engine.change(&claim.key, enter).await?;
+        if let Some(sweeps) = &self.sweeps {
+            sweeps.acquired(&claim.key, || sweeper::Round(self.connection.clone()));
+        }
+        Ok(match outcome {
             Outcome::Member(membership) => SharedAttempt::Admitted(membership),
             Outcome::Busy { busy, .. } => SharedAttempt::Busy(busy),
             _ => SharedAttempt::Busy(Busy::default()),
@@ -115,15 +119,15 @@ impl DistributedLock for MySqlLock {
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
-        admin::inspect(&self.connection, key).await
+        self.empty_without_tables(admin::inspect(&self.connection, key).await)
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
-        admin::inspect_group(&self.connection, key).await
+        self.empty_without_tables(admin::inspect_group(&self.connection, key).await)
     }
 
     async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
-        admin::list(&self.connection, prefix, page).await
+        self.empty_without_tables(admin::list(&self.connection, prefix, page).await)
     }
 
     async fn force_release(

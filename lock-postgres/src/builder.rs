@@ -37,6 +37,8 @@ pub struct PostgresLockBuilder {
     pub(crate) listen: Listen,
     pub(crate) names: Names,
     pub(crate) schema_mode: SchemaMode,
+    /// Whether to create nothing, and to read a database without the tables as empty.
+    pub(crate) only_reads: bool,
     pub(crate) pooler: Pooler,
     pub(crate) synchronous_commit: SynchronousCommit,
     pub(crate) request_timeout: Duration,
@@ -122,6 +124,7 @@ impl PostgresLockBuilder {
             listen: Listen::SameUrl,
             names: Names::default(),
             schema_mode: SchemaMode::Ensure,
+            only_reads: false,
             pooler: Pooler::Detect,
             synchronous_commit: SynchronousCommit::ServerDefault,
             request_timeout: settings::REQUEST_TIMEOUT.default,
@@ -239,7 +242,7 @@ impl PostgresLockBuilder {
     /// Sets how often this process deletes the rows of idle locks: at least 1 ms, or `None` for
     /// never. The default is 60 s.
     ///
-    /// This affects only the size of the table.
+    /// It does so only after an acquisition. This affects only the size of the table.
     pub fn sweep_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
         self.sweep_interval = interval.into();
         self

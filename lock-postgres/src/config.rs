@@ -46,6 +46,10 @@ pub struct PostgresConfig {
     /// How often waiters poll if they cannot be notified.
     #[serde(deserialize_with = "duration::required")]
     pub poll_interval: Duration,
+    /// For the command line: create nothing, and read a database without the tables as empty.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub only_reads: bool,
 }
 
 impl Default for PostgresConfig {
@@ -62,6 +66,7 @@ impl Default for PostgresConfig {
             sweep_interval: Some(settings::SWEEP_INTERVAL.default),
             keep_idle: settings::KEEP_IDLE.default,
             poll_interval: settings::POLL_INTERVAL.default,
+            only_reads: false,
         }
     }
 }
@@ -148,6 +153,7 @@ impl StoreConfig for PostgresConfig {
             .sweep_interval(self.sweep_interval)
             .keep_idle(self.keep_idle)
             .poll_interval(self.poll_interval);
+        builder.only_reads = self.only_reads && self.schema_mode == SchemaConfig::Ensure;
         if let Some(url) = &self.listen_url {
             builder = builder.listen_url(&with_certificates(url.expose(), target.tls)?)?;
         }

@@ -12,8 +12,9 @@ use crate::{
     },
 };
 use lock_core::{
-    Capabilities, Durability, Error, Result, Sharing, StoreError, StoreErrorKind, TokenSource,
-    backend::RowEngine,
+    Capabilities, Durability, Error, LockKey, Result, Sharing, StoreError, StoreErrorKind,
+    TokenSource,
+    backend::{KeyBatcher, RowEngine},
 };
 use std::sync::Arc;
 
@@ -45,6 +46,11 @@ pub struct PostgresLock {
     pub(crate) capabilities: Capabilities,
     pub(crate) polls: bool,
     pub(crate) groups: RowEngine<GroupRows>,
+    /// The pending calls of [`notify_next`](Self::notify_next).
+    pub(crate) notifications: KeyBatcher<LockKey, (), ()>,
+    pub(crate) sweeper: Option<Sweeper>,
+    /// A table or column for shared locks that the database has lost.
+    lost: Option<String>,
 }
 
 impl PostgresLock {
@@ -58,8 +64,10 @@ impl PostgresLock {
         basic.in_order = true;
         let connector = Arc::new(Connector::new(&builder, basic.min_ttl));
         let session = match builder.schema_mode {
-            SchemaMode::Ensure => connector.connect_and_ensure_schema().await,
-            SchemaMode::Check => connector.connect().await,
+            SchemaMode::Ensure if !builder.only_reads => {
+                connector.connect_and_ensure_schema().await
+            }
+            SchemaMode::Ensure | SchemaMode::Check => connector.connect().await,
         };
         let mut session = session.map_err(connect)?;
         topology::check(&connector).await.map_err(connect)?;
@@ -67,15 +75,15 @@ impl PostgresLock {
         let background = Background {
             listen: builder.listen.clone(),
             poll_interval: builder.poll_interval,
-            sweeper: builder
-                .sweep_interval
-                .map(|interval| Sweeper::new(interval, builder.keep_idle)),
         };
         let polls = match &builder.listen {
             Listen::SameUrl => connector.is_pooled(),
             Listen::Never => true,
             Listen::Url(hosts) => !probe_notifications(&hosts.each, &mut session).await,
         };
+        let lost = health::lost_object(&connector, &mut session)
+            .await
+            .map_err(connect)?;
         let capabilities = health::capabilities(basic, &session.facts, polls);
         for warning in &capabilities.warnings {
             tracing::warn!(finding = true, "{warning}");
@@ -95,7 +103,28 @@ impl PostgresLock {
             task,
             capabilities,
             polls,
+            notifications: KeyBatcher::default(),
+            sweeper: builder
+                .sweep_interval
+                .map(|interval| Sweeper::new(interval, builder.keep_idle)),
+            lost,
         })
+    }
+
+    /// Returns a handle with a connection of its own, and without background work.
+    pub(crate) fn another(&self) -> Self {
+        let task = Arc::new(self.task.another());
+        Self {
+            connector: self.connector.clone(),
+            waiters: self.waiters.clone(),
+            groups: GroupRows::engine(task.clone()),
+            task,
+            capabilities: self.capabilities.clone(),
+            polls: self.polls,
+            notifications: KeyBatcher::default(),
+            sweeper: None,
+            lost: self.lost.clone(),
+        }
     }
 
     /// Whether the functions in the database support shared locks.
@@ -107,8 +136,13 @@ impl PostgresLock {
         if self.shares() {
             return Ok(());
         }
-        let message = "the functions in the database are too old for shared locks; run ensure_schema() or \
-            sql/schema.sql as the owner of the tables, and connect again";
+        let cause = match &self.lost {
+            Some(what) => format!("shared locks need {what}, which is missing"),
+            None => "the functions in the database are too old for shared locks".to_owned(),
+        };
+        let message = format!(
+            "{cause}; run ensure_schema() or sql/schema.sql as the owner of the tables, and connect again"
+        );
         Err(StoreError::new(StoreErrorKind::NotSupported, message))
     }
 }

@@ -35,8 +35,8 @@
 //!   release that stalls there for a second is retried without notifying.
 //! * Requests for the same lock wait for each other in the server, in the order of arrival. For that, a statement takes
 //!   one advisory lock per key until it commits.
-//! * A shared lock changes by compare-and-swap. A client that loses three times reads and writes in one transaction,
-//!   which delays the others by one of its round trips, or by a second if it is paused just then.
+//! * A member renews its lease in one statement. To join or leave, a client loads the lock and writes its decision,
+//!   which the server merges with concurrent changes of other members. No client keeps a lock waiting for its round trip.
 
 // docs.rs shows which feature an item needs; that takes a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]

@@ -19,14 +19,17 @@
 //! | --- | --- |
 //! | `distlock_queue` | One per waiter: `key`, `hold`, `place` (order), `owner`, `process`, `since`, the requester, and `permits` and `permit_limit` (NULL if exclusive) |
 //! | `distlock_process` | One per process with waiters: `id` and `alive`, its last heartbeat. Also one per observed WAL timeline, alive until infinity, and ID 0 with the time of the last promotion, before which missed heartbeats are ignored |
-//! | `distlock_floor` | A single `token` that all later grants exceed |
+//! | `distlock_floor` | A single `token` that all later grants exceed; without the row, 0 |
 //! | `distlock_limit` | `set_limit` overrides |
 //!
 //! | Function | Purpose |
 //! | --- | --- |
 //! | `distlock_run_vN` | Executes a batch in key order. It reports rows locked by other sessions instead of waiting, and the client retries. |
 //! | `distlock_tell_v1` | Notifies the channel `distlock_` plus the process ID in 32 hex digits, with the hold as payload. |
-//! | `distlock_share_v3` | Updates a group by compare-and-swap. A free lock with waiters is first acquired exclusively. |
+//! | `distlock_share_vN` | Replaces a group if its row has a given version. A free lock with waiters is first acquired exclusively. |
+//!
+//! A renewal of a member, and a change whose row has moved on since it was loaded, lock the row and compute the new
+//! `members` in the statement that calls this function.
 //!
 //! # Advisory locks
 //!
@@ -37,8 +40,9 @@
 //!
 //! # Cleanup
 //!
-//! By default, once a minute, each process deletes rows that have been free for ten minutes, 1,000 at a time, and
-//! raises the floor to their largest token in the same transaction. This affects only table size. The tables are
+//! By default, after an acquisition and at most about once a minute, a process deletes rows that have been free for ten
+//! minutes, 1,000 at a time. It raises the floor to their largest token in the same transaction.
+//! This affects only table size. The tables are
 //! vacuumed after 5,000 changed rows.
 //!
 //! # Row versions
@@ -46,6 +50,7 @@
 //! No index covers a changing column and the fill factor is 30%, so updates are HOT. Because any open transaction keeps
 //! old row versions alive, statements scan the primary key from the newest version, which requires `deduplicate_items =
 //! off`, and then address the locked row by `ctid`. Without that option, long transactions slow locking down.
+//! Queues are read from their end, for `waiters` rows, so that no statement visits the waiters that were served.
 //!
 //! # Schema versions
 //!
@@ -63,27 +68,46 @@ use serde_json::json;
 use sqlx::{Row, postgres::PgRow};
 use uuid::Uuid;
 
-/// Identifies the version of a lock's row; `None` if it had none.
-pub(crate) type Version = Option<String>;
+/// The row of a lock as it was loaded.
+pub(crate) struct Version {
+    /// Its `ctid` and `xmin`; `None` if the lock had no row.
+    pub(crate) row: Option<String>,
+    /// A hash of the columns that describe the holders.
+    pub(crate) holders: Option<i64>,
+    pub(crate) revocation: Option<String>,
+    /// The live waiters at the front of the queue.
+    pub(crate) front: Vec<HoldId>,
+    pub(crate) queue_length: u32,
+}
 
 pub(crate) fn read(row: &PgRow) -> Result<(LockState, Version), sqlx::Error> {
     let now: i64 = row.try_get("now")?;
     let last: i64 = row.try_get("last_token")?;
     let group = match row.try_get::<Option<Uuid>, _>("owner")? {
-        Some(owner) => Some(group(row, OwnerId::from_u128(owner.as_u128()))?),
-        None => None,
+        Some(owner) if row.try_get::<i64, _>("expires")? > now => {
+            Some(group(row, OwnerId::from_u128(owner.as_u128()))?)
+        }
+        _ => None,
     };
     let limit: Option<i64> = row.try_get("permit_limit")?;
     let limit = limit.and_then(|limit| u32::try_from(limit).ok());
+    let queue_length = row.try_get::<i32, _>("queued")?.max(0) as u32;
     let state = LockState::new(
         moment(now),
         next_token(now, last)?,
         group,
         json(row.try_get("waiters")?)?,
-        row.try_get::<i32, _>("queued")?.max(0) as u32,
+        queue_length,
         limit.and_then(NonZeroU32::new),
     );
-    Ok((state, row.try_get("version")?))
+    let version = Version {
+        row: row.try_get("version")?,
+        holders: row.try_get("holders")?,
+        revocation: row.try_get("revocation")?,
+        queue_length,
+        front: state.waiters().iter().map(|waiter| waiter.hold).collect(),
+    };
+    Ok((state, version))
 }
 
 /// Returns the token for a new grant: the time in microseconds, but above the last token.
@@ -92,7 +116,7 @@ fn next_token(now: i64, last: i64) -> Result<FencingToken, sqlx::Error> {
 }
 
 /// Reads the members. A single holder is a group of one with exclusive holds.
-fn group(row: &PgRow, owner: OwnerId) -> Result<Group, sqlx::Error> {
+pub(crate) fn group(row: &PgRow, owner: OwnerId) -> Result<Group, sqlx::Error> {
     let since = moment(row.try_get("since")?);
     let mut group = Group::new(token(row.try_get("token")?)?, owner, since);
     group.revocation = row.try_get::<Option<&str>, _>("revocation")?.map(Arc::from);
@@ -124,7 +148,7 @@ fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, sqlx::Error> {
     serde_json::from_str(text).map_err(|error| foreign_value(format!("a group: {error}")))
 }
 
-fn moment(micros: i64) -> Moment {
+pub(crate) fn moment(micros: i64) -> Moment {
     Moment::from_nanos(u64::try_from(micros).unwrap_or(0).saturating_mul(1000))
 }
 
@@ -132,10 +156,11 @@ fn micros(moment: Moment) -> i64 {
     (moment.as_nanos() / 1000) as i64
 }
 
-/// Writes the members of a lock and notifies waiters, unless the row has changed since it was read.
+/// Writes the members of a lock and notifies waiters.
 pub(crate) struct Write {
     pub(crate) key: LockKey,
-    pub(crate) was: Version,
+    /// The [`Version::row`] that it replaces.
+    pub(crate) was: Option<String>,
     /// `None` for a free lock.
     pub(crate) group: Option<Group>,
     /// The lock requests that leave the queue.
@@ -160,7 +185,7 @@ pub(crate) fn written(row: &PgRow) -> Result<(Written, Vec<HoldId>), sqlx::Error
 const MAX_NOTIFIED: usize = 8;
 
 impl Write {
-    pub(crate) fn new(key: &LockKey, was: Version, update: Update<'_>) -> Self {
+    pub(crate) fn new(key: &LockKey, was: Option<String>, update: Update<'_>) -> Self {
         let notified = update.state.next().take(MAX_NOTIFIED);
         Self {
             key: key.clone(),
@@ -171,8 +196,8 @@ impl Write {
         }
     }
 
-    /// The `n`-th record for a batch of writes.
-    pub(crate) fn to_json(&self, n: usize) -> serde_json::Result<serde_json::Value> {
+    /// The record for a batch of writes.
+    pub(crate) fn to_json(&self) -> serde_json::Result<serde_json::Value> {
         let group = self.group.as_ref();
         let first = group.and_then(|group| group.members.first());
         let record = group.and_then(GroupRecord::of);
@@ -190,7 +215,6 @@ impl Write {
         };
         let record = record.map(|record| serde_json::to_string(&record));
         Ok(json!({
-            "n": n,
             "key": self.key,
             "was": self.was,
             "token": group.map(|group| group.token.as_u64() as i64),
@@ -294,7 +318,7 @@ mod tests {
                 entered: Vec::new(),
                 notified: Vec::new(),
             };
-            let row = write.to_json(0).unwrap();
+            let row = write.to_json().unwrap();
             let since = moment(row["since"].as_i64().unwrap());
             let mut read = Group::new(token(row["token"].as_i64()).unwrap(), OwnerId::GROUP, since);
             let members = row["members"].as_str().unwrap();

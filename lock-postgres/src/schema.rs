@@ -53,10 +53,11 @@ impl Names {
 }
 
 /// The last function of each step. A database that has it has the whole step.
-const STEPS: [&str; 3] = [
+const STEPS: [&str; 4] = [
     "run_v1(uuid,boolean,text[],text[],uuid[],uuid[],bigint[],text[],text[],bigint[],boolean[])",
     "run_v2(uuid,boolean,text[],text[],uuid[],uuid[],bigint[],text[],text[],bigint[],boolean[])",
     "share_v3(uuid,boolean,text,text,bigint,uuid,uuid[],text,text,text,bigint,bigint,bigint,text,uuid[],uuid[])",
+    "share_v4(uuid,boolean,text,text,bigint,uuid,uuid[],text,text,text,bigint,bigint,bigint,text,uuid[],uuid[])",
 ];
 
 /// The newest version of the functions that this program knows.
@@ -64,6 +65,52 @@ pub(crate) const VERSION: i32 = STEPS.len() as i32;
 
 /// The version that added shared locks.
 const SHARING: i32 = 3;
+
+/// The version that made the cost of a request independent of dead rows.
+const STEADY_COST: i32 = 4;
+
+/// The columns that one version of the schema has given a table.
+struct Columns {
+    version: i32,
+    table: &'static str,
+    /// These have no value that existing rows could get.
+    required: &'static [&'static str],
+    /// Each with its type.
+    nullable: &'static [(&'static str, &'static str)],
+}
+
+#[rustfmt::skip]
+const COLUMNS: [Columns; 7] = [
+    Columns {
+        version: 1, table: "lock",
+        required: &["key", "token", "owner", "holds", "since", "expires", "waiters"],
+        nullable: &[
+            ("label", "text"), ("host", "text"), ("pid", "bigint"), ("revocation", "text"),
+            ("turn", "uuid"), ("turn_until", "timestamptz"),
+        ],
+    },
+    Columns {
+        version: 1, table: "queue",
+        required: &["key", "hold", "place", "owner", "process", "since", "host", "pid"],
+        nullable: &[("label", "text")],
+    },
+    Columns { version: 1, table: "process", required: &["id", "alive"], nullable: &[] },
+    Columns { version: 1, table: "floor", required: &["id", "token"], nullable: &[] },
+    Columns { version: SHARING, table: "lock", required: &[], nullable: &[("members", "text")] },
+    Columns {
+        version: SHARING, table: "queue",
+        required: &[],
+        nullable: &[("permits", "bigint"), ("permit_limit", "bigint")],
+    },
+    Columns { version: SHARING, table: "limit", required: &["key", "permits"], nullable: &[] },
+];
+
+impl Columns {
+    fn names(&self) -> impl Iterator<Item = &'static str> {
+        let nullable = self.nullable.iter().map(|(name, _)| name);
+        self.required.iter().chain(nullable).copied()
+    }
+}
 
 /// The steps of [`SCHEMA`]; each adds to the previous ones.
 fn steps() -> impl Iterator<Item = &'static str> {
@@ -76,18 +123,30 @@ fn steps() -> impl Iterator<Item = &'static str> {
 
 /// An expression for the newest version of the functions that both this program and the database have.
 ///
-/// Only functions of the tables' owner count, since others may be able to create functions in the schema.
+/// Only functions of the tables' owner count, since others may be able to create functions in the schema. Functions
+/// outlive their tables, so a version also needs its columns. A role may also lack EXECUTE on the newest ones.
 pub(crate) fn newest_version() -> String {
     let steps: Vec<_> = (1..)
         .zip(STEPS)
         .map(|(version, made)| format!("({version}, 'public.distlock_{made}')"))
         .collect();
+    let has_columns = COLUMNS.iter().map(|columns| {
+        let Columns { version, table, .. } = columns;
+        format!(
+            "(version < {version} OR '{{{}}}' <@ ARRAY(SELECT attname FROM pg_attribute
+                WHERE attrelid = to_regclass('public.distlock_{table}')))",
+            Vec::from_iter(columns.names()).join(",")
+        )
+    });
     format!(
         "(SELECT max(version) FROM (VALUES {}) AS step (version, made)
             JOIN pg_proc ON pg_proc.oid = to_regprocedure(made)
-            WHERE version = 1 OR pg_has_role(proowner, (SELECT relowner FROM pg_class
-                WHERE pg_class.oid = to_regclass('public.distlock_lock')), 'USAGE'))",
-        steps.join(", ")
+            WHERE (version = 1 OR pg_has_role(proowner, (SELECT relowner FROM pg_class
+                    WHERE pg_class.oid = to_regclass('public.distlock_lock')), 'USAGE'))
+                AND (version < {STEADY_COST} OR has_function_privilege(pg_proc.oid, 'EXECUTE'))
+                AND {})",
+        steps.join(", "),
+        Vec::from_iter(has_columns).join(" AND ")
     )
 }
 
@@ -95,7 +154,32 @@ pub(crate) fn newest_version() -> String {
 pub(crate) fn run(version: i32) -> &'static str {
     match version {
         ..2 => "public.distlock_run_v1",
-        _ => "public.distlock_run_v2",
+        2..STEADY_COST => "public.distlock_run_v2",
+        _ => "public.distlock_run_v4",
+    }
+}
+
+/// The newest function that writes a group.
+pub(crate) fn share(version: i32) -> &'static str {
+    match version {
+        ..STEADY_COST => "public.distlock_share_v3",
+        _ => "public.distlock_share_v4",
+    }
+}
+
+/// The rows in the queue of the lock `l`.
+pub(crate) fn waiters(version: i32) -> &'static str {
+    match version {
+        ..STEADY_COST => "(SELECT * FROM public.distlock_queue WHERE key = l.key)",
+        _ => "public.distlock_waiters_v4(l.key, l.waiters)",
+    }
+}
+
+/// The condition for the row of the hold `$2` in the queue of the lock `$1`.
+pub(crate) fn waiter(version: i32) -> &'static str {
+    match version {
+        ..STEADY_COST => "key = $1 AND hold = $2",
+        _ => "ctid = (SELECT public.distlock_waiter_v4($1, $2))",
     }
 }
 
@@ -114,11 +198,24 @@ pub(crate) fn shortcoming(version: i32) -> Option<&'static str> {
         2..SHARING => Some(
             "locks cannot be shared; run ensure_schema() or sql/schema.sql as the owner of the tables",
         ),
+        SHARING..STEADY_COST => Some(
+            "a long transaction or a dump slows contended locks down; run ensure_schema() or sql/schema.sql as \
+             the owner of the tables",
+        ),
         _ => None,
     }
 }
 
-/// Fails if a table or function is missing, with its name.
+/// Returns a table or column for shared locks that is missing, although their step has run.
+pub(crate) async fn lost(
+    connection: &mut PgConnection,
+    names: &Names,
+) -> Result<Option<String>, StoreError> {
+    let found = Found::examine(connection, names).await;
+    Ok(found.map_err(store_error)?.lost)
+}
+
+/// Fails if a table, column or function is missing, with its name.
 pub(crate) async fn check(connection: &mut PgConnection, names: &Names) -> Result<(), StoreError> {
     let found = Found::examine(connection, names)
         .await
@@ -142,14 +239,26 @@ pub(crate) async fn ensure(
     names: &Names,
 ) -> Result<(), StoreError> {
     let mut attempts = 0;
+    let mut last_step = None;
     loop {
         let found = Found::examine(connection, names).await;
         let found = found.map_err(store_error)?;
-        if found.next_step().is_none() {
+        if let Some(what) = &found.beyond_repair {
+            return Err(StoreError::permanent(format!(
+                "{what} is missing and cannot be restored; if the table is distlock's, drop it, and otherwise \
+                 choose another prefix"
+            )));
+        }
+        // A step has no effect on the version if its functions belong to another role than the tables.
+        if found.next_step() <= last_step {
             return Ok(());
         }
-        let Err(error) = do_next_step(connection, begin, names).await else {
-            continue;
+        let error = match do_next_step(connection, begin, names).await {
+            Ok(step) => {
+                last_step = last_step.max(step);
+                continue;
+            }
+            Err(error) => error,
         };
         attempts += 1;
         let is_stuck = found.missing.is_none() && sqlstate(&error).as_deref() == Some("55P03");
@@ -169,10 +278,17 @@ pub(crate) async fn ensure(
 }
 
 /// What the database contains.
+#[derive(Default)]
 struct Found {
     has_schema: bool,
-    /// The first table or function of version 1 that is missing.
+    /// The first table, column or function of version 1 that is missing.
     missing: Option<String>,
+    /// The first table or column for shared locks that is missing, if the database has their function.
+    lost: Option<String>,
+    /// A missing column of version 1 that cannot be added again.
+    beyond_repair: Option<String>,
+    /// The statements that add the other missing columns of version 1. Step 1 creates only whole tables.
+    repairs: String,
     version: i32,
     /// Whether the role may add to what is there.
     may_add: bool,
@@ -180,22 +296,14 @@ struct Found {
 
 impl Found {
     async fn examine(connection: &mut PgConnection, names: &Names) -> Result<Self, sqlx::Error> {
-        let kinds = [
-            ("table", "lock"),
-            ("table", "queue"),
-            ("table", "process"),
-            ("table", "floor"),
-            ("function", "tell_v1"),
-            ("function", "run_v1"),
-        ];
         // Literals are safe, since `Names::check` has checked them. Without parameters it is one message:
         // behind a pooler, two messages may reach two servers.
         let Names { schema, prefix } = names;
         let version = names.sql(&newest_version());
         let sql = format!(
             "SET LOCAL search_path = pg_catalog;
-             SELECT ARRAY(SELECT relname::text FROM pg_class
-                    WHERE relnamespace = n.oid AND starts_with(relname, '{prefix}_')) AS tables,
+             SELECT ARRAY(SELECT relname || '.' || attname FROM pg_class JOIN pg_attribute ON attrelid = pg_class.oid
+                    WHERE relnamespace = n.oid AND starts_with(relname, '{prefix}_')) AS columns,
                 ARRAY(SELECT proname::text FROM pg_proc
                     WHERE pronamespace = n.oid AND starts_with(proname, '{prefix}_')) AS functions,
                 CASE WHEN has_schema_privilege(n.oid, 'USAGE') THEN {version} END AS version,
@@ -208,29 +316,65 @@ impl Found {
             .await?;
         let Some(row) = row else {
             return Ok(Self {
-                has_schema: false,
                 missing: Some(format!("the schema {schema}")),
-                version: 0,
                 may_add: true,
+                ..Self::default()
             });
         };
-        let (tables, functions): (Vec<String>, Vec<String>) =
-            (row.try_get("tables")?, row.try_get("functions")?);
-        let missing = kinds.iter().find_map(|(kind, name)| {
-            let found = if *kind == "table" {
-                &tables
-            } else {
-                &functions
-            };
-            let name = format!("{prefix}_{name}");
-            (!found.contains(&name)).then(|| format!("the {kind} {schema}.{name}"))
-        });
-        Ok(Self {
+        let mut found = Self {
             has_schema: true,
-            missing,
             version: row.try_get::<Option<i32>, _>("version")?.unwrap_or(1),
             may_add: row.try_get::<Option<bool>, _>("may_add")?.unwrap_or(false),
-        })
+            ..Self::default()
+        };
+        let columns: Vec<String> = row.try_get("columns")?;
+        for expected in &COLUMNS {
+            found.compare(expected, &columns, names);
+        }
+        let functions: Vec<String> = row.try_get("functions")?;
+        let has_function = |name| functions.contains(&format!("{prefix}_{name}"));
+        for name in ["tell_v1", "run_v1"] {
+            if !has_function(name) {
+                found
+                    .missing
+                    .get_or_insert(format!("the function {schema}.{prefix}_{name}"));
+            }
+        }
+        if !has_function("share_v3") {
+            found.lost = None;
+        }
+        Ok(found)
+    }
+
+    /// Notes what is missing of a table. `columns` has all existing ones as `TABLE.COLUMN`.
+    fn compare(&mut self, expected: &Columns, columns: &[String], names: &Names) {
+        let Names { schema, prefix } = names;
+        let table = format!("{prefix}_{}", expected.table);
+        let has = |column: &str| columns.contains(&format!("{table}.{column}"));
+        let describe = |column: &str| format!("the column {schema}.{table}.{column}");
+        // Every table has this system column.
+        let has_table = has("ctid");
+        let what = if has_table {
+            expected.names().find(|column| !has(column)).map(describe)
+        } else {
+            Some(format!("the table {schema}.{table}"))
+        };
+        if expected.version == SHARING {
+            self.lost = self.lost.take().or(what);
+            return;
+        }
+        self.missing = self.missing.take().or(what);
+        if !has_table {
+            return;
+        }
+        if let Some(column) = expected.required.iter().find(|column| !has(column)) {
+            self.beyond_repair = Some(describe(column));
+        }
+        for (column, kind) in expected.nullable.iter().filter(|(column, _)| !has(column)) {
+            self.repairs += &format!(
+                "ALTER TABLE \"{schema}\".{table} ADD COLUMN IF NOT EXISTS {column} {kind};"
+            );
+        }
     }
 
     /// The index of the next step to run.
@@ -243,12 +387,12 @@ impl Found {
     }
 }
 
-/// Runs one step in a transaction, unless another process has done so in the meantime.
+/// Runs one step in a transaction, unless another process has done so in the meantime. Returns its index.
 async fn do_next_step(
     connection: &mut PgConnection,
     begin: &str,
     names: &Names,
-) -> Result<(), sqlx::Error> {
+) -> Result<Option<usize>, sqlx::Error> {
     let begin = AssertSqlSafe(begin.to_owned());
     let mut transaction = connection.begin_with(begin).await?;
     // One process at a time; but none waits for long for one that hangs.
@@ -269,12 +413,14 @@ async fn do_next_step(
         if !found.has_schema {
             statements += &format!("CREATE SCHEMA IF NOT EXISTS \"{}\";", names.schema);
         }
+        statements += &found.repairs;
         statements += &names.sql(step);
         sqlx::raw_sql(AssertSqlSafe(statements))
             .execute(&mut *transaction)
             .await?;
     }
-    transaction.commit().await
+    transaction.commit().await?;
+    Ok(found.next_step())
 }
 
 fn is_race(error: &sqlx::Error) -> bool {
@@ -311,6 +457,9 @@ mod tests {
             include_str!("../sql/parts/2_waiters.sql"),
             include_str!("../sql/parts/2_run.sql"),
             include_str!("../sql/parts/3_shared.sql"),
+            include_str!("../sql/parts/4_waiters.sql"),
+            include_str!("../sql/parts/4_run.sql"),
+            include_str!("../sql/parts/4_shared.sql"),
         ];
         let whole = parts.join("\n");
         if std::env::var_os("UPDATE").is_some() {
@@ -332,8 +481,11 @@ mod tests {
                 sum.wrapping_mul(31).wrapping_add(byte.into())
             })
         };
-        let released: Vec<_> = steps().take(3).map(checksum).collect();
-        assert_eq!(released, [1_836_837_037, 3_765_329_143, 2_776_450_874]);
+        let released: Vec<_> = steps().take(4).map(checksum).collect();
+        assert_eq!(
+            released,
+            [1_836_837_037, 3_765_329_143, 2_776_450_874, 3_288_192_005]
+        );
     }
 
     #[test]

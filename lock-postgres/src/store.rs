@@ -13,12 +13,11 @@ use tokio::{select, time::sleep};
 
 use crate::{
     builder::PostgresLockBuilder,
-    connection::Query,
     connection::primary::Server,
     error::store_error,
     handle::PostgresLock,
     health,
-    ops::{admin::View, shared::GroupRows, task::Delay},
+    ops::{admin::View, floor, task::Delay},
 };
 
 impl PostgresLock {
@@ -65,7 +64,7 @@ impl PostgresLock {
         PostgresLockBuilder::new(Server::At(options.into()))
     }
 
-    /// Creates missing tables and functions, and sends no DDL if all exist.
+    /// Creates missing tables, columns and functions, and sends no DDL if all exist.
     ///
     /// Any number of processes can call this concurrently, even while locks are held. This store
     /// uses new functions from its next connection on.
@@ -81,8 +80,13 @@ impl PostgresLock {
     ///
     /// If the future is dropped, the tables may have been created, but never partially.
     pub async fn ensure_schema(&self) -> Result<()> {
-        let created = self.connector.ensure_schema().await;
-        created.map_err(|source| Error::Store {
+        let created = async {
+            self.connector.ensure_schema().await?;
+            let mut session = self.connector.connect().await?;
+            let restored = floor::restore(&mut session, &self.connector.names).await;
+            restored.map_err(store_error)
+        };
+        created.await.map_err(|source| Error::Store {
             operation: "create the tables",
             key: None,
             source,
@@ -95,25 +99,17 @@ impl PostgresLock {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Store`] if the database fails.
+    /// Returns [`Error::Store`] if the database fails, or if no larger token fits into a `bigint`.
     pub async fn raise_token_floor(&self, token: FencingToken) -> Result<()> {
         let raised = async {
             let mut session = self.connector.connect().await?;
-            let sql = self
-                .connector
-                .names
-                .sql("UPDATE public.distlock_floor SET token = greatest(token, $1)");
-            let query = Query::new(sql).bind(i64::try_from(token.as_u64()).unwrap_or(i64::MAX - 1));
-            session.rows(query).await.map_err(store_error)
+            floor::raise(&mut session, &self.connector.names, token.as_u64()).await
         };
-        match raised.await {
-            Ok(_) => Ok(()),
-            Err(source) => Err(Error::Store {
-                operation: "raise the floor of the tokens",
-                key: None,
-                source,
-            }),
-        }
+        raised.await.map_err(|source| Error::Store {
+            operation: "raise the floor of the tokens",
+            key: None,
+            source,
+        })
     }
 }
 
@@ -127,7 +123,11 @@ impl Operations for PostgresLock {
         if !mode.is_exclusive() {
             self.can_share()?;
         }
-        self.acquire_in(claim, mode).await
+        let attempt = self.acquire_in(claim, mode).await?;
+        if let Some(sweeper) = &self.sweeper {
+            sweeper.acquired(&claim.key, &self.task);
+        }
+        Ok(attempt)
     }
 
     async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
@@ -214,15 +214,7 @@ impl DistributedLock for PostgresLock {
     }
 
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
-        let task = Arc::new(self.task.another());
-        Ok(Arc::new(Self {
-            connector: self.connector.clone(),
-            waiters: self.waiters.clone(),
-            groups: GroupRows::engine(task.clone()),
-            task,
-            capabilities: self.capabilities.clone(),
-            polls: self.polls,
-        }))
+        Ok(Arc::new(self.another()))
     }
 
     async fn server_changed(&self) {

@@ -1,105 +1,136 @@
 //! The sweeper deletes the rows of idle locks. Only the size of the table depends on it.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use lock_core::LockKey;
-use sqlx::Row;
+use async_trait::async_trait;
+use lock_core::{
+    LockKey, StoreError,
+    backend::{SweepRound, SweepSchedule},
+};
+use sqlx::{Row, postgres::PgRow};
 
 use crate::{
-    connection::{Query, Session, metrics, request::Request},
+    connection::{Query, Session, metrics, request::Request, session::Statement},
+    error::store_error,
+    ops::{
+        floor,
+        task::{ConnectionTask, Delay},
+    },
     schema::Names,
 };
 
 /// How many rows one step examines.
 const STEP: i64 = 1000;
 
-/// Goes through the table in the order of the keys, in small steps.
-#[derive(Clone, Debug)]
-pub(crate) struct Sweeper {
-    interval: Duration,
-    keep_idle: Duration,
-    /// The last key that it has examined; `None` at the start of a round.
-    after: Option<String>,
-    swept: u64,
-}
-
-/// Examines the next rows after key `$1`, deletes those that were free for `$2` seconds, and raises the floor
-/// of the tokens in the same transaction. The DELETE repeats the test after locking the row. A locked row is
-/// in use, and is skipped.
+/// Examines the next rows after key `$1`, deletes those that were free for `$2` seconds, and raises the floor of the
+/// tokens in the same transaction; without the floor's row it deletes nothing. The test is repeated after locking a
+/// row. A locked row is in use, and is skipped.
+///
+/// It has no join, whose plan could stem from a time when the table was small.
 const SWEEP: &str = "
     WITH page AS (
-        SELECT key FROM public.distlock_lock WHERE key > $1 ORDER BY key LIMIT $3
+        SELECT key, ctid AS spot, waiters, expires < clock_timestamp() - $2 * interval '1 s' AS is_old
+        FROM public.distlock_lock WHERE key > $1 ORDER BY key LIMIT $3
     ), idle AS (
-        SELECT l.key FROM public.distlock_lock l JOIN page USING (key)
-        WHERE l.waiters = 0 AND l.expires < clock_timestamp() - $2 * interval '1 s'
-        FOR UPDATE OF l SKIP LOCKED
+        SELECT ctid AS spot FROM public.distlock_lock
+        WHERE ctid = ANY (ARRAY(SELECT spot FROM page WHERE is_old AND waiters <= 0))
+            AND waiters <= 0 AND expires < clock_timestamp() - $2 * interval '1 s'
+            AND EXISTS (SELECT FROM public.distlock_floor WHERE id)
+        FOR UPDATE SKIP LOCKED
     ), swept AS (
-        DELETE FROM public.distlock_lock l USING idle
-        WHERE l.key = idle.key AND l.waiters = 0
-            AND l.expires < clock_timestamp() - $2 * interval '1 s'
-        RETURNING l.token
+        DELETE FROM public.distlock_lock WHERE ctid = ANY (ARRAY(SELECT spot FROM idle)) RETURNING token
     ), floor AS (
-        UPDATE public.distlock_floor f SET token = greatest(f.token, swept.token)
-        FROM (SELECT max(token) AS token FROM swept) swept WHERE swept.token IS NOT NULL
+        UPDATE public.distlock_floor SET token = (SELECT max(token) FROM swept)
+        WHERE id AND token < (SELECT max(token) FROM swept)
     ), silent AS (
-        DELETE FROM public.distlock_process WHERE id IN (
-            SELECT p.id FROM public.distlock_process p
+        DELETE FROM public.distlock_process WHERE ctid = ANY (ARRAY(
+            SELECT p.ctid FROM public.distlock_process p
             WHERE p.alive < clock_timestamp() - greatest($2, 60) * interval '1 s'
-                AND NOT EXISTS (SELECT FROM public.distlock_queue q WHERE q.process = p.id)
-            FOR UPDATE SKIP LOCKED)
+                AND (SELECT true FROM public.distlock_queue q WHERE q.process = p.id LIMIT 1) IS NULL
+            FOR UPDATE SKIP LOCKED))
     )
-    SELECT (SELECT count(*) FROM swept) AS swept, (SELECT count(*) FROM page) AS seen,
-        (SELECT max(key) FROM page) AS last,
-        ARRAY(SELECT l.key FROM public.distlock_lock l JOIN page USING (key)
-            WHERE l.waiters > 0 AND l.expires < clock_timestamp() - $2 * interval '1 s' LIMIT 100) AS stuck";
+    SELECT (SELECT count(*) FROM swept) AS swept,
+        (SELECT max(key) FROM page HAVING count(*) = $3) AS last,
+        ARRAY(SELECT key FROM page WHERE is_old AND waiters > 0 LIMIT 100) AS stuck,
+        EXISTS (SELECT FROM public.distlock_floor WHERE id) AS has_floor";
+
+#[derive(Debug)]
+pub(crate) struct Sweeper {
+    schedule: SweepSchedule,
+    keep_idle: Duration,
+}
 
 impl Sweeper {
     pub(crate) fn new(interval: Duration, keep_idle: Duration) -> Self {
         Self {
-            interval,
+            schedule: SweepSchedule::new(interval),
             keep_idle,
-            after: None,
+        }
+    }
+
+    /// Starts a round if one is due after an attempt to acquire `key`.
+    pub(crate) fn acquired(&self, key: &LockKey, task: &Arc<ConnectionTask>) {
+        self.schedule.acquired(key, || Round {
+            task: task.clone(),
+            keep_idle: self.keep_idle,
             swept: 0,
-        }
+        });
     }
+}
 
-    /// The time until the next step: short within a round, and the interval with jitter between rounds.
-    pub(crate) fn pause(&self) -> Duration {
-        let pause = match self.after {
-            None => self.interval,
-            Some(_) => self.interval.min(Duration::from_millis(20)),
-        };
-        pause.mul_f64(0.75 + fastrand::f64() / 2.0)
-    }
+struct Round {
+    task: Arc<ConnectionTask>,
+    keep_idle: Duration,
+    swept: u64,
+}
 
-    /// Runs one step. Returns requests that clean up locks whose waiters have all died.
-    pub(crate) async fn step(
-        &mut self,
-        session: &mut Session,
-        names: &Names,
-    ) -> Result<Vec<Request>, sqlx::Error> {
-        let query = Query::new(names.sql(SWEEP))
-            .bind(self.after.clone().unwrap_or_default())
-            .bind(self.keep_idle.as_secs_f64())
-            .bind(STEP);
-        let rows = session.rows(query).await?;
+impl SweepRound for Round {
+    async fn step(&mut self, after: String) -> Result<Option<String>, StoreError> {
+        let keep_idle = self.keep_idle;
+        let rows = self.task.send(Step { after, keep_idle }).await?.rows;
         let Some(row) = rows.first() else {
-            return Ok(Vec::new());
+            return Ok(None);
         };
-        let (swept, seen): (i64, i64) = (row.try_get("swept")?, row.try_get("seen")?);
-        self.swept += swept as u64;
-        metrics::swept(swept as u64);
-        self.after = if seen < STEP {
-            None
-        } else {
-            row.try_get("last")?
-        };
-        if self.after.is_none() && self.swept > 0 {
-            tracing::info!(rows = self.swept, "swept locks that were idle");
-            self.swept = 0;
+        let swept = row.try_get::<i64, _>("swept").map_err(store_error)? as u64;
+        self.swept += swept;
+        metrics::swept(swept);
+        // The waiters of these locks have probably died.
+        let stuck: Vec<String> = row.try_get("stuck").map_err(store_error)?;
+        for key in stuck.into_iter().filter_map(|key| LockKey::new(key).ok()) {
+            self.task
+                .request(Request::Prune(key), Delay::None)
+                .await
+                .ok();
         }
-        let stuck: Vec<String> = row.try_get("stuck")?;
-        let keys = stuck.into_iter().filter_map(|key| LockKey::new(key).ok());
-        Ok(keys.map(Request::Prune).collect())
+        let last: Option<String> = row.try_get("last").map_err(store_error)?;
+        if last.is_none() && self.swept > 0 {
+            tracing::info!(rows = self.swept, "swept locks that were idle");
+        }
+        Ok(last)
+    }
+}
+
+struct Step {
+    after: String,
+    keep_idle: Duration,
+}
+
+#[async_trait]
+impl Statement for Step {
+    async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
+        let query = || {
+            Query::new(names.sql(SWEEP))
+                .bind(self.after.as_str())
+                .bind(self.keep_idle.as_secs_f64())
+                .bind(STEP)
+        };
+        let rows = session.rows(query()).await?;
+        if let Some(row) = rows.first()
+            && !row.try_get::<bool, _>("has_floor")?
+        {
+            floor::restore(session, names).await?;
+            return session.rows(query()).await;
+        }
+        Ok(rows)
     }
 }

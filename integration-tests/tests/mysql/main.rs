@@ -5,6 +5,7 @@
 mod conflicts;
 mod conformance;
 mod connection;
+mod groups;
 mod replication;
 mod scale;
 mod server;

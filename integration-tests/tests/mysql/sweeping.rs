@@ -37,8 +37,10 @@ async fn idle_locks_and_dead_waiters_are_deleted() {
         .await
         .unwrap();
     let waiters = "SELECT name FROM PREFIX_waiter";
+    let idle = "SELECT name FROM PREFIX_lock WHERE name LIKE 'idle%'";
     eventually("a round has ended", async || {
-        place.sql(waiters).await.is_empty()
+        busy(&store, &claim("held")).await;
+        place.sql(waiters).await.is_empty() && place.sql(idle).await.is_empty()
     })
     .await;
     let left = place

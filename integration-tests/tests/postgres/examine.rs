@@ -26,6 +26,18 @@ async fn only(store: &PostgresLock, subject: &str) -> Finding {
 }
 
 #[tokio::test]
+async fn a_publication_of_the_lock_tables_is_a_warning() {
+    let place = Place::on(Arc::new(PostgresServer::start()));
+    let store = place.store().await;
+    let publish = "CREATE TABLE orders (id integer); CREATE PUBLICATION orders FOR TABLE orders;
+        CREATE PUBLICATION everything FOR ALL TABLES";
+    place.server.sql(publish).await;
+    let found = only(&store, "publication").await;
+    assert_eq!(found.severity, Severity::Warning);
+    assert!(found.what.ends_with("by everything"), "{found}");
+}
+
+#[tokio::test]
 async fn a_server_that_keeps_everything_has_no_warning() {
     let place = Place::on(Arc::new(PostgresServer::with(&["fsync=on"])));
     let store = place.store().await;

@@ -133,6 +133,10 @@ async fn happen(counters: &Counters) {
         granted(store.try_acquire(&a).await.unwrap());
         store.release(&a).await.unwrap();
     }
-    until(secs(20), async || counters.count(SWEPT) >= 7).await;
+    until(secs(20), async || {
+        store.try_acquire(&claim("secret", 1_000)).await.unwrap();
+        counters.count(SWEPT) >= 7
+    })
+    .await;
     store.close().await.unwrap();
 }

@@ -7,7 +7,7 @@ use integration_tests::{
     claims::{self, with_ttl},
     servers::postgres::PostgresServer,
 };
-use lock_core::{Claim, HoldId, LockClient, LockKey};
+use lock_core::{Claim, DistributedLock, HoldId, LockClient, LockKey};
 use lock_postgres::{PostgresLock, PostgresLockBuilder};
 use tokio::time::Instant;
 
@@ -82,6 +82,22 @@ pub(crate) fn until(
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
+}
+
+/// Keeps a store sweeping until the reply is yes. Only an acquisition starts a round.
+pub(crate) async fn sweep_until(store: &PostgresLock, mut done: impl AsyncFnMut() -> bool) {
+    until(secs(60), async || {
+        acquire_once(store).await;
+        done().await
+    })
+    .await;
+}
+
+/// Acquires and releases the lock `!`, whose key sorts first.
+pub(crate) async fn acquire_once(store: &PostgresLock) {
+    let claim = claim("!", 1_000);
+    store.try_acquire(&claim).await.unwrap();
+    store.release(&claim).await.unwrap();
 }
 
 pub(crate) const fn secs(secs: u64) -> Duration {

@@ -13,14 +13,60 @@ use futures_util::future::join_all;
 use integration_tests::servers::postgres::PostgresServer;
 use lock_core::{Attempt, DistributedLock, FencingToken, LockClient, Renewal};
 use sqlx::Executor;
+use tokio::task::JoinSet;
 
-use crate::support::{Place, claim, granted, key, millis, queued, secs, until};
+use crate::support::{
+    Place, acquire_once, claim, granted, key, millis, queued, secs, sweep_until, until,
+};
 
 async fn rows(place: &Place) -> i64 {
     place
         .server
-        .value(&format!("SELECT count(*) FROM {}", place.table("lock")))
+        .value(&format!(
+            "SELECT count(*) FROM {} WHERE key <> '!'",
+            place.table("lock")
+        ))
         .await
+}
+
+/// Starts four stores that keep deleting all free rows.
+async fn sweepers(place: &Place, interval: Duration) -> JoinSet<()> {
+    let mut sweepers = JoinSet::new();
+    for _ in 0..4 {
+        let builder = place.builder().sweep_interval(interval);
+        let store = builder.keep_idle(Duration::ZERO).connect().await.unwrap();
+        sweepers.spawn(async move {
+            loop {
+                acquire_once(&store).await;
+                tokio::time::sleep(interval).await;
+            }
+        });
+    }
+    sweepers
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_idle_client_sends_nothing_and_stops_listening() {
+    let place = Place::on(Arc::new(PostgresServer::start()));
+    let builder = place.builder().sweep_interval(millis(10));
+    let store = builder.connect().await.unwrap();
+    let (holder, waiter) = (claim("k", 60_000), queued("k", 60_000));
+    granted(store.try_acquire(&holder).await.unwrap());
+    store.try_acquire(&waiter).await.unwrap();
+    let sessions = "FROM pg_stat_activity WHERE application_name = 'distlock'";
+    let count = async || {
+        place
+            .server
+            .value::<i64>(&format!("SELECT count(*) {sessions}"))
+            .await
+    };
+    until(secs(20), async || count().await == 2).await;
+    store.release(&waiter).await.unwrap();
+    store.release(&holder).await.unwrap();
+    until(secs(60), async || count().await == 1).await;
+    let is_quiet = format!("SELECT state_change < now() - interval '10 s' {sessions}");
+    assert!(place.server.value::<bool>(&is_quiet).await);
 }
 
 /// Four sweepers that never rest, and tasks that acquire, renew and release
@@ -29,14 +75,7 @@ async fn rows(place: &Place) -> i64 {
 async fn sweepers_and_locks_do_not_meet() {
     let place = Place::shared();
     place.store().await;
-    let mut sweepers = Vec::new();
-    for _ in 0..4 {
-        let builder = place
-            .builder()
-            .sweep_interval(millis(1))
-            .keep_idle(Duration::ZERO);
-        sweepers.push(builder.connect().await.unwrap());
-    }
+    let _sweepers = sweepers(&place, millis(1)).await;
     let end = Instant::now() + secs(6);
     let last: Arc<[AtomicU64; 4]> = Arc::default();
     let mut tasks = Vec::new();
@@ -100,10 +139,15 @@ async fn tokens_grow_over_a_deletion() {
         .sweep_interval(millis(20))
         .keep_idle(Duration::ZERO);
     let sweeper = builder.connect().await.unwrap();
-    until(secs(20), async || rows(&place).await == 0).await;
+    sweep_until(&sweeper, async || rows(&place).await == 0).await;
     sweeper.close().await.unwrap();
     let second = granted(store.try_acquire(&claim("k", 1_000)).await.unwrap()).token;
-    assert_eq!(second.as_u64(), first.as_u64() + 3_600_000_001);
+    let floor = format!("SELECT token FROM {}", place.table("floor"));
+    assert_eq!(
+        second.as_u64(),
+        place.server.value::<i64>(&floor).await as u64 + 1
+    );
+    assert!(second.as_u64() > first.as_u64() + 3_600_000_000);
     let other = granted(store.try_acquire(&claim("other", 1_000)).await.unwrap()).token;
     assert!(
         other.as_u64() > first.as_u64() + 3_600_000_000,
@@ -147,6 +191,7 @@ async fn a_flood_of_expired_rows() {
     let end = Instant::now() + secs(120);
     while rows(&place).await > 1 {
         assert!(Instant::now() < end, "{} rows are left", rows(&place).await);
+        acquire_once(&sweeper).await;
         for n in 0..20 {
             let a = claim(&format!("other/{n}"), 1_000);
             let begin = Instant::now();
@@ -189,7 +234,7 @@ async fn dead_waiters_are_swept() {
         .sweep_interval(millis(100))
         .keep_idle(millis(500));
     let sweeper = builder.connect().await.unwrap();
-    until(secs(30), async || rows(&place).await == 0).await;
+    sweep_until(&sweeper, async || rows(&place).await == 0).await;
     let queue = format!("SELECT count(*) FROM {}", place.table("queue"));
     assert_eq!(place.server.value::<i64>(&queue).await, 0);
     sweeper.close().await.unwrap();
@@ -326,14 +371,7 @@ async fn renewals_do_not_bloat_the_table() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sweepers_leave_what_is_renewed() {
     let place = Place::on(Arc::new(PostgresServer::start()));
-    let mut sweepers = Vec::new();
-    for _ in 0..4 {
-        let builder = place
-            .builder()
-            .sweep_interval(millis(50))
-            .keep_idle(Duration::ZERO);
-        sweepers.push(builder.connect().await.unwrap());
-    }
+    let _sweepers = sweepers(&place, millis(50)).await;
     // A row that goes is written down, with what was left of its lease.
     let (schema, lock) = (&place.schema, place.table("lock"));
     place
@@ -376,9 +414,6 @@ async fn sweepers_leave_what_is_renewed() {
         server.value::<i64>(&count("key LIKE 'dead/%'")).await == dead
     })
     .await;
-    for sweeper in sweepers {
-        sweeper.close().await.unwrap();
-    }
 }
 
 /// A renewal that races a release is not a loss, 2,000 times with leases of 300 ms.

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
 
 mod campaign;
+mod distant_groups;
 mod endurance;
 mod first_program;
 mod lost_answers;

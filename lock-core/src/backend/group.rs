@@ -178,6 +178,23 @@ impl Group {
         Some(self.grant(place, claim.hold, mode, ttl, now))
     }
 
+    /// Returns the membership of a hold that has exactly this mode, if its lease lasts for `ttl` after `start`. This
+    /// confirms a renewal that the server has made.
+    pub fn confirm(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        ttl: Ttl,
+        start: Moment,
+    ) -> Option<Membership> {
+        let member = self.find(claim.owner)?;
+        if !member.holds.contains(&(claim.hold, mode)) || member.expires < start + ttl.as_duration()
+        {
+            return None;
+        }
+        Some(self.membership(member, ttl))
+    }
+
     fn grant(
         &mut self,
         index: usize,
@@ -186,12 +203,14 @@ impl Group {
         ttl: Ttl,
         now: Moment,
     ) -> Membership {
-        let part = &mut self.members[index];
-        part.grant(hold, mode, now + ttl.as_duration());
-        let holds = part.holds.len() as u32;
+        self.members[index].grant(hold, mode, now + ttl.as_duration());
+        self.membership(&self.members[index], ttl)
+    }
+
+    fn membership(&self, member: &GroupMember, ttl: Ttl) -> Membership {
         Membership {
-            revocation: part.revocation.clone(),
-            ..Membership::new(ttl, holds, self.token, self.founder)
+            revocation: member.revocation.clone(),
+            ..Membership::new(ttl, member.holds.len() as u32, self.token, self.founder)
         }
     }
 

@@ -14,6 +14,7 @@ mod rotation;
 mod rows;
 mod setting;
 mod state;
+mod sweep;
 mod text;
 mod time;
 pub mod tls;
@@ -26,11 +27,12 @@ pub use key_batcher::KeyBatcher;
 pub use modes::{Modes, may_be_upgrade};
 pub use queue::{Queue, QueueUpdate, RequestId, request_id};
 pub use rotation::Rotation;
-pub use rows::{FRONT, Focus, RowEngine, Rows, Tried, Update, Written, outcome_unknown};
+pub use rows::{FRONT, Focus, RowEngine, Rows, Sent, Tried, Update, Written, outcome_unknown};
 pub use setting::{DEFAULT_PREFIX, NameRule, Setting};
 pub use state::{
     Change, GroupRecord, LockState, Outcome, Permits, Queued, millis, moment, permits,
 };
+pub use sweep::{SweepRound, SweepSchedule};
 pub use text::{end_of_prefix, version_numbers};
 pub use time::{backoff, jitter};
 

@@ -60,6 +60,24 @@ impl<'a> Update<'a> {
     }
 }
 
+/// The reply to a request that may have been resent.
+#[derive(Clone, Debug)]
+pub struct Sent<T> {
+    pub reply: T,
+    /// Whether an earlier copy of the request may have been applied.
+    pub is_repeated: bool,
+}
+
+impl<T> Sent<T> {
+    /// The reply to a request that was sent once, or that writes nothing.
+    pub fn once(reply: T) -> Self {
+        Self {
+            reply,
+            is_repeated: false,
+        }
+    }
+}
+
 /// The result of a compare-and-swap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Written {
@@ -97,6 +115,21 @@ pub trait Rows: fmt::Debug + Send + Sync + 'static {
         Ok(Tried::Missed)
     }
 
+    /// Extends the lease of a shared hold in one request, which no concurrent change of other members can make fail.
+    /// Returns `None` if it has neither renewed the hold in exactly this mode nor proven that it is gone; the engine
+    /// then loads the lock and decides.
+    ///
+    /// Such renewals must not make [`Rows::store_if_unchanged`] fail either, or they would starve all other changes of
+    /// a large group. That write keeps the longer lease of each member.
+    async fn extend(
+        &self,
+        _claim: &Claim,
+        _mode: Mode,
+        _ttl: Ttl,
+    ) -> Result<Option<Outcome>, StoreError> {
+        Ok(None)
+    }
+
     /// Loads a lock; with `focus`, only a part of a long queue.
     async fn load(
         &self,
@@ -105,27 +138,23 @@ pub trait Rows: fmt::Debug + Send + Sync + 'static {
     ) -> Result<(LockState, Self::Version), StoreError>;
 
     /// Loads a lock as it is before `changes`. A store may save a round trip by writing their expected result in the
-    /// same request. So it also returns whether an earlier copy of the request may have been applied.
-    ///
-    /// With `is_starving`, the changes have lost several conflicts, and it is safe to resend them.
+    /// same request.
     async fn load_for(
         &self,
         key: &LockKey,
         changes: &[Change],
-        _is_starving: bool,
-    ) -> Result<(LockState, Self::Version, bool), StoreError> {
-        let (state, version) = self.load(key, Some(Focus::of(changes))).await?;
-        Ok((state, version, false))
+    ) -> Result<Sent<(LockState, Self::Version)>, StoreError> {
+        let loaded = self.load(key, Some(Focus::of(changes))).await?;
+        Ok(Sent::once(loaded))
     }
 
-    /// Writes the holders if the row is unchanged, and notifies the waiters that may enter. Also returns whether
-    /// an earlier copy of the request may have been applied.
+    /// Writes the holders unless a conflicting change was made since the load, and notifies the waiters that may enter.
     async fn store_if_unchanged(
         &self,
         key: &LockKey,
         version: Self::Version,
         update: Update<'_>,
-    ) -> Result<(Written, bool), StoreError>;
+    ) -> Result<Sent<Written>, StoreError>;
 
     /// Returns the loaded queue if the engine is to decide who joins and leaves it. Otherwise the store does that
     /// itself.
@@ -162,7 +191,7 @@ impl<R: Rows> RowEngine<R> {
         }
     }
 
-    pub fn rows(&self) -> &R {
+    pub fn rows(&self) -> &Arc<R> {
         &self.rows
     }
 
@@ -183,8 +212,18 @@ impl<R: Rows> RowEngine<R> {
         mode: Mode,
         ttl: Ttl,
     ) -> Result<SharedRenewal, StoreError> {
-        let renew = Change::Renew(claim.clone(), mode, ttl);
-        Ok(match self.change(&claim.key, renew).await? {
+        let extended = match mode {
+            Mode::Shared { .. } => self.rows.extend(claim, mode, ttl).await?,
+            Mode::Exclusive => None,
+        };
+        let outcome = match extended {
+            Some(outcome) => outcome,
+            None => {
+                self.change(&claim.key, Change::Renew(claim.clone(), mode, ttl))
+                    .await?
+            }
+        };
+        Ok(match outcome {
             Outcome::Member(membership) => SharedRenewal::Renewed(membership),
             outcome => SharedRenewal::Gone {
                 taken_over: outcome == Outcome::Gone { taken_over: true },
@@ -299,9 +338,9 @@ async fn load_and_store<R: Rows>(
 ) -> Result<Vec<Outcome>, StoreError> {
     let begin = Instant::now();
     for tries in 1.. {
-        let is_starving = tries > PAUSED_TRIES && !changes.iter().any(is_override);
-        let (mut state, mut version, repeated) = rows.load_for(key, changes, is_starving).await?;
-        may_be_applied |= repeated;
+        let loaded = rows.load_for(key, changes).await?;
+        may_be_applied |= loaded.is_repeated;
+        let (mut state, mut version) = loaded.reply;
         let (before, limit) = (state.group.clone(), state.limit);
         let (outcomes, queue) = decide(&mut state, R::queue(&mut version), changes);
         if may_be_applied && outcomes.contains(&Outcome::NotHeld) {
@@ -313,17 +352,18 @@ async fn load_and_store<R: Rows>(
         };
         let is_changed = state.group != before || state.limit != limit;
         let mut decisions = changes.iter().zip(&outcomes);
-        let (written, repeated) = if is_changed || decisions.any(|it| needs_commit::<R>(&state, it))
-        {
+        let written = if is_changed || decisions.any(|it| needs_commit::<R>(&state, it)) {
             rows.store_if_unchanged(key, version, update).await?
         } else {
-            (rows.store_queue(key, version, update).await?, false)
+            Sent::once(rows.store_queue(key, version, update).await?)
         };
-        may_be_applied |= repeated;
-        match written {
+        may_be_applied |= written.is_repeated;
+        match written.reply {
             Written::Done => return Ok(outcomes),
             // Another try could reach an owner that has joined since the first copy was applied.
-            _ if repeated && changes.iter().any(is_override) => return Err(outcome_unknown()),
+            _ if written.is_repeated && changes.iter().any(is_override) => {
+                return Err(outcome_unknown());
+            }
             // No new grant is possible, but other changes are, so each is tried by itself.
             Written::Pinned if changes.len() > 1 => {
                 let mut outcomes = Vec::new();

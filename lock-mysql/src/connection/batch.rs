@@ -6,16 +6,21 @@ use std::{
 };
 
 use lock_core::{
-    Claim, LockKey, Membership, Mode, StoreError, Ttl,
-    backend::{Outcome, Tried},
+    Claim, LockKey, Membership, Mode, Moment, StoreError, Ttl,
+    backend::{Group, Outcome, Tried, moment},
 };
 use tokio::sync::oneshot;
 
 use super::{Executed, Output, Shortcut, Snapshot};
 use crate::{
     error::read_only,
-    statements::{QueueChange, Statements, new_version},
+    record::LockRecord,
+    statements::{NOW, QueueChange, Statements, new_version},
 };
+
+/// The most holds in one group that a statement extends, since it searches the group for each. For more, one load and
+/// one write are cheaper.
+const MAX_EXTENDED: usize = 128;
 
 pub(super) type Reply<T> = oneshot::Sender<Result<T, StoreError>>;
 type ShortcutRequest = (Claim, Mode, Reply<Tried>);
@@ -96,8 +101,12 @@ pub(super) fn merge(
             }
         }
     }
+    for (_, requests) in &mut shortcuts {
+        decline_large_groups(requests);
+    }
     let shortcuts = shortcuts
         .into_iter()
+        .filter(|(_, requests)| !requests.is_empty())
         .map(|(shortcut, requests)| Batch::shortcut(sql, shortcut, requests));
     let loads = loads.into_iter().map(|(with_askers, requests)| {
         let keys = requests.iter().flat_map(|(keys, _)| keys);
@@ -109,6 +118,19 @@ pub(super) fn merge(
         .chain(queues)
         .chain(loads)
         .collect()
+}
+
+fn decline_large_groups(requests: &mut Vec<ShortcutRequest>) {
+    if requests.len() <= MAX_EXTENDED {
+        return;
+    }
+    let mut counts = HashMap::<LockKey, usize>::new();
+    for (claim, ..) in requests.iter() {
+        *counts.entry(claim.key.clone()).or_default() += 1;
+    }
+    for (.., reply) in requests.extract_if(.., |(claim, ..)| counts[&claim.key] > MAX_EXTENDED) {
+        let _ = reply.send(Ok(Tried::Missed));
+    }
 }
 
 fn add<K: PartialEq, T>(groups: &mut Vec<(K, Vec<T>)>, kind: K, item: T) {
@@ -177,6 +199,9 @@ impl Batch {
         match self.callers {
             Callers::Shortcut(Shortcut::Grant(ttl) | Shortcut::Renew(ttl), requests) => {
                 answer_leases(requests, ttl, &outputs, is_repeated);
+            }
+            Callers::Shortcut(Shortcut::Extend(ttl), requests) => {
+                answer_extensions(requests, ttl, &outputs);
             }
             Callers::Shortcut(Shortcut::Release, requests) => {
                 answer_releases(requests, &outputs, is_repeated);
@@ -280,6 +305,11 @@ fn shortcut_statements(
             sql.renew(&claims, ttl, version),
             sql.written(&claims, version),
         ],
+        Shortcut::Extend(ttl) => vec![
+            format!("SELECT {NOW}+1"),
+            sql.extend(&claims, ttl),
+            sql.rows(&claims),
+        ],
         Shortcut::Release if claims.len() == 1 => vec![sql.release(&claims, version)],
         Shortcut::Release => {
             let holding = sql.holding(&claims);
@@ -300,6 +330,43 @@ fn answer_leases(requests: Vec<ShortcutRequest>, ttl: Ttl, outputs: &[Output], i
             None => Ok(missed(is_repeated)),
         });
     }
+}
+
+/// Other members change the version at any time, so the answers rest on reading the rows after the write. That must
+/// have matched all of them, or they may be stale or not yet durable.
+fn answer_extensions(requests: Vec<ShortcutRequest>, ttl: Ttl, outputs: &[Output]) {
+    let mut groups = HashMap::new();
+    let mut start = Moment::default();
+    if let [clock, write, read] = outputs
+        && write.count == read.rows.len() as u64
+        && let Some(Ok(millis)) = clock.rows.first().map(|row| row.number(0))
+    {
+        start = moment(millis);
+        for row in &read.rows {
+            let group = LockRecord::parse(row).ok().and_then(|it| it.group());
+            groups.extend(group.map(|group| (row.bytes(0), group)));
+        }
+    }
+    for (claim, mode, reply) in requests {
+        let group = groups.get(claim.key.as_str().as_bytes());
+        let outcome = group.and_then(|group| extension_outcome(group, &claim, mode, ttl, start));
+        let _ = reply.send(Ok(outcome.map_or(Tried::Missed, Tried::Done)));
+    }
+}
+
+/// A delayed renewal could revive a member that has expired, but not one that the row no longer has.
+fn extension_outcome(
+    group: &Group,
+    claim: &Claim,
+    mode: Mode,
+    ttl: Ttl,
+    start: Moment,
+) -> Option<Outcome> {
+    if group.mode_of(claim.owner).is_none() {
+        let taken_over = group.expires() > start;
+        return Some(Outcome::Gone { taken_over });
+    }
+    group.confirm(claim, mode, ttl, start).map(Outcome::Member)
 }
 
 /// A successor replaces the version of a release at once, so a batch reads its holds before and after the write. Each

@@ -31,6 +31,8 @@ use crate::{
 pub(crate) enum Shortcut {
     Grant(Ttl),
     Renew(Ttl),
+    /// The renewal of a shared hold, which also works in a group.
+    Extend(Ttl),
     Release,
 }
 
@@ -81,7 +83,7 @@ impl Connection {
         }
     }
 
-    /// Tries a shortcut. There must be no other one in flight for the same lock.
+    /// Tries a shortcut. Except for [`Shortcut::Extend`], there must be no other one in flight for the same lock.
     pub(crate) async fn try_shortcut(
         &self,
         shortcut: Shortcut,

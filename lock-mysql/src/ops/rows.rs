@@ -7,16 +7,16 @@ use std::{
 
 use async_trait::async_trait;
 use lock_core::{
-    FencingToken, LockKey, Mode, StoreError,
+    Claim, FencingToken, LockKey, Mode, StoreError, Ttl,
     backend::{
-        Change, Focus, GroupMember, LockState, Queue, Rows, Tried, Update, Written, millis,
-        request_id,
+        Change, Focus, GroupMember, LockState, Outcome, Queue, Rows, Sent, Tried, Update, Written,
+        millis, request_id,
     },
 };
 
 use crate::{
     connection::{Connection, Shortcut},
-    record::LockRecord,
+    record::{LockRecord, OldRow},
     statements::{QueueChange, WAITER_LEASE},
     wait::{HEARTBEAT, Waiters},
 };
@@ -34,8 +34,7 @@ pub(crate) struct Tables {
 /// The row and the queue of a lock as they were loaded.
 pub(crate) struct Seen {
     /// `None` if the lock has no row.
-    version: Option<i64>,
-    last_token: u64,
+    row: Option<OldRow>,
     next_token: FencingToken,
     queue: Queue,
     read_at: Instant,
@@ -49,7 +48,9 @@ impl Rows for Tables {
 
     async fn try_at_once(&self, key: &LockKey, change: &Change) -> Result<Tried, StoreError> {
         let (shortcut, claim, mode) = match change {
-            Change::Renew(claim, mode, ttl) => (Shortcut::Renew(*ttl), claim, *mode),
+            Change::Renew(claim, Mode::Exclusive, ttl) => {
+                (Shortcut::Renew(*ttl), claim, Mode::Exclusive)
+            }
             Change::Leave(claim) if self.waiters.is_next_elsewhere(key, request_id(claim)) => {
                 (Shortcut::Release, claim, Mode::Exclusive)
             }
@@ -62,6 +63,22 @@ impl Rows for Tables {
         self.connection.try_shortcut(shortcut, claim, mode).await
     }
 
+    async fn extend(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        ttl: Ttl,
+    ) -> Result<Option<Outcome>, StoreError> {
+        match self
+            .connection
+            .try_shortcut(Shortcut::Extend(ttl), claim, mode)
+            .await?
+        {
+            Tried::Done(outcome) => Ok(Some(outcome)),
+            Tried::Missed | Tried::Unknown => Ok(None),
+        }
+    }
+
     async fn load(&self, key: &LockKey, _: Option<Focus>) -> Result<(LockState, Seen), StoreError> {
         let read_at = Instant::now();
         let loaded = self
@@ -70,8 +87,7 @@ impl Rows for Tables {
             .await?
             .lock(key)?;
         let seen = Seen {
-            version: loaded.version,
-            last_token: loaded.last_token,
+            row: loaded.row,
             next_token: loaded.state.next_token,
             queue: Queue {
                 live: loaded.queued,
@@ -90,8 +106,7 @@ impl Rows for Tables {
         &self,
         key: &LockKey,
         changes: &[Change],
-        _: bool,
-    ) -> Result<(LockState, Seen, bool), StoreError> {
+    ) -> Result<Sent<(LockState, Seen)>, StoreError> {
         let mut own = Vec::new();
         for change in changes {
             match change {
@@ -105,7 +120,7 @@ impl Rows for Tables {
         }
         let (state, mut seen) = self.load(key, None).await?;
         seen.queue.own = own;
-        Ok((state, seen, false))
+        Ok(Sent::once((state, seen)))
     }
 
     fn queue(seen: &mut Seen) -> Option<&mut Queue> {
@@ -118,7 +133,7 @@ impl Rows for Tables {
         key: &LockKey,
         seen: Seen,
         update: Update<'_>,
-    ) -> Result<(Written, bool), StoreError> {
+    ) -> Result<Sent<Written>, StoreError> {
         let Update { before, state, .. } = update;
         // A lease that has ended must not be written back.
         let members = before.iter().flat_map(|group| &group.members);
@@ -126,18 +141,21 @@ impl Rows for Tables {
         let deadline = millis(ends.fold(state.now + MAX_WRITE_DELAY, Ord::min));
         // A grant may have begun and ended within the batch.
         let last_token = if state.next_token == seen.next_token {
-            seen.last_token
+            seen.row.as_ref().map_or(0, |row| row.record.token)
         } else {
             state.next_token.as_u64() - 1
         };
         let sql = &self.connection.connector.statements;
         let record = LockRecord::of(state, last_token);
-        let mut statements = vec![sql.store(key, seen.version, &record, deadline)];
+        let mut statements = vec![sql.store(key, seen.row.as_ref(), &record, deadline)];
         statements.extend(sql.change_queues(&[&queue_change(key, &update)], true));
         let executed = self.connection.execute(Some(key), statements).await?;
         let is_written = executed.outputs.first().is_some_and(|it| it.count == 1);
         let written = self.conclude(key, &seen, &update, is_written);
-        Ok((written, executed.is_repeated))
+        Ok(Sent {
+            reply: written,
+            is_repeated: executed.is_repeated,
+        })
     }
 
     async fn store_queue(

@@ -1,4 +1,4 @@
--- The tables and functions of distlock on Postgres 14 or newer, version 3.
+-- The tables and functions of distlock on Postgres 14 or newer, version 4.
 --
 -- `ensure_schema()` runs the missing steps. To migrate manually, run the whole file for the first
 -- install and for each later version. Steps only add objects, so older programs keep working. For
@@ -11,7 +11,8 @@
 --            public.distlock_floor, public.distlock_limit TO app;
 --
 -- The statements of a released step are frozen. A new step may add functions, and columns that are
--- nullable or have a constant default. Its last statement creates a function with the step's
--- version, which marks the step as complete. Programs use the newest version that they know.
+-- nullable or have a constant default; but a new column stops logical subscribers that lack it. A
+-- step's last statement creates a function with the step's version, which marks the step as
+-- complete. Programs use the newest version that they know.
 --
 -- schema.sql is generated from the files in parts/.

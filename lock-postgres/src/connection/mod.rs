@@ -48,6 +48,7 @@ pub(crate) struct Connector {
     pub(crate) min_ttl: Ttl,
     /// Whether commits that grant nothing may return before they are durable; see `commit`.
     pub(crate) may_defer_commits: bool,
+    only_reads: bool,
     lock_table: AtomicU32,
 }
 
@@ -96,6 +97,7 @@ impl Connector {
             process: Uuid::new_v4(),
             min_ttl,
             may_defer_commits: builder.synchronous_commit == SynchronousCommit::ServerDefault,
+            only_reads: builder.only_reads,
             lock_table: AtomicU32::new(0),
         }
     }
@@ -108,6 +110,11 @@ impl Connector {
     /// The last known OID of the table with the locks.
     pub(crate) fn lock_table(&self) -> u32 {
         self.lock_table.load(Ordering::Relaxed)
+    }
+
+    /// Whether the store only reads, and has never seen the table with the locks.
+    pub(crate) fn may_lack_tables(&self) -> bool {
+        self.only_reads && self.lock_table() == 0
     }
 
     pub(crate) fn found_lock_table(&self, oid: u32) {
@@ -135,7 +142,7 @@ impl Connector {
     }
 
     async fn checked(&self, mut session: Session) -> Result<Session, StoreError> {
-        if session.facts.version.is_none() {
+        if session.facts.version.is_none() && !self.may_lack_tables() {
             // Its error names what is missing.
             let checked = schema::check(&mut session.connection, &self.names);
             match timeout(self.request_timeout, checked).await {

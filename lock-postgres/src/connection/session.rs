@@ -13,7 +13,7 @@ use crate::{
         request::{Columns, Reply, Request},
     },
     error::{breaks_connection, store_error},
-    schema::{LOCK_TIMEOUT, Names},
+    schema::Names,
 };
 
 /// A session of the server. It only carries requests; no lock depends on it.
@@ -94,35 +94,6 @@ impl Session {
         // One message. With parameters, sqlx would prepare, execute and commit in a round trip each.
         let sql = format!("{}; {}; COMMIT", self.begin, query.with_constants()?);
         self.script(sql).await
-    }
-
-    /// Reads and then writes a lock in one transaction that has its latch, so that no other statement comes in
-    /// between. `decide` turns the rows of `read` into the write. Returns the rows of both.
-    ///
-    /// Other clients wait for one round trip of this process. If that takes as long as the lock timeout, the server
-    /// ends the session.
-    /// <https://www.postgresql.org/docs/current/runtime-config-client.html#GUC-IDLE-IN-TRANSACTION-SESSION-TIMEOUT>
-    pub(crate) async fn read_and_write(
-        &mut self,
-        latch: Query<'_>,
-        read: Query<'_>,
-        decide: impl FnOnce(&[PgRow]) -> Result<Option<Query<'static>>, sqlx::Error>,
-    ) -> Result<Vec<PgRow>, sqlx::Error> {
-        // Two statements, because the read needs a snapshot from after the wait.
-        let sql = format!(
-            "{}; SET LOCAL idle_in_transaction_session_timeout = '{LOCK_TIMEOUT}'; {}; {}",
-            self.begin,
-            latch.with_constants()?,
-            read.with_constants()?
-        );
-        let mut rows: Vec<_> = self.script(sql).await?.into_iter().skip(1).collect();
-        let write = decide(&rows).and_then(|write| write.map(|it| it.with_constants()).transpose());
-        let sql = match &write {
-            Ok(Some(write)) => format!("{write}; COMMIT"),
-            _ => "ROLLBACK".to_owned(),
-        };
-        rows.extend(self.script(sql).await?);
-        write.map(|_| rows)
     }
 
     /// Sends statements of a transaction in one message.

@@ -12,9 +12,16 @@ use crate::schema;
 /// such as that of a standby, are left for the first request to report.
 pub(super) fn statement() -> String {
     format!(
-        "DO $$ BEGIN
-            IF current_setting('distlock.session', true) <> '' AND {} >= 2 THEN
+        "DO $$ DECLARE newest integer; BEGIN
+            IF current_setting('distlock.session', true) <> '' THEN
                 SET LOCAL lock_timeout = '1ms';
+                newest := {};
+            END IF;
+            IF newest >= 4 THEN
+                PERFORM FROM public.distlock_run_v4(NULL, false, '{{release}}', ARRAY[''],
+                    NULL, NULL, NULL, NULL, NULL, NULL, NULL);
+                PERFORM FROM public.distlock_turn_v4('', now(), now(), 0, NULL, NULL);
+            ELSIF newest >= 2 THEN
                 PERFORM FROM public.distlock_run_v2(NULL, false, '{{release}}', ARRAY[''],
                     NULL, NULL, NULL, NULL, NULL, NULL, NULL);
                 PERFORM FROM public.distlock_turn_v2('', now(), now(), 0, NULL, NULL);

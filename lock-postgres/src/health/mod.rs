@@ -4,13 +4,13 @@ pub(crate) mod topology;
 
 use std::time::{Duration, SystemTime};
 
-use lock_core::{Capabilities, Durability, Finding, Sharing, StoreError};
+use lock_core::{Capabilities, Durability, Finding, Sharing, StoreError, backend::timeout};
 use sqlx::{Row, postgres::PgSslMode};
 
 use crate::{
-    connection::{Connector, ServerFacts, Session, one},
+    connection::{Connector, ServerFacts, Session, no_answer, one},
     error::store_error,
-    schema,
+    schema::{self, Names},
 };
 
 /// What the store reports to programs.
@@ -25,7 +25,8 @@ pub(crate) fn capabilities(
     if !facts.fsync || facts.synchronous_commit == "off" || !facts.unlogged.is_empty() {
         basic.durability = Durability::Volatile;
     }
-    if facts.version.is_some_and(schema::can_share) {
+    // Only a store that just reads opens a database without the tables.
+    if facts.version.is_none_or(schema::can_share) {
         basic.sharing = Sharing::Full;
     }
     basic.warn([waiters(polls)]);
@@ -63,7 +64,16 @@ pub(crate) async fn findings(
     findings.extend(topology::hosts(connector).await);
     findings.extend(topology::standbys(connector, &mut session).await?);
     findings.push(clock(&mut session).await?);
-    findings.push(functions(&session.facts));
+    findings.push(match lost_object(connector, &mut session).await? {
+        Some(what) => Finding::failure(
+            "tables",
+            format!("{what} is missing"),
+            "locks cannot be shared; run ensure_schema() or sql/schema.sql as the owner of the tables",
+        ),
+        None => functions(&session.facts),
+    });
+    findings.extend(floor(connector, &mut session).await?);
+    findings.extend(publications(connector, &mut session).await?);
     findings.push(rights(connector, &mut session).await?);
     findings.push(if connector.is_pooled() {
         Finding::note(
@@ -185,6 +195,69 @@ fn functions(facts: &ServerFacts) -> Finding {
         Some(meaning) => Finding::note("functions", what, meaning),
         None => Finding::ok("functions", what),
     }
+}
+
+/// Returns a table or column that the database lacks, although it has the functions for shared locks.
+pub(crate) async fn lost_object(
+    connector: &Connector,
+    session: &mut Session,
+) -> Result<Option<String>, StoreError> {
+    if session.facts.version.is_none_or(schema::can_share) {
+        return Ok(None);
+    }
+    let limit = connector.request_timeout;
+    let lost = timeout(
+        limit,
+        schema::lost(&mut session.connection, &connector.names),
+    );
+    lost.await.unwrap_or_else(|_| Err(no_answer(limit)))
+}
+
+/// Reports a missing floor that this role cannot restore.
+async fn floor(
+    connector: &Connector,
+    session: &mut Session,
+) -> Result<Option<Finding>, StoreError> {
+    let names = &connector.names;
+    let cannot_restore = "SELECT has_table_privilege('public.distlock_floor', 'SELECT')
+        AND NOT has_table_privilege('public.distlock_floor', 'INSERT')";
+    let is_empty = "SELECT NOT EXISTS (SELECT FROM public.distlock_floor)";
+    for condition in [cannot_restore, is_empty] {
+        let row = one(session, &names.sql(condition)).await?;
+        if !row.try_get::<bool, _>(0).map_err(store_error)? {
+            return Ok(None);
+        }
+    }
+    Ok(Some(Finding::warning(
+        "tables",
+        &*names.sql("public.distlock_floor has no row, and this role may not insert it"),
+        "idle locks are not deleted; run ensure_schema() or sql/schema.sql as the owner of the tables",
+    )))
+}
+
+/// Reports the publications that include a table of distlock.
+async fn publications(
+    connector: &Connector,
+    session: &mut Session,
+) -> Result<Option<Finding>, StoreError> {
+    let Names { schema, prefix } = &connector.names;
+    let sql = format!(
+        "SELECT string_agg(DISTINCT pubname::text, ', ') FROM pg_publication_tables
+         WHERE schemaname = '{schema}' AND tablename IN ('{prefix}_lock', '{prefix}_queue',
+            '{prefix}_process', '{prefix}_floor', '{prefix}_limit')"
+    );
+    let row = one(session, &sql).await?;
+    let publications: Option<String> = row.try_get(0).map_err(store_error)?;
+    Ok(publications.map(|publications| {
+        Finding::warning(
+            "publication",
+            format!("the lock tables are published for logical replication, by {publications}"),
+            format!(
+                "a subscriber that lacks them stops replicating all tables; keep the locks in a separate \
+                 database, or on each subscriber run sql/schema.sql and TRUNCATE {prefix}_floor, {prefix}_process"
+            ),
+        )
+    }))
 }
 
 async fn clock(session: &mut Session) -> Result<Finding, StoreError> {

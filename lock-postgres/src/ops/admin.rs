@@ -18,18 +18,24 @@ use crate::{
     },
     error::store_error,
     handle::PostgresLock,
-    ops::task::Delay,
+    ops::{statements::expand, task::Delay},
     record::{asker, duration, token},
     schema::Names,
 };
 
 impl PostgresLock {
     pub(crate) async fn read_lock(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
+        if self.lacks_tables().await? {
+            return Ok(None);
+        }
         let rows = self.task.view(View::Key(key.clone())).await?;
         Ok(infos(&rows)?.pop())
     }
 
     pub(crate) async fn read_page(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
+        if self.lacks_tables().await? {
+            return Ok(LockPage::default());
+        }
         let limit = page.limit.clamp(1, 10_000);
         let view = View::Prefix {
             prefix: prefix.to_owned(),
@@ -40,6 +46,14 @@ impl PostgresLock {
         let next = (locks.len() > limit).then(|| locks.truncate(limit));
         let next = next.and_then(|()| locks.last().map(|last| last.key.as_str().to_owned()));
         Ok(LockPage { locks, next })
+    }
+
+    /// Whether the store only reads, and no other process has created the tables yet. Then there are no locks.
+    pub(crate) async fn lacks_tables(&self) -> Result<bool, StoreError> {
+        if !self.connector.may_lack_tables() {
+            return Ok(false);
+        }
+        Ok(self.task.send(FindLockTable).await?.rows.is_empty())
     }
 
     pub(crate) async fn end_grant(
@@ -78,6 +92,17 @@ impl PostgresLock {
     }
 }
 
+/// Returns a row if the table with the locks exists.
+struct FindLockTable;
+
+#[async_trait]
+impl Statement for FindLockTable {
+    async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
+        let sql = "SELECT true WHERE to_regclass('public.distlock_lock') IS NOT NULL";
+        session.rows(Query::new(names.sql(sql))).await
+    }
+}
+
 /// The locks to read.
 #[derive(Clone, Debug)]
 pub(crate) enum View {
@@ -96,14 +121,14 @@ pub(crate) enum View {
 }
 
 /// Reads locks with the waiters that an attempt would leave in the queue: neither dead ones, nor those that
-/// missed their claim window. `distlock_up_since_v2` explains the process 0.
+/// missed their claim window. `distlock_up_since_v2` explains the process 0. `LOCKS` stands for their rows.
 const LOOK: &str = "
     SELECT l.key, l.token, cardinality(l.holds) AS holds, l.owner, l.label, l.host, l.pid,
         (extract(epoch FROM c.t - l.since) * 1000000)::bigint AS held_us,
         (extract(epoch FROM l.expires - c.t) * 1000000)::bigint AS remaining_us,
         l.owner IS NOT NULL AND l.expires > c.t AS live,
         w.owners, w.labels, w.hosts, w.pids, w.waited, l.revocation
-    FROM public.distlock_lock l
+    FROM LOCKS l
     CROSS JOIN (SELECT clock_timestamp() AS t, greatest(pg_postmaster_start_time(),
             (SELECT alive FROM public.distlock_process
                 WHERE id = '00000000-0000-0000-0000-000000000000')) AS up_since OFFSET 0) c
@@ -115,11 +140,8 @@ const LOOK: &str = "
             array_agg((extract(epoch FROM c.t - q.since) * 1000000)::bigint ORDER BY q.place)
                 AS waited
         FROM (
-            SELECT q.* FROM public.distlock_queue q
-            LEFT JOIN public.distlock_process p ON p.id = q.process
-            WHERE l.waiters > 0 AND q.key = l.key
-                AND (p.alive > c.t - interval '2 s'
-                    OR c.up_since > c.t - interval '4 s')
+            SELECT q.* FROM WAITERS q
+            WHERE l.waiters > 0 AND (HEARTBEAT > c.t - interval '2 s' OR c.up_since > c.t - interval '4 s')
             ORDER BY q.place
             OFFSET CASE WHEN l.owner IS NOT NULL AND l.expires > c.t THEN 0
                 ELSE greatest(0, 1 + floor(extract(epoch FROM c.t - greatest(
@@ -130,23 +152,28 @@ const LOOK: &str = "
     ) w
     WHERE (l.owner IS NOT NULL AND l.expires > c.t OR w.owners IS NOT NULL)";
 
+/// The newest version of the row of the lock `$1`.
+const ONE_LOCK: &str = "(SELECT * FROM public.distlock_lock
+    WHERE key >= $1 AND key <= $1 ORDER BY key DESC LIMIT 1)";
+
 #[async_trait]
 impl Statement for View {
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
         match self {
             Self::Key(key) => {
-                let sql = names.sql(&format!("{LOOK} AND l.key = $1"));
+                let sql = expand(&LOOK.replace("LOCKS", ONE_LOCK), session, names);
                 let query = Query::new(sql).bind(key.as_str());
                 session.rows(query).await
             }
             Self::Pinned { key, proof } => {
                 // One statement, so that one server answers all of it.
-                let sql = names.sql(&format!(
+                let sql = format!(
                     "SELECT info.*, pin.is_free, pin.lock_table
                      FROM (SELECT pg_try_advisory_xact_lock($2) AS is_free,
                             'public.distlock_lock'::regclass::oid::bigint AS lock_table OFFSET 0) pin
-                     LEFT JOIN ({LOOK} AND l.key = $1) info ON true"
-                ));
+                     LEFT JOIN ({LOOK}) info ON true"
+                );
+                let sql = expand(&sql.replace("LOCKS", ONE_LOCK), session, names);
                 let query = Query::new(sql).bind(key.as_str()).bind(*proof);
                 session.rows(query).await
             }
@@ -155,10 +182,15 @@ impl Statement for View {
                 after,
                 limit,
             } => {
-                let sql = names.sql(&format!(
+                let sql = format!(
                     "{LOOK} AND l.key >= $1 AND l.key > $2 AND l.key < $3
                      ORDER BY l.key LIMIT $4"
-                ));
+                );
+                let sql = expand(
+                    &sql.replace("LOCKS", "public.distlock_lock"),
+                    session,
+                    names,
+                );
                 // Without an end, the index would be read up to its last entry. This text comes after every
                 // key, since keys have 255 bytes at most.
                 let end = end_of_prefix(prefix).unwrap_or_else(|| char::MAX.to_string().repeat(64));

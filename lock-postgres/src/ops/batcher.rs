@@ -23,7 +23,6 @@ use crate::{
         session::Statement,
     },
     error::{is_stuck_commit, sqlstate},
-    sweeper::Sweeper,
     wait::{
         former,
         heartbeat::{Background, HEARTBEAT, Heartbeat},
@@ -68,7 +67,6 @@ pub(crate) struct Batcher {
     last_sent: Arc<Mutex<Option<Instant>>>,
     connection: Reconnecting,
     heartbeat: Option<Heartbeat>,
-    sweeper: Option<(Instant, Sweeper)>,
 }
 
 /// What to send now.
@@ -91,7 +89,6 @@ impl Batcher {
     ) -> Self {
         let beats = |background| Heartbeat::new(connector.clone(), waiters.clone(), background);
         let heartbeat = background.map(beats);
-        let sweeper = background.and_then(|background| background.sweeper.clone());
         Self {
             connection: Reconnecting::new(connector.clone(), session),
             connector,
@@ -101,7 +98,6 @@ impl Batcher {
             delayed: Vec::new(),
             last_sent,
             heartbeat,
-            sweeper: sweeper.map(|sweeper| (Instant::now() + sweeper.pause(), sweeper)),
         }
     }
 
@@ -116,7 +112,6 @@ impl Batcher {
                 self.beat_if_overdue().await;
             }
             self.remove_former_waiters().await;
-            self.sweep().await;
         }
         self.connection.close().await;
     }
@@ -125,11 +120,10 @@ impl Batcher {
     /// closed.
     async fn collect(&mut self) -> Option<Due> {
         let mut jobs = Vec::new();
-        let beat = self.heartbeat.as_ref().and_then(Heartbeat::next);
+        let beat = self.heartbeat.as_ref().and_then(Heartbeat::alarm);
         let delayed = self.delayed.iter().filter_map(|queued| queued.send_by);
-        let sweep = self.sweeper.as_ref().map(|(at, _)| *at);
         let alarm = async {
-            match [beat, delayed.min(), sweep].into_iter().flatten().min() {
+            match [beat, delayed.min()].into_iter().flatten().min() {
                 // A timer would round this up to the next millisecond.
                 Some(at) if at <= Instant::now() => {}
                 Some(at) => sleep_until(at).await,
@@ -359,29 +353,5 @@ impl Batcher {
                 replies.iter().for_each(|reply| self.wake(reply));
             }
         }
-    }
-
-    /// Runs a step of the sweeper if one is due.
-    async fn sweep(&mut self) {
-        let Some((at, sweeper)) = &mut self.sweeper else {
-            return;
-        };
-        if *at > Instant::now() {
-            return;
-        }
-        let mut tries = Tries::default();
-        let swept = match self.connection.session().await {
-            Ok((session, limit)) => {
-                let swept = timeout(limit, sweeper.step(session, &self.connector.names)).await;
-                self.connection.finish(&mut tries, swept).await
-            }
-            Err(error) => Err(error),
-        };
-        *at = Instant::now() + sweeper.pause();
-        let stuck = swept.unwrap_or_else(|error| {
-            tracing::debug!(error = %StoreError::from(error), "cannot sweep");
-            None
-        });
-        self.prune(stuck.unwrap_or_default()).await;
     }
 }

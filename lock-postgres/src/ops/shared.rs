@@ -1,53 +1,56 @@
 //! Locks that several owners hold together.
 //!
 //! A group is in the row of its lock, with a reserved owner. So for clients that know no groups, such as those
-//! of version 0.1, the lock has a holder. This module decides who may enter; the row is written only if it has
-//! not changed since it was read. A free lock with waiters is first acquired exclusively, which keeps the
-//! order of the queue, and then becomes a group.
+//! of version 0.1, the lock has a holder. This module decides who may enter; the result is written unless a
+//! concurrent change conflicts with it (see [`merge`]). Renewals need no decision (see [`renewal`]).
+//!
+//! A free lock with waiters is first acquired exclusively, which keeps the order of the queue, and then becomes a
+//! group.
 
 use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use lock_core::{
-    Attempt, Busy, Claim, GroupInfo, LockKey, Mode, OwnerId, Release, SharedAttempt, SharedRenewal,
-    StoreError, Ttl,
+    Attempt, Busy, Claim, GroupInfo, LockKey, Membership, Mode, OwnerId, Release, SharedAttempt,
+    SharedRenewal, StoreError, Ttl,
     backend::{
-        Change, Focus, KeyBatcher, LockState, Modes, Outcome, RowEngine, Rows, Update, Written,
+        Change, Focus, KeyBatcher, LockState, Modes, Outcome, RowEngine, Rows, Sent, Update,
+        Written,
     },
 };
+use serde_json::Value;
 use sqlx::{Row, postgres::PgRow};
 
 use crate::{
     PostgresLock,
     error::store_error,
     ops::{
+        merge,
+        renewal::{self, Extension},
         shortcut::shortcut,
-        statements::{Apply, Load, Read, SetLimit, SetMode, WriteAll},
+        statements::{Load, Read, SetLimit, SetMode, WriteAll},
         task::ConnectionTask,
     },
     record::{self, Version, Write},
 };
 
-/// How often a notification is tried while other sessions change the row. After that, waiters rely on their timers.
-const NOTIFY_TRIES: usize = 3;
-
 type Answer<T> = Result<T, StoreError>;
-/// A lock, and whether the statement was sent before.
-type Loaded = Answer<(LockState, Seen, bool)>;
+type Loaded = Answer<Sent<(LockState, Seen)>>;
 
 /// The row of a lock as it was loaded.
 pub(crate) struct Seen {
     version: Version,
-    /// Whether the same request has written the result; see [`shortcut`] and [`Apply`].
+    /// Whether the same request has written the result; see [`shortcut`].
     is_written: bool,
 }
 
-/// Reads and writes the rows of shared locks. Concurrent reads share a statement, and so do writes.
+/// Reads and writes the rows of shared locks. Concurrent requests of the same kind share a statement.
 #[derive(Debug)]
 pub(crate) struct GroupRows {
     task: Arc<ConnectionTask>,
     loads: KeyBatcher<(), Read, Loaded>,
-    writes: KeyBatcher<(), Write, Answer<(Written, bool)>>,
+    writes: KeyBatcher<(), Value, Answer<Sent<Written>>>,
+    extensions: KeyBatcher<(), Extension, Answer<Option<Membership>>>,
 }
 
 impl GroupRows {
@@ -56,6 +59,7 @@ impl GroupRows {
             task,
             loads: KeyBatcher::default(),
             writes: KeyBatcher::default(),
+            extensions: KeyBatcher::default(),
         })
     }
 
@@ -65,26 +69,15 @@ impl GroupRows {
         self.loads.send((), read, serve).await?
     }
 
-    /// Applies changes under the lock's latch, and returns the lock as it was before.
-    async fn apply(&self, key: &LockKey, changes: &[Change]) -> Loaded {
-        let statement = Apply {
-            process: self.task.connector.process,
-            key: key.clone(),
-            changes: changes.to_vec(),
-        };
-        let found = self.task.send(statement).await?;
-        let loaded = found.rows.first().ok_or_else(no_floor)?;
-        let (state, version) = record::read(loaded).map_err(store_error)?;
-        let written = found.rows.get(1).map(|row| written(&self.task, row));
-        let is_written = written.transpose()? == Some(Written::Done);
-        Ok((
-            state,
-            Seen {
-                version,
-                is_written,
-            },
-            found.repeated,
-        ))
+    async fn notify_next(&self, key: &LockKey) -> Answer<()> {
+        let (state, was) = self.load(key, Some(Focus::default())).await?;
+        let before = state.group.as_ref();
+        if before.is_some_and(|group| group.is_shared()) && state.next().next().is_some() {
+            // Writing the same row again notifies them. A conflicting change has done that itself.
+            let update = Update::new(before, &state, &[], &[]);
+            self.store_if_unchanged(key, was, update).await?;
+        }
+        Ok(())
     }
 }
 
@@ -92,20 +85,25 @@ impl GroupRows {
 impl Rows for GroupRows {
     type Version = Seen;
 
+    async fn extend(&self, claim: &Claim, mode: Mode, ttl: Ttl) -> Answer<Option<Outcome>> {
+        let claim = claim.clone();
+        let extension = Extension { claim, mode, ttl };
+        let task = self.task.clone();
+        let serve = move |extensions| renewal::extend_all(task.clone(), extensions);
+        let membership = self.extensions.send((), extension, serve).await??;
+        Ok(membership.map(Outcome::Member))
+    }
+
     async fn load(&self, key: &LockKey, focus: Option<Focus>) -> Answer<(LockState, Seen)> {
         let read = Read {
             key: key.clone(),
             focus,
             shortcut: None,
         };
-        let (state, seen, _) = self.read(read).await?;
-        Ok((state, seen))
+        Ok(self.read(read).await?.reply)
     }
 
-    async fn load_for(&self, key: &LockKey, changes: &[Change], is_starving: bool) -> Loaded {
-        if is_starving {
-            return self.apply(key, changes).await;
-        }
+    async fn load_for(&self, key: &LockKey, changes: &[Change]) -> Loaded {
         let shortcut = shortcut(key, changes);
         let may_write = shortcut.is_some();
         let read = Read {
@@ -113,8 +111,9 @@ impl Rows for GroupRows {
             focus: Some(Focus::of(changes)),
             shortcut,
         };
-        let (state, seen, repeated) = self.read(read).await?;
-        Ok((state, seen, repeated && may_write))
+        let mut loaded = self.read(read).await?;
+        loaded.is_repeated &= may_write;
+        Ok(loaded)
     }
 
     async fn store_if_unchanged(
@@ -122,11 +121,12 @@ impl Rows for GroupRows {
         key: &LockKey,
         seen: Seen,
         update: Update<'_>,
-    ) -> Answer<(Written, bool)> {
+    ) -> Answer<Sent<Written>> {
         if seen.is_written {
-            return Ok((Written::Done, false));
+            return Ok(Sent::once(Written::Done));
         }
-        let write = Write::new(key, seen.version, update);
+        let write = describe(key, &seen.version, update);
+        let write = write.map_err(|error| store_error(sqlx::Error::Encode(error.into())))?;
         let task = self.task.clone();
         let serve = move |writes| write_all(task.clone(), writes);
         self.writes.send((), write, serve).await?
@@ -135,6 +135,16 @@ impl Rows for GroupRows {
     fn timeout(&self) -> Duration {
         self.task.connector.request_timeout
     }
+}
+
+/// The record of a write for [`WriteAll`].
+fn describe(key: &LockKey, was: &Version, update: Update<'_>) -> serde_json::Result<Value> {
+    let merge = merge::fields(was, &update)?;
+    let mut write = Write::new(key, was.row.clone(), update).to_json()?;
+    if let (Value::Object(write), Value::Object(merge)) = (&mut write, merge) {
+        write.extend(merge);
+    }
+    Ok(write)
 }
 
 async fn load_all(task: Arc<ConnectionTask>, mut reads: Vec<Read>) -> Answer<Vec<Loaded>> {
@@ -146,20 +156,17 @@ async fn load_all(task: Arc<ConnectionTask>, mut reads: Vec<Read>) -> Answer<Vec
             reads: reads.drain(..count).collect(),
         };
         let found = task.send(statement).await?;
-        if found.rows.len() != count {
-            return Err(no_floor());
-        }
         let read = |row: &PgRow| {
             let (state, version) = record::read(row)?;
             let is_written = row.try_get::<Option<bool>, _>("is_written")? == Some(true);
-            Ok((
-                state,
-                Seen {
-                    version,
-                    is_written,
-                },
-                found.repeated,
-            ))
+            let seen = Seen {
+                version,
+                is_written,
+            };
+            Ok(Sent {
+                reply: (state, seen),
+                is_repeated: found.repeated,
+            })
         };
         answers.extend(found.rows.iter().map(|row| read(row).map_err(store_error)));
     }
@@ -168,18 +175,26 @@ async fn load_all(task: Arc<ConnectionTask>, mut reads: Vec<Read>) -> Answer<Vec
 
 async fn write_all(
     task: Arc<ConnectionTask>,
-    mut writes: Vec<Write>,
-) -> Answer<Vec<Answer<(Written, bool)>>> {
+    mut writes: Vec<Value>,
+) -> Answer<Vec<Answer<Sent<Written>>>> {
+    for (n, write) in writes.iter_mut().enumerate() {
+        write["n"] = n.into();
+    }
     let mut answers = Vec::with_capacity(writes.len());
     while !writes.is_empty() {
         let count = writes.len().min(task.batch_limit);
         let statement = WriteAll {
             process: task.connector.process,
-            writes: writes.drain(..count).collect(),
+            writes: Value::from_iter(writes.drain(..count)).to_string(),
         };
         match task.send(statement).await {
             Ok(found) => {
-                let answer = |row| Ok((written(&task, row)?, found.repeated));
+                let answer = |row| {
+                    Ok(Sent {
+                        reply: written(&task, row)?,
+                        is_repeated: found.repeated,
+                    })
+                };
                 answers.extend(found.rows.iter().map(answer));
             }
             Err(error) => answers.extend(vec![Err(error); count]),
@@ -193,10 +208,6 @@ fn written(task: &ConnectionTask, row: &PgRow) -> Answer<Written> {
     let (written, wake) = record::written(row).map_err(store_error)?;
     wake.into_iter().for_each(|hold| task.waiters.notify(hold));
     Ok(written)
-}
-
-fn no_floor() -> StoreError {
-    StoreError::permanent("distlock_floor has no row")
 }
 
 impl Modes for PostgresLock {
@@ -276,6 +287,9 @@ impl PostgresLock {
     }
 
     pub(crate) async fn group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
+        if self.lacks_tables().await? {
+            return Ok(GroupInfo::default());
+        }
         Ok(self.groups.rows().load(key, None).await?.0.info())
     }
 
@@ -288,21 +302,13 @@ impl PostgresLock {
         self.notify_next(key).await
     }
 
-    /// Notifies the waiters that may join the group of a lock, if it has one.
+    /// Notifies the waiters that may join the group of a lock, if it has one. Concurrent calls share their requests.
     pub(crate) async fn notify_next(&self, key: &LockKey) -> Result<(), StoreError> {
-        let rows = self.groups.rows();
-        for _ in 0..NOTIFY_TRIES {
-            let (state, was) = rows.load(key, Some(Focus::default())).await?;
-            let before = state.group.as_ref();
-            if !before.is_some_and(|group| group.is_shared()) || state.next().next().is_none() {
-                break;
-            }
-            // Writing the same row again notifies them.
-            let update = Update::new(before, &state, &[], &[]);
-            if rows.store_if_unchanged(key, was, update).await?.0 == Written::Done {
-                break;
-            }
-        }
-        Ok(())
+        let (rows, lock) = (self.groups.rows().clone(), key.clone());
+        let serve = move |calls: Vec<()>| {
+            let (rows, key) = (rows.clone(), lock.clone());
+            async move { rows.notify_next(&key).await.map(|()| calls) }
+        };
+        self.notifications.send(key.clone(), (), serve).await
     }
 }

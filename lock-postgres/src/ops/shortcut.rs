@@ -18,7 +18,7 @@ pub(super) const WRITE: &str = "
     WHEN s.members IS NOT NULL THEN
         CASE WHEN (loaded.owner IS NULL OR loaded.expires <= loaded.now) AND loaded.permit_limit IS NULL
             AND loaded.last_token < 9223372036854775807
-        THEN (public.distlock_share_v3(LATCHED, false, loaded.key, loaded.version,
+        THEN (SHARE(LATCHED, false, loaded.key, loaded.version,
             greatest(loaded.last_token + 1, loaded.now), s.owner, s.holds,
             jsonb_set(jsonb_set(s.members::jsonb,
                 '{members,0,since}', to_jsonb((loaded.now + s.since) / 1000)),
@@ -31,7 +31,7 @@ pub(super) const WRITE: &str = "
                 AND members#>'{0,owner}' = s.leaving->0 AND members#>'{0,holds,0,0}' = s.leaving->1
                 AND (members#>>'{0,expires}')::bigint > loaded.now / 1000
             FROM (SELECT loaded.members::jsonb->'members' AS members OFFSET 0) record)
-        THEN (public.distlock_share_v3(LATCHED, false, loaded.key, loaded.version,
+        THEN (SHARE(LATCHED, false, loaded.key, loaded.version,
             NULL, NULL, '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}')).answer = 'done'
         END
     END";
@@ -60,7 +60,7 @@ pub(super) fn shortcut(key: &LockKey, changes: &[Change]) -> Option<Value> {
                 entered: Vec::new(),
                 notified: Vec::new(),
             };
-            write.to_json(0).ok()
+            write.to_json().ok()
         }
         _ => None,
     }

@@ -7,7 +7,6 @@ use tokio::{task::JoinSet, time::Instant};
 use crate::{
     builder::Listen,
     connection::Connector,
-    sweeper::Sweeper,
     wait::{
         former::RemoveFormer,
         listener::{Waiters, listen},
@@ -17,12 +16,15 @@ use crate::{
 /// How often a process with waiters sends a heartbeat. After 2 s without one, its waiters count as dead.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(600);
 
+/// How long the listener outlasts the last waiter. It would otherwise reconnect to a serverless database that has
+/// suspended, and so resume it.
+const LISTENER_IDLE: Duration = Duration::from_secs(30);
+
 /// The background work of a process, which one of its connections does between requests.
 #[derive(Clone)]
 pub(crate) struct Background {
     pub(crate) listen: Listen,
     pub(crate) poll_interval: Duration,
-    pub(crate) sweeper: Option<Sweeper>,
 }
 
 pub(crate) struct Heartbeat {
@@ -78,18 +80,28 @@ impl Heartbeat {
         }
     }
 
-    /// When the next one is due; `None` without waiters.
-    pub(crate) fn next(&self) -> Option<Instant> {
-        (self.waiters.waiting() > 0).then_some(self.next)
+    /// When the next one is due or, without waiters, when the listener stops.
+    pub(crate) fn alarm(&self) -> Option<Instant> {
+        if self.waiters.waiting() > 0 {
+            Some(self.next)
+        } else if self.listener.is_empty() {
+            None
+        } else {
+            Some(self.next + LISTENER_IDLE)
+        }
     }
 
     /// Whether one is due now; then also schedules the next one.
     pub(crate) fn take_due(&mut self, now: Instant) -> bool {
-        let Some(next) = self.next() else {
+        if self.waiters.waiting() == 0 {
+            if !self.listener.is_empty() && now >= self.next + LISTENER_IDLE {
+                self.listener = JoinSet::new();
+                self.waiters.stopped_listening();
+            }
             return false;
-        };
+        }
         let has_missed = self.waiters.take_missed();
-        if now < next && !has_missed {
+        if now < self.next && !has_missed {
             return false;
         }
         let is_listening = self.waiters.is_listening();

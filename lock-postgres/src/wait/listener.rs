@@ -192,6 +192,11 @@ impl Waiters {
         }
     }
 
+    /// Records that the listener was stopped on purpose, which is no sign of a failover.
+    pub(crate) fn stopped_listening(&self) {
+        self.listening.store(false, Ordering::Relaxed);
+    }
+
     pub(crate) async fn lost_listener(&self) {
         self.lost.notified().await;
     }

@@ -16,7 +16,7 @@ use lock_core::{
     Mode, OwnerId, Release, SharedAttempt, SharedRenewal, StoreError,
     backend::{
         Change, FRONT, Focus, Group, GroupMember, GroupRecord, LockState, Modes, Outcome, Rows,
-        Update, Written, millis, moment, shared_asker, sole_member,
+        Sent, Update, Written, millis, moment, shared_asker, sole_member,
     },
 };
 use serde::Deserialize;
@@ -158,7 +158,7 @@ impl Rows for GroupRows {
         key: &LockKey,
         old: OldRow,
         Update { state, entered, .. }: Update<'_>,
-    ) -> Result<(Written, bool), StoreError> {
+    ) -> Result<Sent<Written>, StoreError> {
         let foreign = |error: Foreign| foreign_value(&self.writer.file().path, &error.0);
         let statement = query(STORE).bind(key.as_str().to_owned());
         let statement = match &state.group {
@@ -193,13 +193,13 @@ impl Rows for GroupRows {
             .bind(old.expires)
             .bind(old.revocation);
         if self.writer.row(statement).await?.is_none() {
-            return Ok((Written::Changed, false));
+            return Ok(Sent::once(Written::Changed));
         }
         if self.waiters.has_key(key) {
             self.leave_queue(key, &entered).await;
             self.waiters.notify_turns(key, state);
         }
-        Ok((Written::Done, false))
+        Ok(Sent::once(Written::Done))
     }
 
     fn timeout(&self) -> Duration {
@@ -264,7 +264,9 @@ impl Modes for SqliteLock {
     }
 
     async fn release_member(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.groups.leave(claim).await
+        let release = self.groups.leave(claim).await?;
+        self.sweep_if_due(claim).await;
+        Ok(release)
     }
 
     async fn possible_holder(&self, claim: &Claim) -> Result<Option<OwnerId>, StoreError> {

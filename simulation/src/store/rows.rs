@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 use lock_core::{
     backend::{
         Batcher, CLAIM_WINDOW, Change, Focus, Group, Holds, LockState, Operations, Outcome, Queue,
-        QueueUpdate, QueuedRequest, RenewalResult, Renewed, RowEngine, Rows, Transport, Tried,
-        Update, Written,
+        QueueUpdate, QueuedRequest, RenewalResult, Renewed, RowEngine, Rows, Sent, Transport,
+        Tried, Update, Written,
     },
     *,
 };
@@ -89,6 +89,25 @@ impl Statement for AtOnce {
 
     fn describe(&self, outcome: &Self::Output) -> String {
         format!("change {} at once = {outcome:?}", name(&self.0))
+    }
+}
+
+/// The renewal of a shared hold, and the version that it writes.
+struct Extend(Claim, Mode, Ttl, u128);
+
+impl Statement for Extend {
+    type Output = Option<Membership>;
+
+    fn operation(&self) -> Operation {
+        Operation::Swap
+    }
+
+    fn execute(&self, Data { table, .. }: &Data) -> Self::Output {
+        table.extend(&self.0, self.1, self.2, self.3)
+    }
+
+    fn describe(&self, membership: &Self::Output) -> String {
+        format!("extend {} = {}", name(&self.0), membership.is_some())
     }
 }
 
@@ -222,6 +241,16 @@ impl<const QUEUES: bool> Rows for Session<QUEUES> {
         })
     }
 
+    async fn extend(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        ttl: Ttl,
+    ) -> Result<Option<Outcome>, StoreError> {
+        let extend = Extend(claim.clone(), mode, ttl, HoldId::random().as_u128());
+        Ok(self.0.send(extend).await?.value.map(Outcome::Member))
+    }
+
     async fn load(
         &self,
         key: &LockKey,
@@ -234,15 +263,14 @@ impl<const QUEUES: bool> Rows for Session<QUEUES> {
         &self,
         key: &LockKey,
         changes: &[Change],
-        _: bool,
-    ) -> Result<(LockState, Seen, bool), StoreError> {
+    ) -> Result<Sent<(LockState, Seen)>, StoreError> {
         let (state, mut seen) = self.load(key, None).await?;
         seen.forced
             .extend(changes.iter().filter_map(|change| match change {
                 Change::ForceRelease(token) => *token,
                 _ => None,
             }));
-        Ok((state, seen, false))
+        Ok(Sent::once((state, seen)))
     }
 
     fn queue(seen: &mut Seen) -> Option<&mut Queue> {
@@ -266,7 +294,7 @@ impl<const QUEUES: bool> Rows for Session<QUEUES> {
         key: &LockKey,
         seen: Self::Version,
         update: Update<'_>,
-    ) -> Result<(Written, bool), StoreError> {
+    ) -> Result<Sent<Written>, StoreError> {
         let ended = |token| {
             let has_token = |group: Option<&Group>| group.is_some_and(|it| it.token == token);
             has_token(update.before) && !has_token(update.state.group.as_ref())
@@ -286,7 +314,10 @@ impl<const QUEUES: bool> Rows for Session<QUEUES> {
         } else {
             Written::Changed
         };
-        Ok((written, reply.is_repeated))
+        Ok(Sent {
+            reply: written,
+            is_repeated: reply.is_repeated,
+        })
     }
 
     fn timeout(&self) -> Duration {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use lock_core::{
-    Claim, Clock, FencingToken, HoldId, LockKey, Mode,
+    Claim, Clock, FencingToken, HoldId, LockKey, Membership, Mode, Ttl,
     backend::{
         CLAIM_WINDOW, Change, Group, LockState, Outcome, Queued, RequestId, millis, moment, permits,
     },
@@ -73,6 +73,22 @@ impl Table {
         let outcome = state.change(change);
         let is_done = matches!(outcome, Outcome::Member(_) | Outcome::Left(_));
         (is_done && self.swap(key, (old, version), &state.group, &[])).then_some(outcome)
+    }
+
+    /// Renews a hold that has exactly this mode, whatever else holds or awaits the lock.
+    pub(super) fn extend(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        ttl: Ttl,
+        version: u128,
+    ) -> Option<Membership> {
+        let (mut state, old) = self.load(&claim.key);
+        let mut members = state.group.as_ref()?.members.iter();
+        members.find(|it| it.owner == claim.owner && it.holds.contains(&(claim.hold, mode)))?;
+        state.change(&Change::Renew(claim.clone(), mode, ttl));
+        self.swap(&claim.key, (old, version), &state.group, &[]);
+        state.group?.confirm(claim, mode, ttl, state.now)
     }
 
     /// Adds a waiter, or keeps it alive if it is there.

@@ -34,10 +34,9 @@ async fn connecting_runs_only_the_owners_functions_and_writes_nothing() {
     assert_eq!(row_lookups_while_connecting(&place).await, 1);
     assert_eq!(server.value::<String>(next_transaction).await, before);
 
-    let (run, share) = (place.table("run_v2"), place.table("share_v3"));
-    let give_away = format!(
-        "CREATE ROLE stranger; ALTER FUNCTION {run} OWNER TO stranger; ALTER FUNCTION {share} OWNER TO stranger"
-    );
+    let functions = ["run_v2", "share_v3", "share_v4"].map(|name| place.table(name));
+    let give_away = functions.map(|name| format!("ALTER FUNCTION {name} OWNER TO stranger;"));
+    let give_away = format!("CREATE ROLE stranger; {}", give_away.concat());
     server.sql(&give_away).await;
     assert_eq!(row_lookups_while_connecting(&place).await, 0);
 }

@@ -3,6 +3,8 @@
 //! Statements are sent as text, so that several fit in one round trip and none has to be prepared. They contain only
 //! numbers and hexadecimal literals, whose meaning depends on no character set and no `sql_mode`.
 
+mod leases;
+
 use std::{fmt, time::Duration};
 
 use lock_core::{
@@ -10,7 +12,8 @@ use lock_core::{
     backend::{Queued, end_of_prefix},
 };
 
-use crate::record::{Id, LockRecord, holder, id, id_bytes, json, mode_bytes};
+use self::leases::{HoldInGroup, MAX_RENEWALS, Merged};
+use crate::record::{Id, LockRecord, OldRow, holder, id, id_bytes, json, mode_bytes};
 
 /// The start of the statement in microseconds. `UNIX_TIMESTAMP(NOW(6))` is ambiguous in the repeated autumn hour.
 pub(crate) const NOW_MICROS: &str = "TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TIMESTAMP(6))";
@@ -147,6 +150,46 @@ impl Statements {
         self.update_held(&change, rows, version)
     }
 
+    /// Extends the leases of shared holds, alone or in groups. The claims must be sorted by key.
+    ///
+    /// It writes a row even if the holds are gone, which proves that the server has the current one. No assignment
+    /// reads a column that an earlier one has set.
+    pub(crate) fn extend(&self, claims: &[(&Claim, Mode)], ttl: Ttl) -> String {
+        let end = lease_end(ttl);
+        let (mut names, mut is_live, mut states) = (Vec::new(), Vec::new(), Vec::new());
+        for claims in claims.chunk_by(|(a, _), (b, _)| a.key == b.key) {
+            let name = name(&claims[0].0.key);
+            let (mut state, mut holds) = ("state".to_owned(), Vec::new());
+            for (claim, mode) in claims {
+                let hold = HoldInGroup::new(claim, *mode);
+                state = hold.extend(&state, &end);
+                let alone = Hex(holder(id(claim), *mode));
+                holds.push(format!("holder={alone} OR {}", hold.is_live()));
+            }
+            is_live.push(format!("WHEN {name} THEN ({})", holds.join(" OR ")));
+            states.push(format!("WHEN {name} THEN {state}"));
+            names.push(name);
+        }
+        format!(
+            "UPDATE {} FORCE INDEX (PRIMARY) SET version=version+1,\
+             expires=IF(expires>{NOW} AND CASE name {} END,GREATEST(expires,{end}),expires),\
+             state=CASE name {} END WHERE name IN ({}) AND {WRITABLE}",
+            self.locks,
+            is_live.join(" "),
+            states.join(" "),
+            join(names, ",")
+        )
+    }
+
+    /// Returns the [`COLUMNS`] of these locks.
+    pub(crate) fn rows(&self, claims: &[(&Claim, Mode)]) -> String {
+        let names = join(claims.iter().map(|(claim, _)| name(&claim.key)), ",");
+        format!(
+            "SELECT {COLUMNS} FROM {} WHERE name IN ({names})",
+            self.locks
+        )
+    }
+
     /// Releases those locks whose only hold is the given one.
     pub(crate) fn release(&self, claims: &[(&Claim, Mode)], version: i64) -> String {
         let rows = claims.iter().map(|(claim, _)| {
@@ -230,14 +273,14 @@ impl Statements {
         )
     }
 
-    /// Writes a lock if its version is still `old`, and the time is before `deadline`.
+    /// Writes a lock if only renewals of members have changed it since it was `old`, and the time is before `deadline`.
     ///
     /// When it is resent after a lost reply, it matches its own version and writes another one. The server logs no
     /// write that changes nothing, and so would not wait for a replica to get the first copy.
     pub(crate) fn store(
         &self,
         key: &LockKey,
-        old: Option<i64>,
+        old: Option<&OldRow>,
         record: &LockRecord,
         deadline: i64,
     ) -> String {
@@ -253,11 +296,34 @@ impl Statements {
         let (holder, state) = (Hex(&record.holder), Hex(&record.state));
         let allowed = format!("{NOW}<{deadline} AND {WRITABLE}");
         match old {
-            Some(old) => format!(
-                "UPDATE {locks} SET version=IF(version={old},{version},{next}),token={token},since={since},\
-                 expires={expires},permit_limit={permit_limit},holder={holder},state={state} \
-                 WHERE name={name} AND version IN ({old},{version}) AND {allowed}"
-            ),
+            Some(OldRow {
+                version: old,
+                record: was,
+                loaded_at,
+            }) => {
+                let mut is_unchanged = format!("version={old}");
+                let mut version_after = version.to_string();
+                let (mut expires, mut state) = (expires.to_string(), state.to_string());
+                if let Some(merged) = Merged::new(&was.state, *loaded_at, record) {
+                    let latest = old.saturating_add(MAX_RENEWALS);
+                    let mut conditions = vec![format!("version BETWEEN {old} AND {latest}")];
+                    conditions.extend(merged.conditions);
+                    is_unchanged = conditions.join(" AND ");
+                    // A copy that finds its own version finds the new text, too.
+                    expires = format!("IF(version={version},expires,{})", merged.expires);
+                    state = format!("IF(version={version},state,{})", merged.state);
+                    if merged.is_renewal && (was.token, was.permit_limit) == (*token, *permit_limit)
+                    {
+                        version_after = "version+1".to_owned();
+                    }
+                }
+                // No assignment reads a column that an earlier one has set.
+                format!(
+                    "UPDATE {locks} SET expires={expires},state={state},token={token},since={since},\
+                     permit_limit={permit_limit},holder={holder},version=IF(version={version},{next},{version_after}) \
+                     WHERE name={name} AND (version={version} OR {is_unchanged}) AND {allowed}"
+                )
+            }
             None => format!(
                 "INSERT INTO {locks} ({COLUMNS}) \
                  SELECT {name},{version},{token},{since},{expires},{permit_limit},{holder},{state} \

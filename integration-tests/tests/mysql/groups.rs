@@ -1,0 +1,75 @@
+//! Renewals of members, which rewrite the digits of their leases in the text of the group.
+
+use futures_util::future::join_all;
+use integration_tests::claims::{again, claim, eventually, with_ttl};
+use lock_core::{Claim, DistributedLock, Mode, SharedAttempt, SharedRenewal};
+use lock_mysql::MySqlLock;
+
+use crate::support::Place;
+
+const MINUTE: u64 = 60_000;
+
+async fn join(store: &MySqlLock, claim: &Claim) {
+    let attempt = store.try_acquire_shared(claim, Mode::READ).await.unwrap();
+    assert!(matches!(attempt, SharedAttempt::Admitted(_)), "{attempt:?}");
+}
+
+async fn version(place: &Place) -> i64 {
+    let versions = place.sql("SELECT version FROM PREFIX_lock").await;
+    versions[0].parse().unwrap()
+}
+
+/// The second number is too large for one statement.
+#[tokio::test]
+async fn a_renewal_extends_only_its_members_and_conflicts_with_no_write() {
+    for count in [3, 200] {
+        let place = Place::shared();
+        let store = place.store().await;
+        let claims = Vec::from_iter((0..count).map(|_| with_ttl(claim("k"), MINUTE)));
+        join_all(claims.iter().map(|claim| join(&store, claim))).await;
+        join(&store, &again(&claims[1])).await;
+        let before = version(&place).await;
+
+        let longer = |claim: &Claim| (with_ttl(claim.clone(), 60 * MINUTE), Mode::READ);
+        for renewal in store
+            .renew_shared(&Vec::from_iter(claims[1..].iter().map(longer)))
+            .await
+        {
+            assert!(
+                matches!(renewal, Ok(SharedRenewal::Renewed(_))),
+                "{renewal:?}"
+            );
+        }
+        assert!((1..count).contains(&(version(&place).await - before)));
+        for member in store.inspect_group(&claims[0].key).await.unwrap().members {
+            let is_long = member.remaining.as_millis() > u128::from(30 * MINUTE);
+            assert_eq!(is_long, member.owner != claims[0].owner);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_renewal_revives_no_member_and_needs_its_own_hold() {
+    let place = Place::shared();
+    let store = place.store().await;
+    let (expired, held) = (with_ttl(claim("k"), 300), with_ttl(claim("k"), MINUTE));
+    let other = with_ttl(claim("k"), MINUTE);
+    for claim in [&held, &other, &expired] {
+        join(&store, claim).await;
+    }
+    let members = async || store.inspect_group(&held.key).await.unwrap().members;
+    eventually("a lease has ended", async || members().await.len() == 2).await;
+    let mut foreign_hold = held.clone();
+    foreign_hold.hold = other.hold;
+    for claim in [expired, foreign_hold, claim("k")] {
+        let renewal = store
+            .renew_shared(&[(with_ttl(claim, 60 * MINUTE), Mode::READ)])
+            .await;
+        assert!(
+            matches!(renewal[0], Ok(SharedRenewal::Gone { .. })),
+            "{renewal:?}"
+        );
+    }
+    let holder = store.inspect(&held.key).await.unwrap().unwrap().holder;
+    assert!(holder.unwrap().remaining.as_millis() <= u128::from(MINUTE));
+}

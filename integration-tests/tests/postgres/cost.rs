@@ -1,0 +1,149 @@
+//! The buffers that a request touches, in a database that has aged.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use futures_util::future::join_all;
+use integration_tests::servers::postgres::PostgresServer;
+use lock_core::{Claim, DistributedLock, Mode, SharedAttempt};
+use lock_postgres::PostgresLock;
+use sqlx::Executor;
+
+use crate::support::{Place, claim, granted, millis, queued, secs, sweep_until};
+
+async fn place() -> Place {
+    let server = PostgresServer::with(&[
+        "shared_preload_libraries=pg_stat_statements",
+        "autovacuum=off",
+    ]);
+    server.sql("CREATE EXTENSION pg_stat_statements").await;
+    Place::on(Arc::new(server))
+}
+
+/// The buffers that the store's statements touch during `work`.
+async fn buffers(place: &Place, work: impl Future<Output = ()>) -> i64 {
+    place.server.sql("SELECT pg_stat_statements_reset()").await;
+    work.await;
+    let sum = "SELECT sum(shared_blks_hit + shared_blks_read)::bigint FROM pg_stat_statements
+               WHERE query NOT LIKE '%pg_stat_statements%'";
+    place.server.value(sum).await
+}
+
+/// A lock that passes from waiter to waiter. In a shared mode, it is a semaphore with one permit.
+struct Line<'a> {
+    store: &'a PostgresLock,
+    mode: Mode,
+    /// The holder, and then the waiters.
+    claims: VecDeque<Claim>,
+}
+
+impl Line<'_> {
+    async fn join(&mut self) {
+        let last = queued(&format!("{:?}", self.mode), 600_000);
+        let attempt = self.store.try_acquire_shared(&last, self.mode).await;
+        attempt.unwrap();
+        self.claims.push_back(last);
+    }
+
+    async fn hand_over(&mut self, times: usize) {
+        for _ in 0..times {
+            self.join().await;
+            let holder = self.claims.pop_front().unwrap();
+            self.store.release_shared(&holder).await.unwrap();
+            let next = self.store.try_acquire_shared(&self.claims[0], self.mode);
+            assert!(matches!(next.await.unwrap(), SharedAttempt::Admitted(_)));
+        }
+    }
+}
+
+#[tokio::test]
+async fn dead_waiters_in_an_open_snapshot_do_not_slow_a_handover() {
+    let place = place().await;
+    let store = place.store().await;
+    let one = std::num::NonZeroU32::MIN;
+    for mode in [Mode::Exclusive, Mode::shared(one, one)] {
+        let mut line = Line {
+            store: &store,
+            mode,
+            claims: VecDeque::new(),
+        };
+        for _ in 0..4 {
+            line.join().await;
+        }
+        line.hand_over(5).await;
+        let before = buffers(&place, line.hand_over(20)).await;
+
+        let mut dump = place.server.admin().await;
+        let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
+        dump.execute(snapshot).await.unwrap();
+        let queue = place.table("queue");
+        let served = format!(
+            "INSERT INTO {queue} (key, hold, place, owner, process, since, host, pid) OVERRIDING SYSTEM VALUE
+                SELECT '{mode:?}', gen_random_uuid(), -n, gen_random_uuid(), gen_random_uuid(), now(), 'host', 1
+                FROM generate_series(1, 20000) n;
+             COMMIT; DELETE FROM {queue} WHERE place < 0; ANALYZE {queue}"
+        );
+        place.server.sql(&format!("BEGIN; {served}")).await;
+        line.hand_over(5).await;
+        let after = buffers(&place, line.hand_over(20)).await;
+        println!("{mode:?}: {before} buffers without the snapshot, {after} with it");
+        assert!(after <= 4 * before, "{mode:?}: {before}, then {after}");
+    }
+}
+
+async fn cycle(store: &PostgresLock) {
+    let claims: Vec<_> = (0..20).map(|n| claim(&format!("a{n}"), 60_000)).collect();
+    for attempt in join_all(claims.iter().map(|it| store.try_acquire(it))).await {
+        granted(attempt.unwrap());
+    }
+    join_all(claims.iter().map(|it| store.release(it))).await;
+}
+
+/// Analyzes the table with one row, as under a leader election.
+async fn analyze_one_row(place: &Place, store: &PostgresLock) {
+    granted(store.try_acquire(&claim("leader", 600_000)).await.unwrap());
+    place.server.sql("ANALYZE").await;
+}
+
+async fn add_idle_rows(place: &Place, count: u32) {
+    let fill = format!(
+        "INSERT INTO {} (key, token, holds, since, expires)
+         SELECT 'idle/' || n, n, '{{}}', now(), now() - interval '1 hour' FROM generate_series(1, {count}) n",
+        place.table("lock")
+    );
+    place.server.sql(&fill).await;
+}
+
+#[tokio::test]
+async fn a_batch_that_was_planned_for_one_row_does_not_read_the_table() {
+    let place = place().await;
+    let store = place.store().await;
+    analyze_one_row(&place, &store).await;
+    cycle(&store).await;
+    let before = buffers(&place, cycle(&store)).await;
+    add_idle_rows(&place, 20_000).await;
+    let after = buffers(&place, cycle(&store)).await;
+    assert!(after <= 3 * before, "{before}, then {after}");
+}
+
+#[tokio::test]
+async fn a_sweep_that_was_planned_for_one_row_reads_only_its_page() {
+    const ROWS: u32 = 20_000;
+    let place = place().await;
+    let store = place.builder().sweep_interval(millis(1));
+    let store = store.operation_timeout(secs(60)).connect().await.unwrap();
+    analyze_one_row(&place, &store).await;
+    let count = format!(
+        "SELECT count(*) FROM {} WHERE key LIKE 'idle/%'",
+        place.table("lock")
+    );
+    let is_swept = async || place.server.value::<i64>(&count).await == 0;
+    add_idle_rows(&place, 1).await;
+    sweep_until(&store, is_swept).await;
+    add_idle_rows(&place, ROWS).await;
+    place.server.sql("SELECT pg_stat_statements_reset()").await;
+    sweep_until(&store, is_swept).await;
+    let sum = "SELECT sum(shared_blks_hit + shared_blks_read)::bigint FROM pg_stat_statements
+               WHERE query LIKE '%WITH page AS%' AND query NOT LIKE '%pg_stat_statements%'";
+    let per_row = place.server.value::<i64>(sum).await / i64::from(ROWS);
+    assert!(per_row <= 10, "{per_row} buffers for each row");
+}

@@ -1,0 +1,223 @@
+//! Changes of one group that are decided at the same time, and merged by the server.
+
+use std::{num::NonZeroU32, sync::Arc};
+
+use futures_util::future::join_all;
+use integration_tests::{proxy::Proxy, servers::postgres::PostgresServer};
+use lock_core::{
+    Claim, DistributedLock, FencingToken, Membership, Mode, Release, SharedAttempt, SharedRenewal,
+};
+use lock_postgres::{PostgresLock, SchemaMode};
+
+use crate::support::{Place, busy, claim, key, millis, queued, secs, until};
+
+const LONG: u64 = 600_000;
+
+/// A store whose replies take 100 ms.
+async fn distant(place: &Place) -> (PostgresLock, Proxy) {
+    let proxy = Proxy::start(place.server.address()).await.unwrap();
+    let url = format!("postgres://postgres@{}/postgres", proxy.address());
+    let builder = place.builder_at(&url).schema_mode(SchemaMode::Check);
+    let store = builder.operation_timeout(secs(30)).connect().await.unwrap();
+    proxy.faults().delay_replies(millis(100));
+    (store, proxy)
+}
+
+async fn join(store: &PostgresLock, claim: &Claim, mode: Mode) -> Membership {
+    match store.try_acquire_shared(claim, mode).await.unwrap() {
+        SharedAttempt::Admitted(membership) => membership,
+        other => panic!("{other:?}"),
+    }
+}
+
+async fn renew(store: &PostgresLock, claim: &Claim) -> Membership {
+    let mut renewals = store.renew_shared(&[(claim.clone(), Mode::READ)]).await;
+    match renewals.remove(0).unwrap() {
+        SharedRenewal::Renewed(membership) => membership,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn one_of(limit: u32) -> Mode {
+    Mode::shared(NonZeroU32::MIN, NonZeroU32::new(limit).unwrap())
+}
+
+/// With `overlap`, the group never ends. Without it, each near reader founds a new one.
+async fn a_distant_reader_gets_through(place: &Place, overlap: bool) {
+    let near = place.builder().schema_mode(SchemaMode::Check);
+    let near = near.connect().await.unwrap();
+    let (far, _proxy) = distant(place).await;
+    let name = format!("{overlap}");
+    let churn = async {
+        let mut last = claim(&name, LONG);
+        loop {
+            let next = claim(&name, LONG);
+            if !overlap {
+                near.release_shared(&last).await.unwrap();
+            }
+            join(&near, &next, Mode::READ).await;
+            renew(&near, &next).await;
+            near.release_shared(&last).await.unwrap();
+            last = next;
+        }
+    };
+    let visits = async {
+        for _ in 0..3 {
+            let reader = claim(&name, LONG);
+            let token = join(&far, &reader, Mode::READ).await.token;
+            assert_eq!(renew(&far, &reader).await.token, token);
+            let released = far.release_shared(&reader).await.unwrap();
+            assert_eq!(released, Release::Released { holds: 0 });
+        }
+    };
+    tokio::select! {
+        () = churn => {}
+        () = visits => {}
+    }
+}
+
+#[tokio::test]
+async fn a_distant_reader_is_not_starved_by_readers_that_come_and_go() {
+    let place = Place::shared();
+    place.store().await;
+    a_distant_reader_gets_through(&place, true).await;
+    a_distant_reader_gets_through(&place, false).await;
+}
+
+#[tokio::test]
+async fn version_3_of_the_schema_merges_changes_too() {
+    let place = Place::on(Arc::new(PostgresServer::start()));
+    place.store().await;
+    let downgrade = ["share_v4", "run_v4", "waiters_v4", "waiter_v4"].map(|name| place.table(name));
+    let downgrade = format!("DROP FUNCTION {}", downgrade.join(", "));
+    place.server.sql(&downgrade).await;
+    a_distant_reader_gets_through(&place, true).await;
+}
+
+/// A dead waiter stays in the queue for as long as the lock is held.
+#[tokio::test]
+async fn a_dead_waiter_does_not_make_renewals_starve_a_distant_reader() {
+    let place = Place::shared();
+    let near = place.store().await;
+    let reader = claim("k", LONG);
+    join(&near, &reader, Mode::READ).await;
+    let dead = place.store().await;
+    busy(dead.try_acquire(&queued("k", LONG)).await.unwrap());
+    dead.close().await.unwrap();
+    let waiters = async || near.inspect_group(&key("k")).await.unwrap().waiters;
+    until(secs(20), async || waiters().await.is_empty()).await;
+    let (far, _proxy) = distant(&place).await;
+    let renewals = async {
+        loop {
+            renew(&near, &reader).await;
+        }
+    };
+    let visitor = claim("k", LONG);
+    tokio::select! {
+        () = renewals => {}
+        _ = join(&far, &visitor, Mode::READ) => {}
+    }
+}
+
+/// With a floor that is ahead of the clock, all clients compute the same token for a new group.
+#[tokio::test]
+async fn concurrent_founders_agree_on_one_ticket() {
+    let place = Place::shared();
+    let floor = FencingToken::new(4_000_000_000_000_000).unwrap();
+    place.store().await.raise_token_floor(floor).await.unwrap();
+    let stores = join_all((0..3).map(|_| distant(&place))).await;
+    // Two requests at once are decided in the client.
+    let pairs = stores.iter().map(async |(store, _)| {
+        let claims = [claim("k", LONG), claim("k", LONG)];
+        join_all(claims.iter().map(|it| join(store, it, Mode::READ))).await
+    });
+    let members = join_all(pairs).await.concat();
+    for member in &members {
+        assert_eq!(member.token, members[0].token);
+        assert_eq!(member.founder, members[0].founder);
+    }
+}
+
+/// All clients load the same row, in which they fit.
+#[tokio::test]
+async fn concurrent_requests_stay_within_the_limit() {
+    let place = Place::shared();
+    let near = place.store().await;
+    join(&near, &claim("k", LONG), one_of(4)).await;
+    let stores = join_all((0..8).map(|_| distant(&place))).await;
+    let attempts = stores.iter().map(async |(store, _)| {
+        let attempt = store.try_acquire_shared(&claim("k", LONG), one_of(4)).await;
+        matches!(attempt.unwrap(), SharedAttempt::Admitted(_))
+    });
+    let admitted = join_all(attempts).await.into_iter().filter(|it| *it);
+    assert_eq!(admitted.count(), 3);
+    assert_eq!(
+        near.inspect_group(&key("k")).await.unwrap().members.len(),
+        4
+    );
+}
+
+/// Each reader loads a row with other members in it, so none of them decides that the lock is free.
+#[tokio::test]
+async fn concurrent_releases_free_the_lock_for_a_waiter() {
+    let place = Place::shared();
+    let near = place.store().await;
+    let stores = join_all((0..4).map(|_| distant(&place))).await;
+    let readers = [(); 4].map(|()| claim("k", LONG));
+    for reader in &readers {
+        join(&near, reader, Mode::READ).await;
+    }
+    assert!(near.request_release(&key("k"), None, "why").await.unwrap());
+    let late = claim("k", LONG);
+    join(&near, &late, Mode::READ).await;
+    let releases = stores.iter().zip(&readers);
+    for released in join_all(releases.map(|((store, _), it)| store.release_shared(it))).await {
+        assert_eq!(released.unwrap(), Release::Released { holds: 0 });
+    }
+    assert_eq!(renew(&near, &late).await.revocation, None);
+    let holder = near.inspect(&key("k")).await.unwrap().unwrap().holder;
+    assert_eq!(holder.unwrap().revocation, None);
+
+    for reader in &readers {
+        join(&near, reader, Mode::READ).await;
+    }
+    near.release_shared(&late).await.unwrap();
+    busy(near.try_acquire(&queued("k", LONG)).await.unwrap());
+    let releases = stores.iter().zip(&readers);
+    for released in join_all(releases.map(|((store, _), it)| store.release_shared(it))).await {
+        assert_eq!(released.unwrap(), Release::Released { holds: 0 });
+    }
+    let lock = place.table("lock");
+    let is_reserved = format!("SELECT owner IS NULL AND turn IS NOT NULL FROM {lock}");
+    assert!(place.server.value::<bool>(&is_reserved).await);
+}
+
+/// A distant client stalls between its load and its write.
+#[tokio::test]
+async fn a_late_write_overtakes_no_writer_and_delays_no_renewal() {
+    let place = Place::on(Arc::new(PostgresServer::start()));
+    let near = place.store().await;
+    let reader = claim("k", LONG);
+    join(&near, &reader, Mode::READ).await;
+    let (far, proxy) = distant(&place).await;
+    // This prepares its statements.
+    let visitor = claim("k", LONG);
+    join(&far, &visitor, Mode::READ).await;
+    far.release_shared(&visitor).await.unwrap();
+
+    proxy.faults().hold_replies(true);
+    let since: String = place.server.value("SELECT now()::text").await;
+    let meanwhile = async {
+        let has_loaded = format!(
+            "SELECT EXISTS (SELECT FROM pg_stat_activity
+                WHERE state = 'idle' AND query_start > '{since}' AND application_name = 'distlock')"
+        );
+        until(secs(20), async || place.server.value(&has_loaded).await).await;
+        renew(&near, &reader).await;
+        busy(near.try_acquire(&queued("k", LONG)).await.unwrap());
+        proxy.faults().hold_replies(false);
+    };
+    let late = claim("k", LONG);
+    let (attempt, ()) = tokio::join!(far.try_acquire_shared(&late, Mode::READ), meanwhile);
+    assert!(matches!(attempt.unwrap(), SharedAttempt::Busy(_)));
+}

@@ -1,0 +1,199 @@
+//! Tables that an application's tools have emptied, dropped or altered.
+
+use std::sync::Arc;
+
+use integration_tests::servers::postgres::PostgresServer;
+use lock_core::{DistributedLock, FencingToken, LockClient, Severity};
+use lock_postgres::{PostgresLock, SchemaMode};
+
+use crate::support::{Place, busy, claim, granted, millis, queued, secs, sweep_until};
+
+const TABLES: [&str; 5] = ["lock", "queue", "process", "floor", "limit"];
+
+fn all_tables(place: &Place) -> String {
+    TABLES.map(|name| place.table(name)).join(", ")
+}
+
+async fn share(store: Arc<PostgresLock>) {
+    let client = LockClient::new(store);
+    let (one, other) = (client.read("k").await, client.read("k").await);
+    for guard in [one.unwrap(), other.unwrap()] {
+        guard.renew(secs(30)).await.unwrap();
+        guard.release().await.unwrap();
+    }
+}
+
+/// Creates the role `app` with these permissions on all tables, and returns its URL.
+async fn app(place: &Place, permissions: &str) -> String {
+    let (schema, tables) = (&place.schema, all_tables(place));
+    let role = format!(
+        "CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA {schema} TO app; GRANT {permissions} ON {tables} TO app"
+    );
+    place.server.sql(&role).await;
+    place.server.url_of("app", "postgres")
+}
+
+#[tokio::test]
+async fn emptied_tables_keep_working() {
+    let place = Place::shared();
+    let store = place.builder().sweep_interval(millis(1));
+    let store = Arc::new(store.keep_idle(millis(1)).connect().await.unwrap());
+    let truncate = format!("TRUNCATE {}", all_tables(&place));
+    place.server.sql(&truncate).await;
+    share(place.store().await).await;
+
+    let floor = format!(
+        "SELECT EXISTS (SELECT FROM {} WHERE token > 0)",
+        place.table("floor")
+    );
+    sweep_until(&store, async || place.server.value(&floor).await).await;
+
+    let store = place.store().await;
+    place.server.sql(&truncate).await;
+    let far = FencingToken::new(4_000_000_000_000_000).unwrap();
+    store.raise_token_floor(far).await.unwrap();
+    assert!(granted(store.try_acquire(&claim("k", 1_000)).await.unwrap()).token > far);
+    let last = FencingToken::new(i64::MAX as u64).unwrap();
+    store.raise_token_floor(last).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_floor_that_cannot_be_restored_is_named() {
+    let place = Place::on(Arc::new(PostgresServer::start()));
+    let owner = place.store().await;
+    let url = app(&place, "SELECT, INSERT, UPDATE, DELETE").await;
+    let floor = place.table("floor");
+    place
+        .server
+        .sql(&format!("REVOKE INSERT ON {floor} FROM app"))
+        .await;
+    let store = Arc::new(place.builder_at(&url).connect().await.unwrap());
+    let token = FencingToken::new(7).unwrap();
+    store.raise_token_floor(token).await.unwrap();
+
+    place.server.sql(&format!("TRUNCATE {floor}")).await;
+    share(store.clone()).await;
+    let error = store.raise_token_floor(token).await.unwrap_err();
+    assert!(
+        error
+            .store_error()
+            .unwrap()
+            .to_string()
+            .contains("distlock_floor")
+    );
+    let is_named = async || {
+        let findings = store.examine().await.unwrap();
+        findings
+            .iter()
+            .any(|it| it.what.contains("distlock_floor has no row"))
+    };
+    assert!(is_named().await);
+    owner.ensure_schema().await.unwrap();
+    assert!(!is_named().await);
+}
+
+#[tokio::test]
+async fn dropped_tables_and_columns_are_restored() {
+    let place = Place::shared();
+    place.store().await;
+    let mut damages = TABLES
+        .map(|name| format!("DROP TABLE {}", place.table(name)))
+        .to_vec();
+    damages.push(format!("DROP TABLE {}", all_tables(&place)));
+    for (table, column) in [("lock", "members"), ("lock", "label"), ("queue", "permits")] {
+        damages.push(format!("ALTER TABLE {} DROP {column}", place.table(table)));
+    }
+    for damage in damages {
+        println!("{damage}");
+        place.server.sql(&damage).await;
+        let store = place.store().await;
+        let findings = store.examine().await.unwrap();
+        let functions = findings.iter().find(|it| it.subject == "functions");
+        assert_eq!(functions.unwrap().severity, Severity::Ok);
+        share(store).await;
+    }
+
+    let lock = place.table("lock");
+    place
+        .server
+        .sql(&format!("ALTER TABLE {lock} DROP token"))
+        .await;
+    let error = place.builder().connect().await.unwrap_err();
+    assert!(
+        error
+            .store_error()
+            .unwrap()
+            .to_string()
+            .contains("distlock_lock.token")
+    );
+}
+
+#[tokio::test]
+async fn a_role_that_cannot_repair_keeps_its_mutexes_and_learns_what_is_missing() {
+    let place = Place::on(Arc::new(PostgresServer::start()));
+    place.store().await;
+    let url = app(&place, "SELECT, INSERT, UPDATE, DELETE").await;
+    let lock = place.table("lock");
+    place
+        .server
+        .sql(&format!("ALTER TABLE {lock} DROP members"))
+        .await;
+    let store = place.builder_at(&url).connect().await.unwrap();
+    granted(store.try_acquire(&claim("k", 1_000)).await.unwrap());
+    let error = store.inspect_group(&claim("k", 1).key).await.unwrap_err();
+    assert!(
+        error.to_string().contains("distlock_lock.members"),
+        "{error}"
+    );
+    let findings = store.examine().await.unwrap();
+    let tables = findings.iter().find(|it| it.subject == "tables").unwrap();
+    assert_eq!(tables.severity, Severity::Failure);
+    assert!(tables.what.contains("distlock_lock.members"), "{tables}");
+}
+
+/// The owner of a hardened database has migrated it, but has not granted the new functions yet.
+#[tokio::test]
+async fn a_role_that_may_not_call_the_newest_functions_uses_the_older_ones() {
+    let place = Place::on(Arc::new(PostgresServer::start()));
+    place.store().await;
+    let url = app(&place, "SELECT, INSERT, UPDATE, DELETE").await;
+    let (run, group) = (place.table("run_v4"), place.table("share_v4"));
+    let revoke = format!("REVOKE EXECUTE ON FUNCTION {run}, {group} FROM PUBLIC");
+    place.server.sql(&revoke).await;
+    let store = place.builder_at(&url).schema_mode(SchemaMode::Check);
+    let store = Arc::new(store.connect().await.unwrap());
+    granted(store.try_acquire(&claim("mutex", 1_000)).await.unwrap());
+    share(store).await;
+}
+
+/// A queue is read for as many waiters as the row of its lock counts.
+#[tokio::test]
+async fn a_queue_survives_the_loss_of_either_table() {
+    let place = Place::shared();
+    let store = place.store().await;
+    for table in ["lock", "queue"] {
+        let holder = claim(table, 60_000);
+        granted(store.try_acquire(&holder).await.unwrap());
+        let waiters = [queued(table, 60_000), queued(table, 60_000)];
+        for waiter in &waiters {
+            busy(store.try_acquire(waiter).await.unwrap());
+        }
+        let delete = format!("DELETE FROM {} WHERE key = '{table}'", place.table(table));
+        place.server.sql(&delete).await;
+        granted(store.try_acquire(&holder).await.unwrap());
+        for waiter in &waiters {
+            assert!(
+                busy(store.try_acquire(waiter).await.unwrap())
+                    .position
+                    .is_some()
+            );
+        }
+        store.release(&holder).await.unwrap();
+        busy(store.try_acquire(&waiters[1]).await.unwrap());
+        for waiter in &waiters {
+            granted(store.try_acquire(waiter).await.unwrap());
+            store.release(waiter).await.unwrap();
+        }
+        assert_eq!(store.inspect(&holder.key).await.unwrap(), None);
+    }
+}

@@ -1,0 +1,187 @@
+//! Writes the holders of a lock, although its row may have changed since it was loaded.
+//!
+//! A plain compare-and-swap would lose to every renewal, and forever to clients with shorter round trips. So the write
+//! also describes its effect on each member. The server applies that to the current group, unless a concurrent change
+//! has touched the same members or has used up the permits.
+
+use std::collections::HashMap;
+
+use lock_core::{
+    Mode, OwnerId,
+    backend::{Group, GroupMember, GroupRecord, Update, permits},
+};
+use serde_json::{Value, json};
+
+use crate::record::Version;
+
+/// `$3` has a record for each lock: the arguments of `SHARE`, and the [`fields`]. Rows are locked in the order of their
+/// keys, as in all batches, so that batches do not deadlock. A volatile function in the select list runs after the sort
+/// ("SELECT List" in Postgres' reference for `SELECT`).
+///
+/// The statement writes the [`MERGED`] group if there is one. Otherwise it writes the client's, which needs a row with
+/// the same version, or with the same holders if only the queue has changed.
+///
+/// A member that has joined another group than it has loaded gets the answer `changed`, so that its next try reads the
+/// right token. Waiters may have come since the load, so a write to a changed row also notifies the first one, who
+/// notifies the next, and those whose owner has joined.
+pub(super) const WRITE: &str = r#"
+    SELECT CASE WHEN done.is_other_group THEN 'changed' ELSE (done.result).answer END AS answer, (done.result).wake
+    FROM (
+        SELECT w.n, new.is_merged AND new.token IS DISTINCT FROM w.old_token AS is_other_group,
+            SHARE(w.process, $2, w.key, new.was, new.token, new.owner, new.holds, new.members, new.label, new.host,
+                new.pid, new.since, new.expires, new.revocation, w.entered, w.notified || ARRAY(
+                    SELECT q.hold FROM (
+                        SELECT q.hold, q.owner, row_number() OVER (ORDER BY q.place) AS position FROM WAITERS q
+                        WHERE l.waiters > 0 AND new.was IS DISTINCT FROM w.was AND q.hold <> ALL (w.entered)) q
+                    WHERE q.position = 1 OR q.owner = ANY (w.joined))) AS result
+        FROM (SELECT w.*, LATCHED AS process
+            FROM json_to_recordset($3::text::json) AS w (n integer, key text, was text, token bigint, owner uuid,
+                holds uuid[], members text, label text, host text, pid bigint, since bigint, expires bigint,
+                revocation text, entered uuid[], notified uuid[], holders bigint, joined uuid[], patch jsonb,
+                only_joins boolean, old_token bigint, old_revocation text, new_revocation text, max_permits bigint,
+                max_waiters integer)
+            ORDER BY w.key COLLATE "C" OFFSET 0) w
+        LEFT JOIN LATERAL (CURRENT_ROW) l ON true
+        CROSS JOIN LATERAL (
+            SELECT false AS is_merged,
+                CASE WHEN l.version <> w.was AND l.owner IS NOT NULL AND l.expires > clock_timestamp()
+                    AND coalesce(l.waiters <= w.max_waiters, true) AND HOLDERS = w.holders
+                    THEN l.version ELSE w.was END AS was,
+                w.token, w.owner, w.holds, w.members, w.label, w.host, w.pid, w.since, w.expires, w.revocation
+            UNION ALL MERGED
+            ORDER BY is_merged DESC LIMIT 1) new
+        OFFSET 0) done
+    ORDER BY done.n"#;
+
+/// The group in the row `l` after the patch of the write `w`; no row if that is unchanged, or conflicts with it.
+///
+/// Members whose lease has ended are dropped, and the others keep the longer lease. The permits of a member with an
+/// exclusive hold are NULL.
+pub(super) const MERGED: &str = "
+    SELECT true, l.version, l.token, CASE WHEN merged.members IS NOT NULL THEN l.owner END, l.holds,
+        jsonb_set(stored.record, '{members}', merged.members)::text,
+        l.label, merged.members#>>'{0,host}', (merged.members#>>'{0,pid}')::bigint,
+        (extract(epoch FROM l.since) * 1000000)::bigint, merged.expires * 1000,
+        CASE WHEN merged.is_asked THEN w.new_revocation END
+    FROM (SELECT l.members::jsonb AS record, extract(epoch FROM clock_timestamp()) * 1000 AS now
+        WHERE l.version IS DISTINCT FROM w.was AND w.patch IS NOT NULL
+            AND l.owner = 'ffffffff-ffff-ffff-ffff-ffffffffffff'
+            AND l.revocation IS NOT DISTINCT FROM w.old_revocation
+            AND (w.only_joins OR w.old_token = l.token)
+            AND coalesce(l.waiters <= w.max_waiters, true)
+        OFFSET 0) stored
+    CROSS JOIN LATERAL (
+        SELECT jsonb_agg(m.record ORDER BY m.n, m.rank) FILTER (WHERE m.record IS NOT NULL) AS members,
+            max((m.record->>'expires')::bigint) AS expires,
+            bool_or(m.record IS NOT NULL AND m.record->>'revocation' IS DISTINCT FROM '') AS is_asked
+        FROM (
+            SELECT live.n, p.rank,
+                CASE WHEN p.owner IS NULL THEN live.record
+                    ELSE jsonb_set(p.record, '{expires}', to_jsonb(greatest(
+                        (p.record->>'expires')::bigint, (live.record->>'expires')::bigint))) END AS record,
+                p.owner IS NULL OR live.record->'holds' IS NOT DISTINCT FROM p.holds
+                    AND (live.n IS NULL OR p.revocation IS NOT DISTINCT FROM
+                        nullif(coalesce(live.record->>'revocation', l.revocation), '')) AS is_as_loaded
+            FROM (SELECT * FROM jsonb_array_elements(stored.record->'members') WITH ORDINALITY e (record, n)
+                WHERE (e.record->>'expires')::bigint > stored.now) live
+            FULL JOIN jsonb_to_recordset(w.patch)
+                AS p (rank integer, owner text, holds jsonb, revocation text, record jsonb)
+                ON p.owner = live.record->>'owner'
+            OFFSET 0) m
+        CROSS JOIN LATERAL (
+            SELECT CASE WHEN bool_and(hold->1 <> 'null') THEN max((hold#>>'{1,0}')::bigint) END AS permits
+            FROM jsonb_array_elements(m.record->'holds') hold) held
+        HAVING bool_and(m.is_as_loaded) AND count(m.n) > 0 AND count(held.permits) = count(m.record)
+            AND coalesce(sum(held.permits) <= w.max_permits, true)) merged";
+
+/// Returns what [`WRITE`] needs besides the new row, in case the old one has changed.
+pub(super) fn fields(was: &Version, update: &Update<'_>) -> serde_json::Result<Value> {
+    let (before, after) = (update.before, update.state.group.as_ref());
+    let old = by_owner(before);
+    let new = by_owner(after);
+    let members = after.iter().flat_map(|group| &group.members);
+    let changed: Vec<_> = members
+        .filter(|member| old.get(&member.owner) != Some(member))
+        .collect();
+    let has_grown = |member: &&GroupMember| match old.get(&member.owner) {
+        Some(old) => !old.mode().covers(member.mode()),
+        None => true,
+    };
+    let grown: Vec<_> = changed.iter().copied().filter(has_grown).collect();
+    let joined: Vec<_> = grown.iter().map(|member| member.owner).collect();
+    let mut fields = json!({ "holders": was.holders, "joined": joined });
+    let has_new_token =
+        matches!((before, after), (Some(one), Some(other)) if one.token != other.token);
+    let is_shared = |member: &&GroupMember| !member.mode().is_exclusive();
+    if has_new_token || !old.values().chain(new.values()).all(is_shared) {
+        return Ok(fields);
+    }
+
+    // Members that the write does not touch may still inherit the row's release request.
+    let revocation = after.and_then(|group| group.revocation.as_deref());
+    let revocation = revocation.or(was.revocation.as_deref());
+    let mut patch = Vec::new();
+    if let Some(group) = after {
+        let mut part = Group::new(group.token, group.founder, group.since);
+        part.revocation = revocation.map(Into::into);
+        part.members = changed.iter().copied().cloned().collect();
+        let mut record = serde_json::to_value(GroupRecord::new(&part))?;
+        for (rank, member) in changed.iter().enumerate() {
+            let mut entry = expected(member.owner, old.get(&member.owner).copied());
+            entry["rank"] = rank.into();
+            entry["record"] = record["members"][rank].take();
+            patch.push(entry);
+        }
+    }
+    let left = old.values().filter(|it| !new.contains_key(&it.owner));
+    patch.extend(left.map(|member| expected(member.owner, Some(member))));
+
+    // New members may join a group that has formed since the load. Any other change is meant for this one.
+    let only_joins = !patch.is_empty() && patch.iter().all(|entry| entry["holds"].is_null());
+    fields["only_joins"] = only_joins.into();
+    fields["old_token"] = before.map(|group| group.token.as_u64()).into();
+    if !grown.is_empty() {
+        let holds = grown.iter().flat_map(|member| &member.holds);
+        let limits = holds.filter_map(|(_, mode)| limit(*mode, update));
+        fields["max_permits"] = limits.min().into();
+        fields["max_waiters"] = max_waiters(was, update).into();
+    }
+    fields["patch"] = patch.into();
+    fields["old_revocation"] = was.revocation.as_deref().into();
+    fields["new_revocation"] = revocation.into();
+    Ok(fields)
+}
+
+/// The longest queue that the entering requests may pass. Each has left room for the waiters ahead of it, but one from
+/// outside the queue knows nothing of other such requests, or of waiters that have come since.
+fn max_waiters(was: &Version, update: &Update<'_>) -> Option<u32> {
+    if update.entered.iter().all(|hold| was.front.contains(hold)) {
+        None
+    } else if was.front.is_empty() {
+        // All of them are dead, and stay in the queue until the lock is free.
+        Some(was.queue_length)
+    } else {
+        Some(0)
+    }
+}
+
+fn by_owner(group: Option<&Group>) -> HashMap<OwnerId, &GroupMember> {
+    let members = group.into_iter().flat_map(|group| &group.members);
+    members.map(|member| (member.owner, member)).collect()
+}
+
+/// What the server must still have of a member, apart from its lease. Without `holds`, it must have no such member.
+fn expected(owner: OwnerId, loaded: Option<&GroupMember>) -> Value {
+    let Some(member) = loaded else {
+        return json!({ "owner": owner });
+    };
+    let holds = member.holds.iter();
+    let holds: Vec<_> = holds.map(|(hold, mode)| (hold, permits(*mode))).collect();
+    json!({ "owner": owner, "holds": holds, "revocation": member.revocation.as_deref() })
+}
+
+/// The limit that applies to a hold.
+fn limit(mode: Mode, update: &Update<'_>) -> Option<u32> {
+    let (_, own) = permits(mode)?;
+    Some(update.state.limit.unwrap_or(own).get())
+}
