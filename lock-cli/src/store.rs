@@ -20,7 +20,7 @@ const VARIABLE: &str = "DISTLOCK_URL";
 const BY_DEFAULT: &str = "by default";
 
 /// A store that is not connected yet.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Store {
     pub(crate) settings: StoreSettings,
     /// Whether to print JSON.
@@ -92,20 +92,70 @@ impl Store {
         })
     }
 
+    /// The same store for a command that only reads, which must create nothing in it.
+    ///
+    /// During a move, connecting acquires a lock to compare the two stores, and so needs their tables.
+    pub(crate) fn for_reading(&self) -> Self {
+        let mut store = self.clone();
+        let config = &mut store.settings.config;
+        if config.also.is_some() {
+            return store;
+        }
+        match distlock::store_of(config.url.expose()) {
+            #[cfg(feature = "postgres")]
+            Some("postgres") => config.postgres.get_or_insert_default().only_reads = true,
+            #[cfg(feature = "mysql")]
+            Some("mysql") => config.mysql.get_or_insert_default().only_reads = true,
+            _ => {}
+        }
+        store
+    }
+
+    /// Connects for one look at the locks. A SQLite file that does not exist yet has none, and is not created.
+    pub(crate) async fn connect_to_read(&self) -> Result<(LockClient, Option<Both>), Failure> {
+        #[cfg(feature = "sqlite")]
+        if self.is_unused_file() {
+            self.tell_name();
+            let empty = Arc::new(distlock::MemoryLock::new());
+            return Ok((self.settings.config.client(empty)?, None));
+        }
+        self.for_reading().connect_both().await
+    }
+
+    /// Whether the store is a missing SQLite file. A missing directory stays an error, except that of the default file.
+    #[cfg(feature = "sqlite")]
+    fn is_unused_file(&self) -> bool {
+        let config = &self.settings.config;
+        let Some(store) = sqlite_store(config.url.expose()) else {
+            return false;
+        };
+        let Ok(path) = std::path::absolute(store.path()) else {
+            return false;
+        };
+        let is_default = sqlite_store("sqlite:").is_some_and(|it| it.path() == store.path());
+        config.also.is_none()
+            && matches!(path.try_exists(), Ok(false))
+            && (is_default || path.parent().is_some_and(Path::is_dir))
+    }
+
     pub(crate) async fn connect(&self) -> Result<LockClient, Failure> {
         Ok(self.connect_both().await?.0)
     }
 
     /// Connects, and also returns the pair of stores during a move.
     pub(crate) async fn connect_both(&self) -> Result<(LockClient, Option<Both>), Failure> {
-        if self.verbose {
-            tell(self.json, "store", self.name());
-        }
+        self.tell_name();
         let config = &self.settings.config;
         Ok(match config.open_both().await? {
             Some(both) => (config.client(Arc::new(both.clone()))?, Some(both)),
             None => (config.connect().await?, None),
         })
+    }
+
+    fn tell_name(&self) {
+        if self.verbose {
+            tell(self.json, "store", self.name());
+        }
     }
 
     /// The file or the server, without secrets.

@@ -11,7 +11,7 @@ use integration_tests::{
     deployment::{Deployment, Network},
     process::Process,
     program::distlock,
-    servers::{postgres::PostgresServer, redis::RedisServer},
+    servers::{mysql::MySqlServer, postgres::PostgresServer, redis::RedisServer},
     test_deployments,
 };
 
@@ -69,6 +69,44 @@ fn readers_share_a_lock_and_exclude_a_writer(deployment: Deployment) {
     // This closes its input.
     assert!(reader.wait().unwrap().success());
     assert_eq!(code("run --no-wait prices -- true"), Some(0));
+}
+
+/// Runs the commands that only read, and then one that acquires a lock. `tables` counts what they have created.
+async fn only_a_lock_creates_tables(url: &str, tables: impl AsyncFn() -> i64) {
+    let output = |args| {
+        let output = command(url, args).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert!(output.stderr.is_empty(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    assert_eq!(output("--json list").trim(), "[]");
+    assert!(output("--json inspect k").contains(r#""holder":null"#));
+    assert_eq!(tables().await, 0);
+    output("try k --label first");
+    assert!(tables().await > 0);
+    assert!(output("list").contains("first"));
+}
+
+#[tokio::test]
+async fn postgres_gets_no_tables_from_commands_that_only_read() {
+    let server = PostgresServer::start();
+    let count = "SELECT count(*) FROM pg_tables WHERE tablename LIKE 'distlock%'";
+    only_a_lock_creates_tables(&server.url(), async || server.value(count).await).await;
+}
+
+#[tokio::test]
+async fn mysql_gets_no_tables_from_commands_that_only_read() {
+    let server = MySqlServer::start();
+    let count = "SELECT COUNT(*) FROM information_schema.TABLES WHERE TABLE_NAME LIKE 'distlock%'";
+    only_a_lock_creates_tables(&server.url(), async || server.number(count).await).await;
+}
+
+#[tokio::test]
+async fn sqlite_gets_no_file_from_commands_that_only_read() {
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("sqlite://{}/locks.db", directory.path().display());
+    let files = async || directory.path().read_dir().unwrap().count() as i64;
+    only_a_lock_creates_tables(&url, files).await;
 }
 
 fn doctor_finds_no_failure(deployment: Deployment) {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use distlock::{Both, Error, Finding, LockClient, LockKey, Severity};
+use distlock::{Both, Error, Finding, LockClient, LockKey, Severity, Sharing};
 use serde::Serialize;
 
 use crate::{
@@ -61,6 +61,9 @@ async fn examine(client: &LockClient, both: Option<&Both>) -> Result<Report, Fai
         )
     }));
     findings.push(take_and_release(client, &key).await);
+    if client.capabilities().sharing != Sharing::None {
+        findings.push(share(client, &key).await);
+    }
     Ok(Report {
         store: client.capabilities().store,
         result: findings
@@ -155,6 +158,27 @@ async fn take_and_release(client: &LockClient, key: &LockKey) -> Finding {
             "lock",
             with_causes(&error),
             "locks in this store cannot currently be used",
+        ),
+    }
+}
+
+/// Shared locks use other tables and permissions than exclusive ones.
+async fn share(client: &LockClient, key: &LockKey) -> Finding {
+    let shared = async {
+        let read = client.read(key).label("distlock doctor");
+        let guard = read.try_acquire().await?;
+        guard.renew(guard.ttl()).await?;
+        guard.release().await
+    };
+    match shared.await {
+        Ok(()) => Finding::ok(
+            "shared lock",
+            "a shared lock was acquired, renewed and released",
+        ),
+        Err(error) => Finding::warning(
+            "shared lock",
+            with_causes(&error),
+            "read locks and semaphores cannot currently be used",
         ),
     }
 }

@@ -12,7 +12,7 @@ use crate::{
 
 /// Runs until the store fails permanently or stdout is closed.
 pub(crate) async fn follow(key: LockKey, store: &Store) -> Result<i32, Failure> {
-    let (client, _) = run::connect(store, Wait::AtMost(Duration::MAX)).await?;
+    let (client, _) = run::connect(&store.for_reading(), Wait::AtMost(Duration::MAX)).await?;
     let mut observer = client.observe(&key);
     loop {
         let holder = match observer.next().await {

@@ -66,7 +66,7 @@ async fn take(
 }
 
 pub(crate) async fn inspect(key: LockKey, store: &Store) -> Result<i32, Failure> {
-    let client = store.connect().await?;
+    let (client, _) = store.connect_to_read().await?;
     let info = client.inspect(&key).await?.unwrap_or_else(|| LockInfo {
         key,
         holder: None,
@@ -142,7 +142,7 @@ pub(crate) async fn remove_member(
 }
 
 pub(crate) async fn list(prefix: &str, store: &Store) -> Result<i32, Failure> {
-    let (client, both) = store.connect_both().await?;
+    let (client, both) = store.connect_to_read().await?;
     let mut locks = Vec::new();
     let mut page = Page::default();
     loop {

@@ -30,7 +30,7 @@ pub(crate) async fn watch(prefix: String, store: &Store) -> Result<i32, Failure>
             "watch needs a terminal; `distlock list` prints the locks",
         ));
     }
-    let client = store.connect().await?;
+    let client = store.for_reading().connect().await?;
     let store = store.title(&prefix);
     let mut observer = Observer::new(client, prefix);
     // Connects before it uses the screen, so that an error stays visible.

@@ -44,7 +44,7 @@ fn a_long_wait_names_the_holder() {
 #[test]
 fn a_wait_for_a_store_that_refuses_names_the_reason() {
     let place = Place::with("?busy_timeout_ms=100");
-    assert_eq!(code(&mut place.distlock("list")), 0);
+    assert_eq!(code(&mut place.distlock("try other")), 0);
     let mut run = cut_off(&place, || {
         let run = waiting(&place, "run k");
         until("a word", || read(&place.path("log")).ends_with('\n'));

@@ -47,7 +47,7 @@ pub(crate) async fn serve(options: Serve, store: &Store) -> Result<i32, Failure>
             )
         })?;
     describe();
-    let client = store.connect().await?;
+    let client = store.for_reading().connect().await?;
     let title = store.title(&options.prefix);
     let mut observer = Observer::new(client.clone(), options.prefix);
     let (sender, seen) = watch::channel(Seen {
