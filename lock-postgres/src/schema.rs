@@ -387,6 +387,23 @@ impl Found {
     }
 }
 
+/// Locks the two tables that step 3 alters. A request uses them in this order and a heartbeat in the other, so waiting
+/// for the second would stall both until the lock timeout. The handler releases the first again.
+const LOCK_TABLES: &str = "DO $$ DECLARE has_first boolean; BEGIN
+    FOR attempt IN 1..50 LOOP
+        has_first := false;
+        BEGIN
+            LOCK TABLE public.distlock_lock;
+            has_first := true;
+            LOCK TABLE public.distlock_queue NOWAIT;
+            RETURN;
+        EXCEPTION WHEN lock_not_available THEN
+            IF NOT has_first THEN RAISE; END IF;
+            PERFORM pg_catalog.pg_sleep(0.01);
+        END;
+    END LOOP;
+END $$;";
+
 /// Runs one step in a transaction, unless another process has done so in the meantime. Returns its index.
 async fn do_next_step(
     connection: &mut PgConnection,
@@ -412,6 +429,9 @@ async fn do_next_step(
         let mut statements = String::new();
         if !found.has_schema {
             statements += &format!("CREATE SCHEMA IF NOT EXISTS \"{}\";", names.schema);
+        }
+        if found.missing.is_none() && found.version == SHARING - 1 {
+            statements += &names.sql(LOCK_TABLES);
         }
         statements += &found.repairs;
         statements += &names.sql(step);
