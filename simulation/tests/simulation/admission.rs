@@ -6,7 +6,7 @@ use futures_util::{future::join_all, poll};
 use lock_core::{Error, LockClient, LockClientBuilder, LockKey};
 use simulation::{
     Engine, Fault, MS, Operation, Process, SECOND, Server,
-    load::{Arrivals, Callers, Load, Lock},
+    load::{Arrivals, Callers, Load, Lock, SlowHolder},
     now, run, sleep,
 };
 
@@ -155,7 +155,7 @@ fn a_select_loop_costs_no_share_of_a_slow_lock_either() {
 fn timeouts_end_with_the_slow_holder_that_has_caused_them() {
     for workers in [15, 30, 120] {
         assert_harmless(&Load {
-            slow_holder: Some(1200 * MS),
+            slow_holder: Some(SlowHolder { arrives_at: SECOND, hold: 1200 * MS }),
             ..load(1, [callers(1, Arrivals::Workers(workers), Lock::Exclusive)])
         });
     }

@@ -1,14 +1,14 @@
 //! Compares admission control with strict FIFO, on a store whose requests cost time.
 
-use std::{cell::RefCell, fmt, ops::Range, rc::Rc, time::Duration};
+mod generate;
+
+use std::{cell::{Cell, RefCell}, fmt, ops::Range, rc::Rc, time::Duration};
 
 use fastrand::Rng;
-use lock_core::{Error, LockClient};
+use lock_core::{Error, LockClient, LockKey};
 
 use crate::{
-    Engine, MS, Process, SECOND, Server, now,
-    random::{self, below, between, chance, pick},
-    simulate, sleep, sleep_until, timeout,
+    Engine, MS, Process, SECOND, Server, now, simulate, sleep, sleep_until, timeout,
 };
 
 /// The grants and timeouts before it are not counted: they belong to the start or to a passing disturbance.
@@ -16,6 +16,9 @@ const MEASURED: Range<Duration> = Duration::from_secs(5)..Duration::from_secs(10
 
 /// Below this number of grants, a tenth is within the scatter.
 const ENOUGH_GRANTS: u32 = 100;
+
+/// How long after its deadline a call may return, by clause 13 of docs/guarantees.md.
+const GRACE: Duration = Duration::from_millis(100);
 
 /// Clients that compete for a few locks.
 #[derive(Clone, Debug)]
@@ -27,9 +30,16 @@ pub struct Load {
     /// How long the server works on one request.
     pub cost: Duration,
     pub hold: Duration,
-    /// For how long one holder keeps the first lock, early on.
-    pub slow_holder: Option<Duration>,
+    pub slow_holder: Option<SlowHolder>,
     pub callers: Vec<Callers>,
+}
+
+/// Another client that keeps the first lock once. Calls that begin before its release may time out.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs)]
+pub struct SlowHolder {
+    pub arrives_at: Duration,
+    pub hold: Duration,
 }
 
 /// Callers that behave alike, spread evenly over some clients.
@@ -76,6 +86,10 @@ pub struct Tally {
     pub timeouts: u32,
     /// The calls that failed in another way.
     pub errors: u32,
+    /// The calls that returned too long after their deadline.
+    pub late: u32,
+    /// The waiters in the store's queue for the first lock, at the end.
+    pub queued: usize,
 }
 
 impl Tally {
@@ -89,54 +103,17 @@ impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} grants, {} timeouts, {} errors",
+            "{} grants, {} timeouts, {} errors, {} late, {} queued",
             self.total(),
             self.timeouts,
-            self.errors
+            self.errors,
+            self.late,
+            self.queued
         )
     }
 }
 
 impl Load {
-    /// Generates a workload, from a light one to twenty times what the locks can serve.
-    pub fn generate(seed: u64) -> Self {
-        random::seed(seed);
-        let some = |max: u32| between(MS, MS * (max + 1)).as_millis() as usize;
-        let (clients, hold) = (pick(&[some(4), some(100)]), between(MS, 40 * MS));
-        let callers = |index: usize| Callers {
-            clients: 0..if index == 0 || chance(0.5) {
-                clients
-            } else {
-                1 + below(clients)
-            },
-            arrivals: if chance(0.5) {
-                Arrivals::Workers(some(400))
-            } else {
-                let capacity = SECOND.div_duration_f64(hold);
-                Arrivals::PerSecond((capacity * some(200) as f64 / 10.0).min(1500.0) as u32)
-            },
-            lock: pick(&[
-                Lock::Exclusive,
-                Lock::Exclusive,
-                Lock::Read,
-                Lock::Permit,
-                Lock::Owned,
-                Lock::Pair,
-            ]),
-            wait: pick(&[between(20 * MS, 3 * SECOND), SECOND, 35 * SECOND]),
-            is_dropped: chance(0.3),
-        };
-        Self {
-            callers: (0..1 + below(3)).map(callers).collect(),
-            clients,
-            keys: pick(&[1, 1, 2, 5]),
-            latency: between(MS / 20, 5 * MS),
-            cost: between(MS / 50, MS),
-            hold,
-            slow_holder: chance(0.3).then(|| between(100 * MS, 1500 * MS)),
-        }
-    }
-
     /// Runs the workload. The same seed gives the same arrivals with both settings.
     pub fn run(&self, seed: u64, strict_fifo: bool) -> Tally {
         let main = Rc::new(self.clone()).main(Rng::with_seed(seed), strict_fifo);
@@ -152,6 +129,8 @@ impl Load {
         let kind = if strict.timeouts + strict.errors == 0 && default.timeouts + default.errors > 0
         {
             HarmKind::Timeouts
+        } else if strict.late == 0 && default.late > 0 {
+            HarmKind::Late
         } else if is_less(default.total(), strict.total()) {
             HarmKind::Throughput
         } else if clients.any(|(default, strict)| is_less(*default, *strict)) {
@@ -187,17 +166,21 @@ impl Load {
             clients: (0..self.clients).flat_map(client).collect(),
             tally: RefCell::new(tally),
             load: self.clone(),
+            disturbed_until: Cell::default(),
         });
         for callers in &self.callers {
             Process::current().spawn(run.clone().start(callers.clone(), rng.fork()));
         }
-        if let Some(time) = self.slow_holder {
-            let slow = LockClient::new(server.connect()).lock("0");
-            sleep(SECOND).await;
-            Process::current().spawn(slow.with(async move |_| sleep(time).await));
+        if let Some(slow) = self.slow_holder {
+            let client = LockClient::new(server.connect());
+            Process::current().spawn(run.clone().hold_slowly(client, slow));
         }
         sleep_until(MEASURED.end).await;
-        run.tally.take()
+        let first = LockKey::new("0").expect("a valid key");
+        Tally {
+            queued: server.view(&first).waiters.len(),
+            ..run.tally.take()
+        }
     }
 }
 
@@ -215,6 +198,8 @@ pub struct Harm {
 pub enum HarmKind {
     /// Calls time out, although none does with strict FIFO.
     Timeouts,
+    /// Calls outlast their wait, although none does with strict FIFO.
+    Late,
     /// All clients together have less than 0.9 of the grants.
     Throughput,
     /// One client has.
@@ -227,9 +212,21 @@ struct Run {
     load: Rc<Load>,
     clients: Vec<LockClient>,
     tally: RefCell<Tally>,
+    /// When the slow holder has released its lock.
+    disturbed_until: Cell<Duration>,
 }
 
 impl Run {
+    async fn hold_slowly(self: Rc<Self>, client: LockClient, slow: SlowHolder) {
+        sleep_until(slow.arrives_at).await;
+        if let Ok(guard) = client.acquire("0").await {
+            self.disturbed_until.set(Duration::MAX);
+            sleep(slow.hold).await;
+            guard.release().await.ok();
+            self.disturbed_until.set(now());
+        }
+    }
+
     async fn start(self: Rc<Self>, callers: Callers, mut rng: Rng) {
         let callers = Rc::new(callers);
         for (count, client) in callers.clients.clone().cycle().enumerate() {
@@ -266,29 +263,45 @@ impl Run {
             Lock::Permit => client.semaphore(&key, 4),
             Lock::Owned => client.owner().lock(&key),
         };
+        let call = Call {
+            client: index,
+            began: now(),
+            wait,
+        };
         if callers.lock == Lock::Pair {
             let acquired =
                 timeout(patience, client.lock_all([key, other]).wait(wait).acquire()).await;
-            if let Some(guards) = self.count(index, acquired) {
+            if let Some(guards) = self.count(call, acquired) {
                 sleep(hold).await;
                 guards.release().await.ok();
             }
         } else if let Some(guard) =
-            self.count(index, timeout(patience, lock.wait(wait).acquire()).await)
+            self.count(call, timeout(patience, lock.wait(wait).acquire()).await)
         {
             sleep(hold).await;
             guard.release().await.ok();
         }
     }
 
-    fn count<G>(&self, client: usize, acquired: Option<Result<G, Error>>) -> Option<G> {
-        let mut tally = self.tally.borrow_mut();
-        let counter = match &acquired {
-            Some(Ok(_)) => &mut tally.grants[client],
-            None | Some(Err(Error::Timeout { .. })) => &mut tally.timeouts,
-            Some(Err(_)) => &mut tally.errors,
-        };
-        *counter += u32::from(MEASURED.contains(&now()));
+    fn count<G>(&self, call: Call, acquired: Option<Result<G, Error>>) -> Option<G> {
+        if MEASURED.contains(&now()) {
+            let mut tally = self.tally.borrow_mut();
+            match &acquired {
+                Some(Ok(_)) => tally.grants[call.client] += 1,
+                None | Some(Err(Error::Timeout { .. })) => {
+                    tally.timeouts += u32::from(call.began >= self.disturbed_until.get());
+                }
+                Some(Err(_)) => tally.errors += 1,
+            }
+            tally.late += u32::from(now() > call.began + call.wait + GRACE);
+        }
         acquired?.ok()
     }
+}
+
+#[derive(Clone, Copy)]
+struct Call {
+    client: usize,
+    began: Duration,
+    wait: Duration,
 }
