@@ -123,7 +123,7 @@ impl TestStore {
         let locks = self
             .clients()
             .into_iter()
-            .flat_map(|it| it.watchdog.locks());
+            .flat_map(|it| it.watchdog.guarded());
         for held in locks.filter(|held| held.claim.key == key) {
             held.gone(false, self.clock.now());
         }

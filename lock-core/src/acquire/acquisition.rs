@@ -1,6 +1,6 @@
 //! The acquisition of one lock: reentrancy, the guard, and the errors.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{borrow::Cow, pin::pin, sync::Arc, time::Duration};
 
 use tracing::Instrument;
 
@@ -49,7 +49,7 @@ impl<'a> Acquisition<'a> {
         self.acquire_from(self.deadlines.started, pass).await
     }
 
-    /// The same for a call that turns to this lock at `now`, after others.
+    /// Acquires one lock of a set, starting at `now`.
     pub(super) async fn acquire_from(
         &self,
         now: Moment,
@@ -69,7 +69,7 @@ impl<'a> Acquisition<'a> {
         match self.owner {
             None => {
                 let owner = OwnerId::from_u128(self.inner.random_ids.next());
-                self.compete(owner, now, pass, false).await
+                self.compete(owner, now, pass, None).await
             }
             // Boxed, like everything that a free lock does not need: this future is moved several
             // times, and should stay small.
@@ -113,6 +113,11 @@ impl<'a> Acquisition<'a> {
         mut pass: Option<Pass<'a>>,
     ) -> Result<LockGuard> {
         let (inner, Deadlines { started, wait, .. }) = (self.inner, self.deadlines);
+        let end = match wait {
+            Wait::No => now + self.deadlines.operation_timeout,
+            _ => self.deadlines.wait_end(),
+        };
+        let mut call = Cow::Borrowed(self);
         loop {
             let entry = inner
                 .reentry
@@ -131,18 +136,22 @@ impl<'a> Acquisition<'a> {
                     ));
                 }
                 Entry::First(permit) => {
-                    let guard = self.compete(owner, now, pass, permit.is_holder).await?;
+                    let guard = call.compete(owner, now, pass, Some(&permit)).await?;
                     permit.complete(guard.held());
                     self.refresh_tickets(&guard).await;
                     return Ok(guard);
                 }
-                // Another task of the same owner is acquiring the lock; then this one can reacquire it.
-                Entry::Wait(decided) => {
-                    let end = self.deadlines.wait_end();
-                    if wait == Wait::No || self.until(end, decided).await.is_err() {
+                // Another task of the same owner is acquiring the lock; then this one can reacquire it. A call without
+                // a wait stays only for that task's first attempt.
+                Entry::Wait { changed, is_busy } => {
+                    if wait == Wait::No && is_busy || self.until(end, changed).await.is_err() {
                         return Err(self.refused(Some(Ok(Busy::default()))));
                     }
                     now = inner.clock.now();
+                    if wait == Wait::No {
+                        // Its own attempt gets only the time that is left.
+                        call.to_mut().deadlines.operation_timeout = end.since(now);
+                    }
                 }
             }
         }

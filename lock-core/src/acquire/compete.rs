@@ -10,6 +10,7 @@ use crate::{
         retry::{Action, Event, Retry, Until, extra_delay, safety_retry},
     },
     admission::{Call, Pass, Turn},
+    client::reentry::AcquirePermit,
 };
 
 /// The result of an attempt.
@@ -25,12 +26,13 @@ impl<'a> Acquisition<'a> {
         owner: OwnerId,
         begin: Moment,
         mut pass: Option<Pass<'a>>,
-        is_holder: bool,
+        permit: Option<&AcquirePermit>,
     ) -> Result<LockGuard> {
         // Before the first request, so that every grant is renewed.
         let started = self.inner.watchdog.start();
         started.map_err(|error| self.failed(error))?;
         if pass.is_none() && self.deadlines.wait != Wait::No {
+            let is_holder = permit.is_some_and(|permit| permit.is_holder);
             pass = Some(self.arrive(is_holder, begin)?);
         }
         let is_held_back = pass.as_ref().is_some_and(|pass| pass.is_held_back(begin));
@@ -52,6 +54,9 @@ impl<'a> Acquisition<'a> {
                     Reply::Other(event) => event,
                 },
                 Action::Wait(until) => {
+                    if let Some(permit) = permit {
+                        permit.set_waiting();
+                    }
                     Box::pin(self.wait(&mut pending, until, retry.wait_end())).await
                 }
                 Action::GiveUp(limit) => {

@@ -10,7 +10,7 @@ use crate::{
         shutdown::{Activity, Phase},
     },
     store::dispatch,
-    watchdog::Withdrawal,
+    watchdog::{Earlier, Withdrawal},
 };
 
 /// A lock request without a guard. Dropping it cancels the request at the store.
@@ -32,12 +32,11 @@ pub(crate) struct Pending<'a> {
 /// What the store has of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Nothing to cancel.
-    Over,
-    /// Unclear: an attempt was not answered.
-    Unknown,
-    /// At most a hold or a queued claim.
-    Known,
+    NothingToCancel,
+    /// An attempt has got no reply, and may still be applied.
+    Unanswered,
+    /// The store has at most a hold or a queued claim.
+    Recorded,
 }
 
 impl<'a> Pending<'a> {
@@ -51,7 +50,7 @@ impl<'a> Pending<'a> {
             inner,
             claim,
             mode,
-            state: State::Over,
+            state: State::NothingToCancel,
             attempts: 0,
             attempt_in_flight: false,
             pass,
@@ -99,30 +98,33 @@ impl<'a> Pending<'a> {
             return Err(StoreError::transient("the client is shut down"));
         }
         let mut limit = limit;
-        if before == State::Over && !self.claim.is_only_hold() {
-            limit = Box::pin(self.follow_own_release(limit)).await?;
+        if before == State::NothingToCancel
+            && let Some(earlier) = self.inner.watchdog.releases_before(&self.claim, self.mode)
+        {
+            limit = Box::pin(self.follow(earlier, limit)).await?;
         }
-        self.state = State::Unknown;
+        self.state = State::Unanswered;
         let request = dispatch::acquire(&*self.inner.store, &self.claim, self.mode);
         let answer = self.inner.send_within(limit, request, || ()).await;
         match &answer {
-            Ok(SharedAttempt::Admitted(_)) => self.state = State::Known,
-            Ok(SharedAttempt::Busy(_)) if self.claim.queue => self.state = State::Known,
-            Ok(SharedAttempt::Busy(_)) => self.state = State::Over,
+            Ok(SharedAttempt::Admitted(_)) => self.state = State::Recorded,
+            Ok(SharedAttempt::Busy(_)) if self.claim.queue => self.state = State::Recorded,
+            Ok(SharedAttempt::Busy(_)) => self.state = State::NothingToCancel,
             Err(error) if error.is_transient() => self.attempt_in_flight = true,
             // The store may have failed after it applied the attempt, for example while replicating it.
-            Err(error) if error.kind() == StoreErrorKind::Permanent => self.state = State::Known,
+            Err(error) if error.kind() == StoreErrorKind::Permanent => self.state = State::Recorded,
             Err(_) => self.state = before,
         }
         answer
     }
 
-    /// Waits for the release of a guard that the owner has dropped, and returns what is left of `limit`. The store
-    /// would take an earlier attempt as reentrant, and grant it ahead of all waiters with the old token.
-    async fn follow_own_release(&self, limit: Duration) -> Result<Duration, StoreError> {
-        let (inner, claim) = (self.inner, &self.claim);
+    /// Waits for the releases of guards that the client has dropped, and returns what is left of `limit`. An earlier
+    /// attempt would find the lock busy. With the same owner it would be reentrant, and be granted ahead of all
+    /// waiters with the old token.
+    async fn follow(&self, earlier: Earlier, limit: Duration) -> Result<Duration, StoreError> {
+        let inner = self.inner;
         let begin = inner.clock.now();
-        let released = inner.watchdog.released(claim.owner, &claim.key);
+        let released = inner.watchdog.released(&earlier);
         inner.send_within(limit, released, || ()).await?;
         Ok(limit.saturating_sub(inner.clock.now().since(begin)))
     }
@@ -143,10 +145,10 @@ impl<'a> Pending<'a> {
     /// Withdraws the claim now if one release within `limit` is enough. Otherwise the watchdog does it, on
     /// drop.
     pub(crate) async fn give_up(&mut self, limit: Duration) {
-        if self.state == State::Known && !self.attempt_in_flight && !limit.is_zero() {
+        if self.state == State::Recorded && !self.attempt_in_flight && !limit.is_zero() {
             let release = dispatch::release(&*self.inner.store, &self.claim, self.mode);
             if self.inner.send_within(limit, release, || ()).await.is_ok() {
-                self.state = State::Over;
+                self.state = State::NothingToCancel;
             }
         }
     }
@@ -160,19 +162,19 @@ impl<'a> Pending<'a> {
     }
 
     fn settle(&mut self) {
-        self.state = State::Over;
+        self.state = State::NothingToCancel;
         self.attempt_in_flight = false;
     }
 
     fn withdraw(&self) {
-        if self.state == State::Over && !self.attempt_in_flight {
+        if self.state == State::NothingToCancel && !self.attempt_in_flight {
             return;
         }
         let now = self.inner.clock.now();
         let claim = self.claim.clone();
-        let withdrawal = if self.attempt_in_flight || self.state == State::Unknown {
+        let withdrawal = if self.attempt_in_flight || self.state == State::Unanswered {
             Withdrawal::uncertain(claim, now, self.inner.options.operation_timeout)
-        } else if self.state == State::Known {
+        } else if self.state == State::Recorded {
             let end = now + claim.ttl.as_duration();
             Withdrawal::certain(claim, now, end)
         } else {

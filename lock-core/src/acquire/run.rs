@@ -159,7 +159,7 @@ where
 {
     let guards = Arc::new(acquired.map_err(RunError::NotAcquired)?);
     for guard in guards.as_slice() {
-        guard.held().is_lent.store(true, SeqCst);
+        guard.held().awaits_guards.store(true, SeqCst);
     }
     let first_key = guards.as_slice().first().map(|guard| guard.key().clone());
     let task = async move {

@@ -3,7 +3,10 @@
 
 use std::{
     collections::{HashMap, hash_map},
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use parking_lot::Mutex;
@@ -20,8 +23,17 @@ type SlotKey = (OwnerId, LockKey, Mode);
 #[derive(Debug)]
 enum Slot {
     /// One task is acquiring the lock; the owner's other tasks wait for the result.
-    Acquiring(Arc<Notify>),
+    Acquiring(Arc<Progress>),
     Held(Arc<Held>),
+}
+
+/// How far the task that acquires a lock for its owner has come.
+#[derive(Debug, Default)]
+struct Progress {
+    /// Whether it has found that it must wait.
+    is_waiting: AtomicBool,
+    /// Notified when it begins to wait, and when it ends.
+    changed: Arc<Notify>,
 }
 
 /// What an owner finds in the table.
@@ -30,8 +42,13 @@ pub(crate) enum Entry {
     Reentered(Arc<Held>),
     /// It does not hold the lock; this caller is the one to acquire it.
     First(AcquirePermit),
-    /// Another task is acquiring the lock for the same owner; the future ends when that is decided.
-    Wait(OwnedNotified),
+    /// Another task is acquiring the lock for the same owner.
+    Wait {
+        /// Ends when that task begins to wait, or ends.
+        changed: OwnedNotified,
+        /// Whether that task is waiting for the lock.
+        is_busy: bool,
+    },
 }
 
 impl ReentryTable {
@@ -55,19 +72,22 @@ impl ReentryTable {
         let is_holder = holds_as(Mode::Exclusive) || holds_as(Mode::READ);
         match slots.entry((owner, key.clone(), mode)) {
             hash_map::Entry::Vacant(vacant) => {
-                let decided = Arc::new(Notify::new());
+                let progress = Arc::<Progress>::default();
                 let key = vacant.key().clone();
-                vacant.insert(Slot::Acquiring(decided.clone()));
+                vacant.insert(Slot::Acquiring(progress.clone()));
                 let inner = inner.clone();
                 Ok(Entry::First(AcquirePermit {
                     inner,
                     key,
-                    decided,
+                    progress,
                     is_holder,
                 }))
             }
             hash_map::Entry::Occupied(slot) => match slot.get() {
-                Slot::Acquiring(decided) => Ok(Entry::Wait(decided.clone().notified_owned())),
+                Slot::Acquiring(progress) => Ok(Entry::Wait {
+                    changed: progress.changed.clone().notified_owned(),
+                    is_busy: progress.is_waiting.load(Ordering::SeqCst),
+                }),
                 Slot::Held(held) => {
                     enter_again(held, inner, now)?;
                     Ok(Entry::Reentered(held.clone()))
@@ -147,12 +167,19 @@ fn enter_again(held: &Held, inner: &Inner, now: Moment) -> Result<()> {
 pub(crate) struct AcquirePermit {
     inner: Arc<Inner>,
     key: SlotKey,
-    decided: Arc<Notify>,
+    progress: Arc<Progress>,
     /// Whether the owner is known to hold the lock in another mode.
     pub(crate) is_holder: bool,
 }
 
 impl AcquirePermit {
+    /// The acquisition has to wait: the owner's tasks that cannot wait may give up.
+    pub(crate) fn set_waiting(&self) {
+        if !self.progress.is_waiting.swap(true, Ordering::SeqCst) {
+            self.progress.changed.notify_waiters();
+        }
+    }
+
     /// The lock is acquired: the owner's other tasks may enter it.
     pub(crate) fn complete(self, held: &Arc<Held>) {
         let mut slots = self.inner.reentry.0.lock();
@@ -164,11 +191,11 @@ impl Drop for AcquirePermit {
     fn drop(&mut self) {
         let mut slots = self.inner.reentry.0.lock();
         if let hash_map::Entry::Occupied(slot) = slots.entry(self.key.clone())
-            && matches!(slot.get(), Slot::Acquiring(decided) if Arc::ptr_eq(decided, &self.decided))
+            && matches!(slot.get(), Slot::Acquiring(progress) if Arc::ptr_eq(progress, &self.progress))
         {
             slot.remove();
         }
         drop(slots);
-        self.decided.notify_waiters();
+        self.progress.changed.notify_waiters();
     }
 }

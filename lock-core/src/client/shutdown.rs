@@ -2,9 +2,10 @@
 
 use std::{
     collections::BTreeMap,
+    mem,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering::SeqCst, fence},
     },
     time::Duration,
 };
@@ -89,14 +90,17 @@ impl Lifecycle {
 impl LockClient {
     /// Lets running work finish for up to `limit`, then shuts the client down.
     ///
-    /// New and waiting acquisitions fail immediately with [`Error::Closed`]. Held locks are still
-    /// renewed, and their owners can reacquire and upgrade them. Holders can wait for
-    /// [`draining`](Self::draining) to finish early.
+    /// New and waiting acquisitions fail immediately with [`Error::Closed`], even in running work
+    /// that needs a second lock. Stop taking new work first, and let such work get its locks. Held
+    /// locks are still renewed, and their owners can reacquire and upgrade them. Holders can wait
+    /// for [`draining`](Self::draining) to finish early.
     ///
-    /// When the limit elapses, the remaining guards are lost with [`LostReason::Closed`], which
-    /// [cancels](ShutdownReport::canceled) work in `run`. Each lock is released only when its guards
-    /// are gone. One that still has a guard after another second is reported as
-    /// [`in_use`](ShutdownReport::in_use).
+    /// Every guard counts as running work, even if its lock is lost. When the limit elapses, or
+    /// another call closes the client, the remaining guards are lost with [`LostReason::Closed`],
+    /// which [cancels](ShutdownReport::canceled) work in `run`. Each lock is still renewed until
+    /// its guards are gone or its `max_hold` elapses, unless its renewal is manual. One that still
+    /// has a guard after another second is reported as [`in_use`](ShutdownReport::in_use). Drain
+    /// again to keep waiting for it.
     ///
     /// The call then waits up to the operation timeout until the store has confirmed all releases
     /// and removed all waiters. If the report [is clean](ShutdownReport::is_clean), the process may
@@ -127,13 +131,20 @@ impl LockClient {
     /// If the future is dropped, the client keeps rejecting new acquisitions.
     pub async fn drain(self, limit: Duration) -> ShutdownReport {
         let inner = &self.inner;
+        let was_open = !inner.lifecycle.has_reached(Phase::Closed);
         inner.lifecycle.advance(Phase::Draining);
         let end = inner.clock.now() + limit;
-        let mut seen = Vec::new();
+        let mut seen = Locks::new();
         tokio::select! {
             biased;
-            () = holds_end(inner, &mut seen) => {}
-            () = inner.clock.sleep_until(end) => {}
+            () = all_guards_gone(inner, &mut seen) => {}
+            () = inner.lifecycle.reached(Phase::Closed), if was_open => {}
+            () = inner.clock.sleep_until(end) => {
+                // A later shutdown must not release what this drain leaves to its work.
+                for held in inner.watchdog.guarded() {
+                    held.awaits_guards.store(true, SeqCst);
+                }
+            }
         }
         close(inner, seen, |_| true).await
     }
@@ -142,8 +153,11 @@ impl LockClient {
     ///
     /// Guards are lost with [`LostReason::Closed`], and waiting acquisitions fail with
     /// [`Error::Closed`]. A lock with work in `run`, or with an [owned](LockGuard::owned) guard, is
-    /// released only when its guards are gone, as at the end of a [`drain`](Self::drain). One whose
+    /// renewed until its guards are gone, as at the end of a [`drain`](Self::drain). One whose
     /// `min_hold` has not elapsed is [kept](ShutdownReport::kept).
+    ///
+    /// Any other guard does not count as work, so its lock is released at once, even if another
+    /// thread uses it. To treat every guard as work, call `drain(Duration::ZERO)` instead.
     ///
     /// If the store does not respond, the call returns after about twice the operation timeout. It
     /// does not close the store.
@@ -164,11 +178,13 @@ impl LockClient {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, all guards are lost, and locks that were not released expire with
-    /// their leases.
+    /// If the future is dropped, all guards are lost. Locks without work that were not released
+    /// expire with their leases.
     pub async fn shutdown(self) -> ShutdownReport {
-        let has_work = |held: &Held| held.is_running() || held.is_lent.load(SeqCst);
-        close(&self.inner, Vec::new(), has_work).await
+        let has_work = |held: &Held| {
+            held.is_running() || held.was_canceled.load(SeqCst) || held.awaits_guards.load(SeqCst)
+        };
+        close(&self.inner, Locks::new(), has_work).await
     }
 
     /// Returns whether a [`drain`](Self::drain) or [`shutdown`](Self::shutdown) has begun.
@@ -228,159 +244,196 @@ impl LockGuard {
     }
 }
 
-/// Returns when every lock of a draining client is given up or lost, and adds them to `seen`.
-async fn holds_end(inner: &Inner, seen: &mut Vec<Arc<Held>>) {
+/// Locks by their IDs in the watchdog.
+type Locks = BTreeMap<u64, Arc<Held>>;
+
+/// Returns when a draining client has no guards left, and adds the locks that it has waited for to `seen`.
+async fn all_guards_gone(inner: &Inner, seen: &mut Locks) {
     // Holders may acquire further holds meanwhile.
     loop {
-        let mut locks = inner.watchdog.locks();
-        locks.retain(|held| held.has_guards() && held.lease.state().is_ok());
+        let mut locks = inner.watchdog.guarded();
+        locks.retain(|held| held.has_guards());
         if locks.is_empty() {
             return;
         }
-        seen.extend_from_slice(&locks);
+        seen.extend(locks.iter().map(|held| (held.id, held.clone())));
         for held in locks {
-            tokio::select! {
-                biased;
-                () = held.guards_gone() => {}
-                _ = held.lost(&*inner.clock) => {}
-            }
+            held.guards_gone().await;
         }
     }
 }
 
-/// A lock that was held when the client closed, and its local deadline at that moment.
-type Closed = (Arc<Held>, Moment);
-
-/// Shuts the client down. `seen` are the locks that it held during a drain. A lock for which `waits_for_guards` is
-/// true is left to its last guard; the others are released at once.
-async fn close(
-    inner: &Inner,
-    mut seen: Vec<Arc<Held>>,
-    waits_for_guards: impl Fn(&Held) -> bool,
-) -> ShutdownReport {
-    inner.lifecycle.advance(Phase::Closed);
+/// Closes the client, and reports on its locks and on those that were `seen` during a drain. A lock that `has_work`
+/// is left to its last guard; the others are released at once.
+///
+/// The report is read from the locks and the watchdog, so it includes what other calls have done.
+async fn close(inner: &Inner, mut seen: Locks, has_work: fn(&Held) -> bool) -> ShutdownReport {
     let mut report = ShutdownReport::default();
     let end = inner.clock.now() + inner.options.operation_timeout;
-    // Before the first await: nothing watches these locks any more.
-    let locks = inner.watchdog.forget_all();
-    let (mut guarded, idle) = lose_all(inner, &locks, &waits_for_guards, &mut report);
-    release_all(inner, idle, end, &mut report).await;
+    // A concurrent call waits for the releases of this one.
+    let activity = inner.lifecycle.begin();
+    inner.lifecycle.advance(Phase::Closed);
+    let mut locks = inner.watchdog.guarded();
+    for held in &locks {
+        cancel_work(held, inner.clock.now());
+        seen.insert(held.id, held.clone());
+    }
+    locks.retain(|held| !has_work(held));
+    release_all(inner, locks, end, &mut report).await;
+    drop(activity);
 
-    // The store may still have a lock that was lost, so its guard has a release to send too.
-    seen.extend(locks);
-    seen.retain(|held| !matches!(held.lease.state(), Err(LostReason::Closed)));
-    let lost = seen.iter().filter(|held| waits_for_guards(held));
-    let awaited: Vec<_> = guarded.iter().chain(lost).collect();
+    let mut awaited = Vec::from_iter(seen.values().filter(|held| has_work(held)));
     let gone = async {
         for held in &awaited {
             held.guards_gone().await;
         }
     };
     timeout(GRACE, gone).await.ok();
-    let in_use = awaited.iter().filter(|held| held.has_guards());
-    report.in_use = in_use.map(|held| held.claim.key.clone()).collect();
-    report.in_use.sort();
-    report.in_use.dedup();
-    guarded.retain(|held| !held.has_guards());
+    awaited.retain(|held| {
+        let is_in_use = held.has_guards();
+        if is_in_use {
+            report.in_use.push(held.claim.key.clone());
+        }
+        !is_in_use
+    });
+    let now = inner.clock.now();
 
     let withdrawn = async {
         inner.lifecycle.idle().await;
         inner.watchdog.withdrawn().await
     };
-    let left = end.since(inner.clock.now());
-    let left = left.max(GRACE.min(inner.options.operation_timeout));
+    let left = end
+        .since(now)
+        .max(GRACE.min(inner.options.operation_timeout));
     report.withdrawn = timeout(left, withdrawn).await == Ok(true);
-    if report.withdrawn {
-        report.released += guarded.len();
-    }
-    for held in seen {
-        if let Err(reason) = held.lease.state() {
-            report.lost.insert(held.claim.key.clone(), reason);
+    for held in awaited {
+        if held.is_closed() && held.lease.state().is_ok() {
+            if held.min_hold_end > now {
+                report.kept += 1;
+            } else if report.withdrawn {
+                report.released += 1;
+            }
         }
     }
-    report
-}
-
-/// Marks locks as lost. Of those that were held, returns the ones that wait for their guards, and the ones that may
-/// be released now.
-fn lose_all(
-    inner: &Inner,
-    locks: &[Arc<Held>],
-    waits_for_guards: impl Fn(&Held) -> bool,
-    report: &mut ShutdownReport,
-) -> (Vec<Arc<Held>>, Vec<Closed>) {
-    let now = inner.clock.now();
-    let (mut guarded, mut idle) = (Vec::new(), Vec::new());
-    for held in locks.iter().filter(|held| held.check_lost(now).is_none()) {
-        let deadline = now + held.lease.valid_for(now);
-        let is_kept = held.min_hold_end > now && held.take_release();
-        // Work on another thread may end as soon as it sees the loss.
-        let (was_running, waited) = (held.is_running(), waits_for_guards(held));
-        held.lose(LostReason::Closed, now);
-        // Pairs with the count of running work in `run`.
-        std::sync::atomic::fence(SeqCst);
-        if was_running || held.is_running() {
-            report.canceled.push(held.claim.key.clone());
+    for held in seen.values() {
+        let key = &held.claim.key;
+        if held.was_canceled.load(SeqCst) {
+            report.canceled.push(key.clone());
         }
-        if is_kept {
-            report.kept += 1;
-        } else if waited || waits_for_guards(held) {
-            guarded.push(held.clone());
-        } else {
-            idle.push((held.clone(), deadline));
+        match held.lease.state() {
+            Ok(_) | Err(LostReason::Closed) => {}
+            Err(reason) => drop(report.lost.insert(key.clone(), reason)),
         }
     }
     report.canceled.sort();
-    (guarded, idle)
+    report.in_use.sort();
+    report.in_use.dedup();
+    report
 }
 
-/// Releases locks for as long as the store answers, and after a failure only until `end`.
-async fn release_all(inner: &Inner, locks: Vec<Closed>, end: Moment, report: &mut ShutdownReport) {
+/// Tells the guards of a lock that the client has closed, and records whether that cancels work.
+fn cancel_work(held: &Held, now: Moment) {
+    // Work on another thread may end as soon as it sees the loss.
+    let was_running = held.is_running();
+    held.signal_closed(now);
+    // Pairs with the count of running work in `run`.
+    fence(SeqCst);
+    if held.is_closed() && (was_running || held.is_running()) {
+        held.was_canceled.store(true, SeqCst);
+    }
+}
+
+/// Releases locks that have a guard but no work, for as long as the store answers, and after a failure only until
+/// `end`.
+async fn release_all(
+    inner: &Inner,
+    locks: Vec<Arc<Held>>,
+    end: Moment,
+    report: &mut ShutdownReport,
+) {
+    let now = inner.clock.now();
+    let mut idle = Vec::new();
+    // All renewals stop before the first await, since the future may be dropped.
+    for held in locks {
+        let deadline = held.lease.state().ok();
+        held.lose(LostReason::Closed, now);
+        inner.watchdog.stop_renewing(held.id);
+        if held.min_hold_end > now {
+            held.take_release();
+            report.kept += usize::from(held.is_closed());
+        } else {
+            idle.push(IdleLock { held, deadline });
+        }
+    }
     let has_failed = &AtomicBool::new(false);
-    let release = |(held, deadline): Closed| async move {
-        let key = held.claim.key.clone();
+    let release = |lock: IdleLock| async move {
         let answer = if has_failed.load(SeqCst) && inner.clock.now() >= end {
             let error = StoreError::transient("the store does not answer");
-            Err(Error::store("release", &key, error))
+            Err(Error::store("release", &lock.held.claim.key, error))
         } else {
-            release_one(inner, &held, deadline).await
+            lock.release(inner).await
         };
-        (key, answer)
+        (lock, answer)
     };
-    let mut releases = stream::iter(locks).map(release).buffer_unordered(64);
-    while let Some((key, answer)) = releases.next().await {
+    let mut releases = stream::iter(idle).map(release).buffer_unordered(64);
+    while let Some((lock, answer)) = releases.next().await {
         match answer {
-            Ok(()) => report.released += 1,
-            Err(Error::Lost { reason, .. }) => drop(report.lost.insert(key, reason)),
+            Ok(()) => report.released += usize::from(lock.deadline.is_some()),
+            Err(Error::Lost { key, reason }) => drop(report.lost.insert(key, reason)),
             Err(error) => {
                 has_failed.store(true, SeqCst);
-                report.failed.insert(key, error);
+                report.failed.insert(lock.held.claim.key.clone(), error);
             }
         }
     }
 }
 
-async fn release_one(inner: &Inner, held: &Held, deadline: Moment) -> Result<()> {
-    if !held.take_release() {
-        // Its guard was dropped, and the watchdog releases it.
-        return Ok(());
+/// A lock that a shutdown releases under its guard.
+struct IdleLock {
+    held: Arc<Held>,
+    /// The local deadline, unless the lease had ended before. The store may still have the lock even then.
+    deadline: Option<Moment>,
+}
+
+impl IdleLock {
+    async fn release(&self, inner: &Inner) -> Result<()> {
+        let (held, key) = (&*self.held, &self.held.claim.key);
+        if !held.take_release() {
+            // The watchdog or another shutdown releases it, or the store no longer has it.
+            return Ok(());
+        }
+        let unconfirmed = Unconfirmed { inner, held };
+        let answer = inner.release(held, inner.options.operation_timeout).await;
+        let answer = answer.map_err(|error| Error::store("release", key, error))?;
+        mem::forget(unconfirmed);
+        let now = inner.clock.now();
+        let reason = match (answer, self.deadline) {
+            (Release::Released { .. }, _) | (_, None) => return Ok(()),
+            (_, Some(deadline)) if now < deadline => LostReason::ForceReleased,
+            _ => held.expiry_reason(now),
+        };
+        let key = key.clone();
+        Err(Error::Lost { key, reason })
     }
-    let key = &held.claim.key;
-    let answer = inner.release(held, inner.options.operation_timeout).await;
-    if let Release::Released { .. } = answer.map_err(|error| Error::store("release", key, error))? {
-        return Ok(());
+}
+
+/// A release that nothing repeats. If it fails or is canceled, no report is clean until the lease has expired.
+struct Unconfirmed<'a> {
+    inner: &'a Inner,
+    held: &'a Held,
+}
+
+impl Drop for Unconfirmed<'_> {
+    fn drop(&mut self) {
+        let end = self.inner.clock.now() + self.held.ttl();
+        self.inner.watchdog.abandon(end);
     }
-    let now = inner.clock.now();
-    let reason = if now < deadline {
-        LostReason::ForceReleased
-    } else {
-        held.expiry_reason(now)
-    };
-    let key = key.clone();
-    Err(Error::Lost { key, reason })
 }
 
 /// The result of [`LockClient::drain`] or [`LockClient::shutdown`].
+///
+/// It covers every lock of the client that had a guard during the call, even if an earlier loss or
+/// another call has affected that lock.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct ShutdownReport {
@@ -391,21 +444,22 @@ pub struct ShutdownReport {
     pub kept: usize,
     /// The locks whose work was canceled before it finished.
     pub canceled: Vec<LockKey>,
-    /// The locks that were not released because their work may still be running. Each is released when its
-    /// last guard is dropped, or else expires with its lease.
+    /// The locks whose work may still be running, because it has a guard. Unless it is
+    /// [`lost`](Self::lost), each is renewed until its last guard is dropped or its `max_hold`
+    /// elapses. If the process exits first, the lock expires with its lease.
     pub in_use: Vec<LockKey>,
-    /// The locks that were lost during the drain or found to be lost, with the reasons.
+    /// The locks that were lost for another reason than the shutdown, with those reasons.
     pub lost: BTreeMap<LockKey, LostReason>,
     /// The locks that could not be released; they expire with their leases.
     pub failed: BTreeMap<LockKey, Error>,
-    /// Whether the store has confirmed the releases of all guards that are gone, and the withdrawal
-    /// of all canceled lock requests.
+    /// Whether the store has confirmed all releases that were due, and the withdrawal of all
+    /// canceled lock requests.
     pub withdrawn: bool,
 }
 
 impl ShutdownReport {
-    /// Returns whether no work was canceled and the client left nothing in the store, apart from the
-    /// [`kept`](Self::kept) locks.
+    /// Returns whether no work was canceled or is still running, and the client left nothing in the
+    /// store apart from the [`kept`](Self::kept) locks. The process may then exit.
     pub fn is_clean(&self) -> bool {
         self.canceled.is_empty()
             && self.failed.is_empty()

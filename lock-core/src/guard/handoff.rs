@@ -13,9 +13,9 @@ use crate::{
 
 /// A serializable lock in transit from one process to another.
 ///
-/// [`LockGuard::detach`] creates it, and [`LockClient::attach`] turns it back into a guard. Any
-/// process that has it can renew and release the lock; it contains no other secret. Deserialization
-/// validates its fields.
+/// [`LockGuard::detach`] creates it, and [`LockClient::attach`] turns it back into a guard.
+/// Attach it only once. Any process that has it can renew and release the lock; it contains no other
+/// secret. Deserialization validates its fields.
 ///
 /// # Examples
 ///
@@ -74,6 +74,11 @@ impl LockClient {
     ///
     /// `max_hold` limits the hold from this call on; with `None` there is no limit. See [`Handoff`]
     /// for an example.
+    ///
+    /// **Attach a handoff only once.** A second call also succeeds while the lock is held. Both
+    /// guards then have the same ticket, so a fence admits both, and the first release frees the
+    /// lock under the other. If the handoff travels through a queue that can redeliver messages,
+    /// deduplicate them first.
     ///
     /// # Errors
     ///

@@ -159,7 +159,7 @@ impl LockGuard {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn owned(&self) -> Self {
-        self.held.is_lent.store(true, Ordering::SeqCst);
+        self.held.awaits_guards.store(true, Ordering::SeqCst);
         self.held.guards.fetch_add(1, Ordering::SeqCst);
         Self {
             inner: self.inner.clone(),
@@ -511,7 +511,8 @@ impl LockGuard {
     /// Stops renewing the lock without releasing it, so that another process can take it over.
     ///
     /// The other process must pass the result to [`LockClient::attach`](crate::LockClient::attach)
-    /// before the lease expires. See [`Handoff`] for an example.
+    /// before the lease expires. The handoff does not include [`min_hold`](crate::Acquire::min_hold),
+    /// so that process can release the lock at any time. See [`Handoff`] for an example.
     ///
     /// # Errors
     ///

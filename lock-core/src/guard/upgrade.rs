@@ -1,7 +1,7 @@
 //! Upgrading a shared hold to an exclusive one, and downgrading it.
 
 use crate::{Acquire, Error, LockClient, LockGuard, Mode, Result, Wait};
-use std::mem;
+use std::{mem, sync::atomic::Ordering::SeqCst};
 
 impl LockGuard {
     /// Returns the mode in which the lock is held.
@@ -89,6 +89,12 @@ impl LockGuard {
             reason = this.lost() => return Err(this.lost_error(reason)),
             exclusive = this.acquire_again().wait(wait).acquire() => exclusive,
         };
+        // This precedes the check below, so a concurrent shutdown either sees the flag or fails the upgrade.
+        if let Ok(exclusive) = &exclusive
+            && this.held().awaits_guards.load(SeqCst)
+        {
+            exclusive.held().awaits_guards.store(true, SeqCst);
+        }
         // A pause can end the wait and the lease at once.
         if let Some(reason) = this.lost_reason() {
             return Err(this.lost_error(reason));

@@ -1,17 +1,20 @@
 //! What the watchdog has to do, and when: plain state without I/O, clocks or tasks.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet},
     mem,
     sync::Arc,
     time::Duration,
 };
 
 use crate::{
-    Claim, LockKey, Mode, Moment, OwnerId, Release, Renewal, StoreError,
+    Claim, LockKey, Mode, Moment, Release, Renewal, StoreError,
     backend::{MAX_OUTAGE, backoff},
     host,
-    watchdog::held::{Held, LeaseStart},
+    watchdog::{
+        held::{Held, LeaseStart},
+        releasing::Releasing,
+    },
 };
 
 /// The locks to renew, and the claims to withdraw.
@@ -22,6 +25,8 @@ pub(crate) struct Agenda {
     new: BTreeMap<u64, (Arc<Held>, LeaseStart)>,
     watched: BTreeMap<u64, Watched>,
     due: BTreeSet<(Moment, u64)>,
+    /// The locks whose lease has ended, but which still have a guard.
+    ended: BTreeMap<u64, Arc<Held>>,
     /// When to connect for renewals, if a lock is still held by then.
     connect_at: Option<Moment>,
     /// Whether a renewal was answered before.
@@ -31,8 +36,7 @@ pub(crate) struct Agenda {
     last_withdrawal: u64,
     /// How many withdrawals are in flight.
     withdrawing: usize,
-    /// The releases of dropped guards that are due and not confirmed.
-    releasing: BTreeMap<(OwnerId, LockKey), Releasing>,
+    pub(super) releasing: Releasing,
     /// Until when the store may keep a hold or a waiter whose withdrawal has failed for good.
     abandoned_until: Moment,
     /// Until when the watchdog sleeps.
@@ -50,14 +54,6 @@ struct Watched {
     warned: bool,
 }
 
-/// The unconfirmed releases of one owner and lock.
-#[derive(Debug, Default)]
-struct Releasing {
-    count: usize,
-    /// Why the last try failed, unless it is being repeated.
-    failure: Option<StoreError>,
-}
-
 /// A lock request to cancel.
 #[derive(Debug)]
 pub(crate) struct Withdrawal {
@@ -65,6 +61,8 @@ pub(crate) struct Withdrawal {
     mode: Mode,
     /// Whether it is the release of a guard that was dropped.
     of_guard: bool,
+    /// Its number in [`Releasing`], while attempts at the lock wait for it.
+    release: Option<u64>,
     /// Whether an attempt that could still be granted may be in flight.
     uncertain: bool,
     at: Moment,
@@ -88,6 +86,7 @@ impl Withdrawal {
             claim,
             mode: Mode::Exclusive,
             of_guard: false,
+            release: None,
             uncertain: false,
             at: now,
             give_up: give_up.max(now + Duration::from_secs(1)),
@@ -99,7 +98,7 @@ impl Withdrawal {
         }
     }
 
-    /// The same as the release of a guard that was dropped.
+    /// Marks this as a dropped guard's release.
     pub(crate) fn of_guard(self) -> Self {
         Self {
             of_guard: true,
@@ -115,6 +114,7 @@ impl Withdrawal {
             claim,
             mode: Mode::Exclusive,
             of_guard: false,
+            release: None,
             uncertain: true,
             at: now,
             tries: 0,
@@ -168,12 +168,6 @@ impl Withdrawal {
     /// Whether it was sent, and the store has not confirmed it.
     pub(crate) fn has_failed(&self) -> bool {
         self.tries > 0 && !self.confirmed
-    }
-
-    /// The owner and the lock, if the owner's next acquisition has to wait for this release.
-    fn blocks(&self) -> Option<(OwnerId, LockKey)> {
-        let blocks = self.of_guard && !self.delayed && !self.confirmed;
-        blocks.then(|| (self.claim.owner, self.claim.key.clone()))
     }
 
     /// When it is given up.
@@ -248,13 +242,27 @@ impl Agenda {
         }
     }
 
-    /// Removes a lock: no renewal is sent for it from now on.
+    /// Removes a lock whose last guard is gone.
     pub(crate) fn forget(&mut self, id: u64) {
-        if self.new.remove(&id).is_none()
-            && let Some(watched) = self.watched.remove(&id)
-        {
-            self.due.remove(&(watched.at, id));
+        if self.unwatch(id).is_none() {
+            self.ended.remove(&id);
         }
+    }
+
+    /// Stops renewing a lock that still has a guard.
+    pub(crate) fn stop_renewing(&mut self, id: u64) {
+        if let Some(held) = self.unwatch(id) {
+            self.ended.insert(id, held);
+        }
+    }
+
+    fn unwatch(&mut self, id: u64) -> Option<Arc<Held>> {
+        if let Some((held, _)) = self.new.remove(&id) {
+            return Some(held);
+        }
+        let watched = self.watched.remove(&id)?;
+        self.due.remove(&(watched.at, id));
+        Some(watched.held)
     }
 
     /// Plans the next renewal of a lock that its guard has renewed.
@@ -293,12 +301,9 @@ impl Agenda {
         new.chain(self.watched.values().map(|watched| &watched.held))
     }
 
-    /// Removes all locks, for a shutdown.
-    pub(crate) fn forget_all(&mut self) -> Vec<Arc<Held>> {
-        self.plan_new();
-        self.due.clear();
-        let watched = mem::take(&mut self.watched).into_values();
-        watched.map(|watched| watched.held).collect()
+    /// All locks that have a guard, including the lost ones.
+    pub(crate) fn guarded(&self) -> impl Iterator<Item = &Arc<Held>> {
+        self.locks().chain(self.ended.values())
     }
 
     pub(crate) fn is_watched(&self, id: u64) -> bool {
@@ -309,9 +314,10 @@ impl Agenda {
         self.watched.len() + self.new.len()
     }
 
-    pub(crate) fn withdraw(&mut self, withdrawal: Withdrawal) {
-        if let Some(hold) = withdrawal.blocks() {
-            self.releasing.entry(hold).or_default().count += 1;
+    pub(crate) fn withdraw(&mut self, mut withdrawal: Withdrawal) {
+        if withdrawal.of_guard && !withdrawal.delayed {
+            let number = self.releasing.add(&withdrawal.claim.key, withdrawal.mode);
+            withdrawal.release = Some(number);
         }
         self.plan_withdrawal(withdrawal);
     }
@@ -322,31 +328,21 @@ impl Agenda {
         self.withdrawals.insert(key, withdrawal);
     }
 
-    /// Whether an owner's releases of a lock are over, or the error of the last try.
-    pub(crate) fn has_released(&self, hold: &(OwnerId, LockKey)) -> Result<bool, StoreError> {
-        match self.releasing.get(hold) {
-            None => Ok(true),
-            Some(releasing) => releasing.failure.clone().map_or(Ok(false), Err),
-        }
-    }
-
-    /// Ends the backoff of an owner's failed releases of a lock. Returns whether there are any.
-    pub(crate) fn release_again(&mut self, hold: &(OwnerId, LockKey), now: Moment) -> bool {
-        let releasing = self.releasing.get_mut(hold);
-        if releasing.and_then(|it| it.failure.take()).is_none() {
-            return false;
-        }
+    /// Ends the backoff of a lock's failed releases.
+    pub(crate) fn release_again(&mut self, lock: &LockKey, now: Moment) {
+        self.releasing.clear_failures(lock);
         let own = self.withdrawals.iter();
-        let own = own.filter(|(_, it)| it.blocks().as_ref() == Some(hold));
+        let own = own.filter(|(_, it)| it.release.is_some() && it.claim.key == *lock);
         for key in Vec::from_iter(own.map(|(key, _)| *key)) {
             if let Some(withdrawal) = self.withdrawals.remove(&key) {
                 self.plan_withdrawal(Withdrawal {
                     at: now,
+                    // Otherwise many callers would soon stretch the backoff beyond the lease, which ends the retries.
+                    tries: withdrawal.tries.min(1),
                     ..withdrawal
                 });
             }
         }
-        true
     }
 
     /// Notes that the store may keep something of this client until `end`.
@@ -404,7 +400,7 @@ impl Agenda {
             .min()
             .unwrap_or(Moment::NEVER);
         self.asleep_until = next;
-        let is_renewable = |held: &&Arc<Held>| !held.manual && held.check_lost(now).is_none();
+        let is_renewable = |held: &&Arc<Held>| !held.manual && held.check_lease(now).is_none();
         Round {
             finished: self.closing
                 && self.due.is_empty()
@@ -427,8 +423,8 @@ impl Agenda {
             let Some(watched) = self.watched.get_mut(&id) else {
                 continue;
             };
-            if watched.held.check_lost(now).is_some() {
-                self.watched.remove(&id);
+            if watched.held.check_lease(now).is_some() {
+                self.stop_renewing(id);
                 continue;
             }
             if !watched.warned && watched.held.expiring_at() <= now {
@@ -511,7 +507,6 @@ impl Agenda {
         };
         let key = withdrawal.claim.key.clone();
         tracing::debug!(%key, ?answer, uncertain = withdrawal.uncertain, "canceled a lock request");
-        let blocked = withdrawal.blocks();
         withdrawal.tries += 1;
         withdrawal.confirmed |= answer.is_ok();
         // A slow store causes uncertain withdrawals, and their repetitions must not keep it slow.
@@ -525,11 +520,15 @@ impl Agenda {
             withdrawal.shorten_deadline(now);
         }
         let is_repeated = !done && withdrawal.at <= withdrawal.end();
-        if let Some(Entry::Occupied(mut releasing)) = blocked.map(|it| self.releasing.entry(it)) {
+        if let Some(number) = withdrawal.release {
             match &answer {
-                Err(error) if is_repeated => releasing.get_mut().failure = Some(error.clone()),
-                _ if releasing.get().count > 1 => releasing.get_mut().count -= 1,
-                _ => drop(releasing.remove()),
+                Err(error) if is_repeated => {
+                    self.releasing.failed(&key, withdrawal.mode, number, error);
+                }
+                _ => {
+                    self.releasing.remove(&key, withdrawal.mode, number);
+                    withdrawal.release = None;
+                }
             }
         }
         if is_repeated {

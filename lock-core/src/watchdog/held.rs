@@ -28,13 +28,18 @@ pub(crate) struct Held {
     grant_info: Mutex<GrantInfo>,
     /// Other holds of the same owner at the time of the grant.
     pub(crate) others: u32,
+    /// The watchdog renews this lease even after the client has closed, as long as work has a guard.
     pub(crate) lease: Lease,
+    /// The loss that the guards report: the end of the lease or of the client, whichever came first.
+    loss: OnceLock<LostReason>,
     /// The guards in this process; more than one if the lock was reentered, or a guard has owned copies.
     pub(crate) guards: AtomicU32,
     /// How many calls of `run` supervise work under it.
     pub(crate) runs: AtomicU32,
-    /// Whether work has had a guard of its own, which it may have passed to any task or thread.
-    pub(crate) is_lent: AtomicBool,
+    /// Whether the client's close has canceled such work.
+    pub(crate) was_canceled: AtomicBool,
+    /// Whether a shutdown must leave the release to the last guard, because any task or thread may work under it.
+    pub(crate) awaits_guards: AtomicBool,
     /// Whether the last guard or a shutdown has taken responsibility for the release.
     release_taken: AtomicBool,
     /// Notified when the lease is about to end or has ended, when the holder is asked to release, and when the last
@@ -122,9 +127,11 @@ impl Held {
             grant_info: Mutex::new(terms.grant_info),
             others: terms.others,
             lease: Lease::until(granted.deadline().min(max_hold_end)),
+            loss: OnceLock::new(),
             guards: AtomicU32::new(1),
             runs: AtomicU32::new(0),
-            is_lent: AtomicBool::new(false),
+            was_canceled: AtomicBool::new(false),
+            awaits_guards: AtomicBool::new(false),
             release_taken: AtomicBool::new(false),
             changed: Notify::new(),
             release_request: OnceLock::new(),
@@ -218,8 +225,29 @@ impl Held {
         }
     }
 
-    /// How the lock was lost, if it was. Ends the lease first if its deadline has passed.
+    /// The loss that the guards report, if there is one.
     pub(crate) fn check_lost(&self, now: Moment) -> Option<LostReason> {
+        if let Some(reason) = self.loss.get() {
+            return Some(*reason);
+        }
+        let reason = self.check_lease(now)?;
+        Some(*self.loss.get_or_init(|| reason))
+    }
+
+    /// Reports the lock as lost to its guards, because the client has closed. The lease continues.
+    pub(crate) fn signal_closed(&self, now: Moment) {
+        if self.check_lost(now).is_none() && self.loss.set(LostReason::Closed).is_ok() {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Whether the guards have lost the lock to the client's close.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.loss.get() == Some(&LostReason::Closed)
+    }
+
+    /// How the lease has ended, if it has. Ends it first if its deadline has passed.
+    pub(crate) fn check_lease(&self, now: Moment) -> Option<LostReason> {
         let reason = self.expiry_reason(now);
         if self.lease.expire(now, reason) {
             self.report_loss(reason, now);
@@ -269,7 +297,7 @@ impl Held {
         } else {
             LostReason::ForceReleased
         };
-        self.check_lost(now).unwrap_or_else(|| {
+        self.check_lease(now).unwrap_or_else(|| {
             self.lose(ended, now);
             self.lease.state().err().unwrap_or(ended)
         })

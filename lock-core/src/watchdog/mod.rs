@@ -11,6 +11,7 @@ pub(crate) mod inline;
 #[cfg(test)]
 mod interleavings;
 pub(crate) mod lease;
+mod releasing;
 pub(crate) mod renewals;
 
 use std::{
@@ -27,9 +28,10 @@ use tokio::sync::Notify;
 use agenda::Agenda;
 pub(crate) use agenda::Withdrawal;
 use inline::{Inline, InlineWatchdogs};
+pub(crate) use releasing::Earlier;
 
 use crate::{
-    Clock, DistributedLock, LockKey, Moment, OwnerId, StoreError,
+    Claim, Clock, DistributedLock, LockKey, Mode, Moment, OwnerId, StoreError,
     admission::Admission,
     host::{self, Instant},
     metrics::Metrics,
@@ -145,14 +147,14 @@ impl Watchdog {
         is_open
     }
 
-    /// Sends no renewal for `id` from now on; one may be in flight.
+    /// Removes the lock `id`, whose last guard is gone. A renewal may still be in flight.
     pub(crate) fn forget(&self, id: u64) {
         self.shared.agenda.lock().forget(id);
     }
 
-    /// Sends no renewals at all from now on, and hands back what was watched.
-    pub(crate) fn forget_all(&self) -> Vec<Arc<Held>> {
-        self.shared.agenda.lock().forget_all()
+    /// Sends no renewal for `id` from now on, although the lock still has a guard.
+    pub(crate) fn stop_renewing(&self, id: u64) {
+        self.shared.agenda.lock().stop_renewing(id);
     }
 
     /// The guard has renewed the lock `id` itself.
@@ -174,9 +176,9 @@ impl Watchdog {
         agenda.locks().filter(is_own).cloned().collect()
     }
 
-    /// All locks of the client.
-    pub(crate) fn locks(&self) -> Vec<Arc<Held>> {
-        self.shared.agenda.lock().locks().cloned().collect()
+    /// All locks of the client that have a guard, including the lost ones.
+    pub(crate) fn guarded(&self) -> Vec<Arc<Held>> {
+        self.shared.agenda.lock().guarded().cloned().collect()
     }
 
     /// Waits until every withdrawal is confirmed by the store or given up. Returns whether the store has nothing left
@@ -194,23 +196,31 @@ impl Watchdog {
         }
     }
 
-    /// Waits until the store has confirmed the releases of the guards for `key` that `owner` has dropped. A failed
-    /// release is tried once more.
-    pub(crate) async fn released(&self, owner: OwnerId, key: &LockKey) -> Result<(), StoreError> {
-        let (hold, now) = ((owner, key.clone()), self.shared.clock.now());
-        if self.shared.agenda.lock().release_again(&hold, now) {
-            self.shared.wake.notify_one();
+    /// The unconfirmed releases of dropped guards that an attempt must follow, if there are any.
+    pub(crate) fn releases_before(&self, claim: &Claim, mode: Mode) -> Option<Earlier> {
+        self.shared.agenda.lock().releasing.before(claim, mode)
+    }
+
+    /// Waits until the store has confirmed these releases. If one has failed, it is tried once more.
+    pub(crate) async fn released(&self, earlier: &Earlier) -> Result<(), StoreError> {
+        let now = self.shared.clock.now();
+        {
+            let mut agenda = self.shared.agenda.lock();
+            if agenda.releasing.are_over(earlier).is_err() {
+                agenda.release_again(&earlier.key, now);
+                self.shared.wake.notify_one();
+            }
         }
         loop {
             let answered = self.shared.answered.notified();
-            if self.shared.agenda.lock().has_released(&hold)? {
+            if self.shared.agenda.lock().releasing.are_over(earlier)? {
                 return Ok(());
             }
             answered.await;
         }
     }
 
-    /// Notes that the store has refused a release for good, and keeps the hold until `end`.
+    /// Notes that a release has failed for good, so the store may keep the hold until `end`.
     pub(crate) fn abandon(&self, end: Moment) {
         self.shared.agenda.lock().abandon(end);
     }

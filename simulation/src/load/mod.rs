@@ -2,14 +2,18 @@
 
 mod generate;
 
-use std::{cell::{Cell, RefCell}, fmt, ops::Range, rc::Rc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    fmt,
+    ops::Range,
+    rc::Rc,
+    time::Duration,
+};
 
 use fastrand::Rng;
 use lock_core::{Error, LockClient, LockKey};
 
-use crate::{
-    Engine, MS, Process, SECOND, Server, now, simulate, sleep, sleep_until, timeout,
-};
+use crate::{Engine, Process, SECOND, Server, now, simulate, sleep, sleep_until, timeout};
 
 /// The grants and timeouts before it are not counted: they belong to the start or to a passing disturbance.
 const MEASURED: Range<Duration> = Duration::from_secs(5)..Duration::from_secs(10);

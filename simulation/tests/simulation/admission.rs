@@ -155,7 +155,10 @@ fn a_select_loop_costs_no_share_of_a_slow_lock_either() {
 fn timeouts_end_with_the_slow_holder_that_has_caused_them() {
     for workers in [15, 30, 120] {
         assert_harmless(&Load {
-            slow_holder: Some(SlowHolder { arrives_at: SECOND, hold: 1200 * MS }),
+            slow_holder: Some(SlowHolder {
+                arrives_at: SECOND,
+                hold: 1200 * MS,
+            }),
             ..load(1, [callers(1, Arrivals::Workers(workers), Lock::Exclusive)])
         });
     }

@@ -5,9 +5,11 @@
 mod acquire;
 mod admission;
 mod deadline;
+mod drain;
 mod edges;
 mod late_requests;
 mod migration;
+mod own_release;
 mod release;
 mod renew;
 mod rows;
