@@ -35,7 +35,7 @@ impl<'a> Acquisition<'a> {
             let is_holder = permit.is_some_and(|permit| permit.is_holder);
             pass = Some(self.arrive(is_holder, begin)?);
         }
-        let is_held_back = pass.as_ref().is_some_and(|pass| pass.is_held_back(begin));
+        let is_held_back = pass.as_ref().is_some_and(Pass::is_held_back);
         let mut event = if is_held_back {
             Event::HeldBack
         } else {
@@ -47,7 +47,7 @@ impl<'a> Acquisition<'a> {
             let is_repeat = matches!(event, Event::ShortLease);
             event = match retry.step(event, now) {
                 Action::Attempt(limit) => match self
-                    .attempt(&mut pending, &retry, (now, limit), is_repeat)
+                    .attempt(&mut pending, &retry, now, limit, is_repeat)
                     .await?
                 {
                     Reply::Granted(guard) => return Ok(guard),
@@ -137,7 +137,8 @@ impl<'a> Acquisition<'a> {
         &self,
         pending: &mut Pending<'_>,
         retry: &Retry,
-        (sent, limit): (Moment, Duration),
+        sent: Moment,
+        limit: Duration,
         is_repeat: bool,
     ) -> Result<Reply> {
         self.metrics.attempt();

@@ -26,8 +26,8 @@ pub(super) type CallId = (Moment, u64);
 /// Why a local waiter leaves the backlog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It may send its first request at this time.
-    Admitted(Moment),
+    /// It may send its first request.
+    Admitted,
     /// Its wait is over, and the store has refused another call.
     Refused,
     /// The client has `max_waiters` other waiters.
@@ -40,7 +40,6 @@ pub(super) struct Backlog {
     calls: BTreeMap<CallId, (Call, oneshot::Sender<Verdict>)>,
     /// The calls that have not been passed over for their deadline.
     viable: BTreeSet<CallId>,
-    by_deadline: BTreeSet<(Moment, CallId)>,
     by_owner: BTreeSet<(OwnerId, CallId)>,
 }
 
@@ -63,7 +62,6 @@ impl Backlog {
         let (sender, receiver) = oneshot::channel();
         self.calls.insert(id, (call, sender));
         self.viable.insert(id);
-        self.by_deadline.insert((call.deadline, id));
         self.by_owner.extend(call.owner.map(|owner| (owner, id)));
         receiver
     }
@@ -71,7 +69,6 @@ impl Backlog {
     pub(super) fn remove(&mut self, id: CallId) -> Option<oneshot::Sender<Verdict>> {
         let (call, sender) = self.calls.remove(&id)?;
         self.viable.remove(&id);
-        self.by_deadline.remove(&(call.deadline, id));
         if let Some(owner) = call.owner {
             self.by_owner.remove(&(owner, id));
         }
@@ -102,11 +99,6 @@ impl Backlog {
             }
             self.viable.remove(&id);
         }
-    }
-
-    /// The call with the latest deadline; the newest one if several have it.
-    pub(super) fn latest_deadline(&self) -> Option<CallId> {
-        self.by_deadline.last().map(|(_, id)| *id)
     }
 
     pub(super) fn of_owner(&self, owner: OwnerId) -> Option<CallId> {

@@ -5,7 +5,6 @@ use std::{collections::BTreeSet, mem, time::Duration};
 use tokio::sync::oneshot;
 
 use super::{
-    TICK,
     backlog::{Backlog, Call, CallId, Verdict},
     queued::Queued,
     window::{SHORT_QUEUE, Window},
@@ -26,8 +25,6 @@ pub(super) struct Gate {
     /// The last refusal or failure that any call has got, and when.
     last_refusal: Option<Box<(Result<Busy, StoreError>, Moment)>>,
     has_granted: bool,
-    /// No call enters before this time.
-    paused_until: Moment,
     holders: Holders,
 }
 
@@ -38,8 +35,8 @@ struct Holders {
     known_at: Moment,
     /// Whether an owner that is not among them has arrived since.
     wants_lookup: bool,
-    /// `NEVER` while a lookup is in flight.
-    next_lookup: Moment,
+    /// When the last lookup ended; `NEVER` while one is in flight.
+    looked_up_at: Option<Moment>,
 }
 
 impl Gate {
@@ -61,29 +58,29 @@ impl Gate {
         call.mode.is_exclusive() || !self.queued.is_empty()
     }
 
-    /// Returns when a new call may send its first request, or a receiver for the verdict on it.
+    /// Admits a new call, or returns a receiver for the verdict on it.
     pub(super) fn arrive(
         &mut self,
         id: CallId,
         call: Call,
         now: Moment,
-    ) -> Result<Moment, oneshot::Receiver<Verdict>> {
+    ) -> Option<oneshot::Receiver<Verdict>> {
         // Readers are expected to be granted together.
         let reads = call.mode == Mode::READ && self.last_refusal.is_none();
         let has_room = self.window.has_room() || reads && self.window.used() < SHORT_QUEUE;
         let is_next = self.backlog.is_empty() && !self.window.outruns_store(call.mode);
         if has_room && is_next || call.holds_others {
             self.window.occupy(id, now);
-            return Ok(self.paused_until);
+            return None;
         }
         self.look_for(&call);
-        Err(self.backlog.insert(id, call))
+        Some(self.backlog.insert(id, call))
     }
 
     /// Admits the local waiters for which the window has room.
     pub(super) fn admit(&mut self, now: Moment) {
         self.window.limit_to(self.calls as usize);
-        self.window.expire(&self.backlog, now);
+        self.window.expire(now);
         while self.window.has_room()
             && let Some(id) = self.window.choose(&mut self.backlog, now)
             && self
@@ -92,16 +89,7 @@ impl Gate {
                 .is_some_and(|call| !self.window.outruns_store(call.mode))
         {
             self.window.occupy(id, now);
-            self.backlog
-                .decide(id, Verdict::Admitted(self.paused_until));
-        }
-    }
-
-    /// Records that a future was dropped after it had sent a request.
-    pub(super) fn dropped(&mut self, now: Moment) {
-        // Otherwise futures that are dropped at once would reach the store through one slot, all of them.
-        if self.window.is_minimal() {
-            self.paused_until = now + TICK;
+            self.backlog.decide(id, Verdict::Admitted);
         }
     }
 
@@ -167,33 +155,41 @@ impl Gate {
 
     /// When the passing of time alone gives the gate something to do.
     pub(super) fn next_tick(&self) -> Option<Moment> {
-        let is_wanted = |at: &Moment| self.holders.wants_lookup && *at != Moment::NEVER;
-        let lookup = Some(self.holders.next_lookup).filter(is_wanted);
         let expiry = self.window.next_expiry();
         let expiry = expiry.filter(|_| !self.backlog.is_empty());
-        lookup.into_iter().chain(expiry).min()
+        self.next_lookup().into_iter().chain(expiry).min()
+    }
+
+    fn next_lookup(&self) -> Option<Moment> {
+        let last = match self.holders.looked_up_at {
+            _ if !self.holders.wants_lookup => return None,
+            Some(Moment::NEVER) => return None,
+            Some(last) => last,
+            None => return Some(Moment::default()),
+        };
+        // Each client takes the share of the lookups that it has of the queue, unless that would delay a call's end.
+        let shares = match self.last_refusal.as_deref() {
+            Some((Ok(busy), _)) if self.overdue.is_empty() => {
+                busy.queued / self.queued.len().max(1) as u32
+            }
+            _ => 1,
+        };
+        Some(last + LOOKUP_INTERVAL * shares.clamp(1, SHORT_QUEUE as u32))
     }
 
     /// Whether to ask the store now for the lock's holders. One lookup serves all local waiters.
     pub(super) fn start_lookup(&mut self, now: Moment) -> bool {
-        let holders = &mut self.holders;
-        let is_due = holders.wants_lookup && now >= holders.next_lookup;
+        let is_due = self.next_lookup().is_some_and(|at| at <= now);
         if is_due {
-            holders.wants_lookup = false;
-            holders.next_lookup = Moment::NEVER;
+            self.holders.wants_lookup = false;
+            self.holders.looked_up_at = Some(Moment::NEVER);
         }
         is_due
     }
 
     /// The result of a lookup; `None` if it failed.
     pub(super) fn finish_lookup(&mut self, found: Option<Vec<OwnerId>>, now: Moment) {
-        // Each client takes the share of the lookups that it has of the queue.
-        let busy = self
-            .last_refusal
-            .as_deref()
-            .and_then(|it| it.0.as_ref().ok());
-        let shares = busy.map_or(1, |busy| busy.queued) / self.queued.len().max(1) as u32;
-        self.holders.next_lookup = now + LOOKUP_INTERVAL * shares.clamp(1, SHORT_QUEUE as u32);
+        self.holders.looked_up_at = Some(now);
         match found {
             Some(holders) => self.set_holders(holders, now),
             None => self.holders.wants_lookup = true,
@@ -205,7 +201,7 @@ impl Gate {
         self.holders.known_at = now;
         for owner in &self.holders.known {
             while let Some(id) = self.backlog.of_owner(*owner) {
-                self.backlog.decide(id, Verdict::Admitted(now));
+                self.backlog.decide(id, Verdict::Admitted);
             }
         }
         self.refuse_overdue();

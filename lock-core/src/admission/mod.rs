@@ -2,7 +2,16 @@
 //!
 //! If every arrival joined the store's queue and withdrew again, traffic would follow arrivals, and FIFO would
 //! hand the lock to waiters that are about to give up. So a call that may wait needs a slot of the lock's
-//! [`window`], and is a *local waiter* until it has one. docs/guarantees.md states the policy.
+//! [`window`], and is a *local waiter* until it has one. That module lists the rules of the window, and
+//! docs/guarantees.md states what users can rely on.
+//!
+//! Three kinds of calls need no slot:
+//!
+//! * **Holders.** A reentrant call or an upgrade would wait for calls that wait for its owner. The [`gate`] looks up
+//!   the holders for owners that may hold the lock in another process.
+//! * **Sets that hold a lock,** which would be idle meanwhile. A set waits for admission to a congested lock before it
+//!   acquires the free ones; see `acquire::ordered`.
+//! * **The first readers** of a lock that has refused no call, since they are granted together.
 //!
 //! The watchdog frees slots that have expired, so no call depends on another future of the application.
 
@@ -93,14 +102,14 @@ impl Admission {
         let gate = gates.entry(key.clone()).or_default();
         let is_holder = gate.is_holder(&call);
         let is_full = self.limits.max_waiters.is_some_and(|max| gate.calls >= max);
-        let admitted = if is_full && !is_holder && gate.would_wait(&call) {
+        let verdict = if is_full && !is_holder && gate.would_wait(&call) {
             gate.look_for(&call);
             self.metrics.of(key).shed(Shed::MaxWaiters);
             let last = gate.last_refusal().and_then(Result::ok);
             Err(Box::new(last.unwrap_or_default()))
         } else if is_holder || self.limits.strict_fifo {
             gate.calls += 1;
-            Ok(Ok(now))
+            Ok(None)
         } else {
             gate.calls += 1;
             Ok(self.change(key, gate, now, |gate| gate.arrive(id, call, now)))
@@ -109,7 +118,7 @@ impl Admission {
         // No pass may be dropped while the state is locked.
         drop(state);
         let call = Call { is_holder, ..call };
-        Ok(Pass::new(self, key.clone(), id, call, admitted?))
+        Ok(Pass::new(self, key.clone(), id, call, verdict?))
     }
 
     /// How many locks the client is acquiring.
@@ -126,12 +135,6 @@ impl Admission {
                 || !gate.window.has_room()
                 || gate.window.outruns_store(Mode::Exclusive)
         })
-    }
-
-    /// Whether calls for this lock are waiting in the client.
-    pub(crate) fn has_local_waiters(&self, key: &LockKey) -> bool {
-        let state = self.state.lock();
-        (state.gates.get(key)).is_some_and(|gate| !gate.backlog.is_empty())
     }
 
     /// The client has sent the release of an exclusive lock to a store that serves requests in order.

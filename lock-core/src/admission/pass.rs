@@ -9,7 +9,7 @@ use super::{
     backlog::{Call, CallId, Verdict},
     gate::Gate,
     queued::{Rank, Signals},
-    window::Joined,
+    window::Stay,
 };
 use crate::{Busy, LockKey, Moment, StoreError, metrics::Shed};
 
@@ -31,10 +31,11 @@ pub(crate) struct Pass<'a> {
     key: LockKey,
     id: CallId,
     call: Call,
-    /// When it may send its first request, or how it learns that.
-    admitted: Result<Moment, oneshot::Receiver<Verdict>>,
+    /// Set while the call is a local waiter.
+    verdict: Option<oneshot::Receiver<Verdict>>,
     sent_at: Option<Moment>,
-    joined: Joined,
+    /// Where the call joined the store's queue, or 0.
+    position: u32,
     queued: Option<(Rank, Arc<Signals>)>,
     end: End,
 }
@@ -54,16 +55,16 @@ impl<'a> Pass<'a> {
         key: LockKey,
         id: CallId,
         call: Call,
-        admitted: Result<Moment, oneshot::Receiver<Verdict>>,
+        verdict: Option<oneshot::Receiver<Verdict>>,
     ) -> Self {
         Self {
             admission,
             key,
             id,
             call,
-            admitted,
+            verdict,
             sent_at: None,
-            joined: Joined::default(),
+            position: 0,
             queued: None,
             end: End::Dropped,
         }
@@ -75,26 +76,18 @@ impl<'a> Pass<'a> {
     }
 
     /// Whether the call must await its [`turn`](Self::turn) before its first request.
-    pub(crate) fn is_held_back(&self, now: Moment) -> bool {
-        !self.admitted.as_ref().is_ok_and(|at| *at <= now)
+    pub(crate) fn is_held_back(&self) -> bool {
+        self.verdict.is_some()
     }
 
     /// Waits for the verdict on a call that is held back. It is cancel safe.
     pub(crate) async fn turn(&mut self) -> Turn {
-        if let Err(verdict) = &mut self.admitted {
+        if let Some(verdict) = &mut self.verdict {
             match verdict.await.unwrap_or(Verdict::Refused) {
-                Verdict::Admitted(at) => self.admitted = Ok(at),
+                Verdict::Admitted => self.verdict = None,
                 Verdict::Refused => return Turn::Refused,
                 Verdict::TooMany => return Turn::TooMany,
             }
-        }
-        let clock = &self.admission.clock;
-        if let Ok(at) = self.admitted.as_mut()
-            && *at > clock.now()
-        {
-            clock.sleep_until(*at).await;
-            // While tokio's time is paused, the sleep ends before the clock has reached that time.
-            *at = Moment::default();
         }
         let is_contended = self.is_refused();
         Turn::Admitted { is_contended }
@@ -123,32 +116,27 @@ impl<'a> Pass<'a> {
     /// Records an attempt that found the lock busy. Returns whether the call is within `max_waiters`.
     pub(crate) fn refused(&mut self, busy: &Busy) -> bool {
         let (old, signals) = self.queued.take().unzip();
-        let (signals, max) = (
-            signals.unwrap_or_default(),
-            self.admission.limits.max_waiters,
-        );
+        let signals = signals.unwrap_or_default();
         // A store without a FIFO queue reports no position.
         let position = busy.position.unwrap_or(busy.queued.saturating_add(1));
-        let mut joined = self.joined;
-        let queued = self.with_gate(|gate, now| {
+        let mut fits = true;
+        let rank = self.with_gate(|gate, now| {
             let rank = gate.queued.insert(self.id.1, old, position, &signals);
             gate.refused(Ok(busy.clone()), now);
-            if old.is_some() {
-                return (rank, true);
+            if old.is_none() {
+                gate.window.queued(self.id, busy.queued as usize, now);
+                if let Some(max) = self.admission.limits.max_waiters {
+                    gate.trim(max);
+                    fits = gate.queued.len() <= max as usize;
+                }
             }
-            let others = (position as usize).saturating_sub(gate.queued.len());
-            joined = Joined { position, others };
-            let call = (self.id, self.call.mode);
-            gate.window.queued(call, joined, busy.queued as usize, now);
-            max.inspect(|max| gate.trim(*max));
-            (
-                rank,
-                max.is_none_or(|max| gate.queued.len() <= max as usize),
-            )
+            rank
         });
-        self.joined = joined;
-        self.queued = queued.map(|(rank, _)| (rank, signals));
-        self.call.is_holder || queued.is_none_or(|(_, fits)| fits)
+        if old.is_none() {
+            self.position = position;
+        }
+        self.queued = rank.map(|rank| (rank, signals));
+        fits || self.call.is_holder
     }
 
     /// Records an attempt that failed.
@@ -202,29 +190,32 @@ impl<'a> Pass<'a> {
         gate.calls -= 1;
         gate.backlog.remove(self.id);
         gate.window.vacate(self.id);
-        let rank = self.queued.as_ref().map(|(rank, _)| *rank);
-        let (age, stay) = (
-            now.since(self.call.started),
-            self.sent_at.map(|at| now.since(at)),
-        );
+        let time = self.sent_at.map(|at| now.since(at));
         if let End::Granted(_) = self.end {
-            rank.inspect(|rank| gate.queued.granted(*rank));
-            let stay = (stay.unwrap_or_default(), self.joined);
+            if let Some((rank, _)) = self.queued {
+                gate.queued.granted(rank);
+            }
+            let stay = Stay {
+                time: time.unwrap_or_default(),
+                position: self.position,
+            };
             gate.window
                 .granted(&self.call, stay, gate.backlog.len(), now);
             return gate.granted();
         }
-        rank.inspect(|rank| gate.queued.gave_up(*rank));
+        if let Some((rank, _)) = self.queued {
+            gate.queued.gave_up(rank);
+        }
         if self.end == End::Unrelated {
             return;
         }
-        gate.window.gave_up(age, self.end == End::Dropped, now);
-        let Some(stay) = stay else {
-            return self.admission.metrics.of(&self.key).shed(Shed::Overload);
-        };
-        gate.window.withdrawn((stay, self.joined), now);
+        gate.window.gave_up(now);
         if self.end == End::Dropped {
-            gate.dropped(now);
+            gate.window.dropped(now.since(self.call.started));
+        }
+        match time {
+            Some(time) => gate.window.withdrawn(time),
+            None => self.admission.metrics.of(&self.key).shed(Shed::Overload),
         }
     }
 }

@@ -1,73 +1,93 @@
 //! The policy: how many calls for one lock may be in the store, and which one is next. Callers pass the time.
+//!
+//! A call occupies a slot from its admission until it ends. The size follows additive increase and multiplicative
+//! decrease, with a withdrawal as the sign of congestion, and is never below one. A window is *troubled* for a
+//! [`PERIOD`] after any of its calls has given up, and *calm* otherwise.
+//!
+//! | Rule | What it does |
+//! | --- | --- |
+//! | Small start | A window starts with [`INITIAL_SIZE`] slots. |
+//! | Pacing | At most [`MAX_UNANSWERED`] exclusive calls await their first reply. |
+//! | Short queue | A calm window grows by one for each call that joins a [`SHORT_QUEUE`]. |
+//! | Increase | The window grows by one for each grant. |
+//! | Decrease | The window shrinks by [`DECREASE_DIVISOR`] for each withdrawal. |
+//! | Standing queue | It also shrinks for a grant that shows a [needlessly long queue](Window::is_standing_queue). |
+//! | Expiry | A slot is freed after a [`PERIOD`]. If its call is in the queue, a calm window grows by one. |
+//! | No savings | The size exceeds the number of calls by at most [`MAX_SPARE_SLOTS`]. |
+//! | Skipping | A troubled window passes over calls whose deadline is too near for them to be served. |
+//! | Patience | It also passes over calls that are nearly as old as the futures that were dropped. |
+//!
+//! Each rule has a test in `simulation/tests/simulation/admission/rules.rs` that fails without it.
 
-use std::{mem, time::Duration};
+use std::time::Duration;
 
 use smallvec::SmallVec;
 
 use super::backlog::{Backlog, Call, CallId};
-use crate::{Mode, Moment, backend::jitter};
+use crate::{Mode, Moment};
 
-/// The first size of a window, and how many exclusive calls may await their first reply at most.
-const INITIAL_SIZE: usize = 8;
+/// Enough for a light client behind a long queue. With 8, the first calls of 100 clients swamp a slow store.
+const INITIAL_SIZE: usize = 4;
+
+/// Calls that await their first reply can reach the queue in any order.
+const MAX_UNANSWERED: usize = 8;
 
 /// A queue in the store that is shorter than this costs little, so waiters join it as fast as the store answers.
 pub(super) const SHORT_QUEUE: usize = 64;
 
-/// A queue with more waiters of other clients than this is crowded: it stays busy without this client.
-const CROWD: usize = 16;
+/// So many waiters keep a lock busy. More serve no further calls, and cost some stores time on every request.
+const SUFFICIENT_QUEUE: u32 = 8;
+
+/// A decrease takes this fraction of the size.
+const DECREASE_DIVISOR: usize = 8;
+
+/// Spare slots absorb a few stray withdrawals. Without a limit, a calm time would save up room for a rush.
+const MAX_SPARE_SLOTS: usize = 128;
+
+/// A lock is overloaded if FIFO order would take this many times a call's wait. A lock near its limit is not.
+const OVERLOAD_FACTOR: u32 = 2;
+
+/// An estimate falls by this fraction of the difference to each lower sample.
+const DECAY_DIVISOR: u32 = 8;
+
+/// A call that is this many times older than the dropped ones is assumed to wait until its deadline.
+const OUTLASTING_FACTOR: u32 = 2;
 
 /// How long a waiter keeps its slot at most, and how long a call that gave up affects the others.
 const PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Window {
-    /// It is 0 from a pause to the next grant, but there is one slot then.
     size: usize,
     /// Oldest first.
     slots: SmallVec<[Slot; 2]>,
     /// How many of them have calls without a reply.
     unanswered: usize,
-    /// Whether no call has ended or outlasted its slot yet. Many new clients that each filled their window at once would swamp the
-    /// store before any of them learned of the others.
-    is_new: bool,
     /// How long a call recently needed in the store.
     needed: Duration,
     /// The recent age at which futures were dropped. A timeout around the future is visible only in this way.
     patience: Option<Duration>,
-    /// Until then, a call has recently given up.
     troubled_until: Moment,
-    /// Even one waiter of each client can be too many, so a window that cannot shrink further closes for a while.
-    closed_until: Option<Moment>,
-}
-
-/// Where a call has joined the store's queue. It is all zero for a call that has not.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Joined {
-    pub(super) position: u32,
-    /// How many of the waiters ahead belong to other clients.
-    pub(super) others: usize,
-}
-
-impl Joined {
-    /// Whether other clients had a crowd of waiters for each one of this client. If a few clients paused because of
-    /// their own long queue, they would leave the lock idle.
-    fn is_among_many_clients(self) -> bool {
-        let own = (self.position as usize).saturating_sub(self.others);
-        self.others > CROWD * own.max(1)
-    }
 }
 
 #[derive(Debug)]
 struct Slot {
     call: CallId,
     since: Moment,
-    /// `None` until the call has a reply.
-    joined: Option<Joined>,
+    is_answered: bool,
 }
 
-/// Follows a rising value at once, and a falling one slowly.
-fn follow(before: Duration, value: Duration) -> Duration {
-    value.max((before * 7 + value) / 8)
+/// A call's time in the store.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Stay {
+    pub(super) time: Duration,
+    /// Where the call joined the queue, or 0 if it did not.
+    pub(super) position: u32,
+}
+
+/// Follows a rising sample at once, and a falling one slowly.
+fn follow(estimate: Duration, sample: Duration) -> Duration {
+    sample.max(estimate - estimate.saturating_sub(sample) / DECAY_DIVISOR)
 }
 
 impl Default for Window {
@@ -76,11 +96,9 @@ impl Default for Window {
             size: INITIAL_SIZE,
             slots: SmallVec::new(),
             unanswered: 0,
-            is_new: true,
             needed: Duration::ZERO,
             patience: None,
             troubled_until: Moment::default(),
-            closed_until: None,
         }
     }
 }
@@ -91,19 +109,16 @@ impl Window {
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.used() < self.size.max(1) && self.closed_until.is_none()
+        self.used() < self.size
     }
 
     /// Whether a call in this mode would get ahead of the store's replies. Only shared calls can gain from that.
     pub(super) fn outruns_store(&self, mode: Mode) -> bool {
-        let answered = self.used() - self.unanswered;
-        let is_early = self.is_new && self.unanswered >= answered.max(1);
-        mode.is_exclusive() && (is_early || self.unanswered >= INITIAL_SIZE)
+        mode.is_exclusive() && self.unanswered >= MAX_UNANSWERED
     }
 
-    /// Whether withdrawals have shrunk it as far as they can.
-    pub(super) fn is_minimal(&self) -> bool {
-        self.size <= 1
+    fn is_calm(&self, now: Moment) -> bool {
+        now >= self.troubled_until
     }
 
     pub(super) fn occupy(&mut self, call: CallId, now: Moment) {
@@ -111,159 +126,118 @@ impl Window {
         self.slots.push(Slot {
             call,
             since: now,
-            joined: None,
+            is_answered: false,
         });
     }
 
     pub(super) fn vacate(&mut self, call: CallId) {
-        if let Some(index) = self.slots.iter().position(|slot| slot.call == call) {
-            self.unanswered -= usize::from(self.slots.remove(index).joined.is_none());
+        if let Some(index) = self.slots.iter().position(|slot| slot.call == call)
+            && !self.slots.remove(index).is_answered
+        {
+            self.unanswered -= 1;
         }
     }
 
-    /// Keeps the size within twice the number of `calls`, so that a calm time saves up no room for a rush.
+    /// Limits the size to what so many calls can use.
     pub(super) fn limit_to(&mut self, calls: usize) {
-        self.size = self.size.min((2 * calls).max(INITIAL_SIZE));
+        self.size = self.size.min(calls + MAX_SPARE_SLOTS);
     }
 
     /// A call has joined the store's queue, which now has this length.
-    pub(super) fn queued(
-        &mut self,
-        (call, mode): (CallId, Mode),
-        joined: Joined,
-        length: usize,
-        now: Moment,
-    ) {
+    pub(super) fn queued(&mut self, call: CallId, length: usize, now: Moment) {
         if let Some(slot) = self.slots.iter_mut().rev().find(|slot| slot.call == call) {
-            slot.joined = Some(joined);
+            slot.is_answered = true;
             self.unanswered -= 1;
-            self.size += usize::from(length < SHORT_QUEUE && now >= self.troubled_until);
-            let is_crowded = mode.is_exclusive() && joined.others > CROWD;
-            if self.is_new && (is_crowded || length >= SHORT_QUEUE) {
-                self.size = self.size.min(self.used());
+            if length < SHORT_QUEUE && self.is_calm(now) {
+                self.size += 1;
             }
         }
     }
 
-    /// A call got the lock after `stay` in the store.
-    pub(super) fn granted(
-        &mut self,
-        call: &Call,
-        (stay, joined): (Duration, Joined),
-        backlog: usize,
-        now: Moment,
-    ) {
-        let position = joined.position;
-        self.needed = follow(self.needed, stay);
-        self.is_new = false;
-        // A longer queue would serve no more calls, and costs some stores time on every request. Readers gain from it.
-        let is_longer_than_needed = position as usize > INITIAL_SIZE && call.mode != Mode::READ;
+    /// A call got the lock, while `backlog` others wait in the client.
+    pub(super) fn granted(&mut self, call: &Call, stay: Stay, backlog: usize, now: Moment) {
+        self.needed = follow(self.needed, stay.time);
+        if self.is_standing_queue(call, stay, backlog, now) {
+            self.shrink();
+        } else {
+            self.size += 1;
+        }
+    }
+
+    /// Whether a granted call has waited in a longer queue than the lock needs, while the lock is overloaded.
+    /// Withdrawals alone would let the queue grow to the length of the wait.
+    fn is_standing_queue(&self, call: &Call, stay: Stay, backlog: usize, now: Moment) -> bool {
+        // Readers gain from a long queue, because they are granted together.
+        if self.is_calm(now) || stay.position <= SUFFICIENT_QUEUE || call.mode == Mode::READ {
+            return false;
+        }
+        let mut wait = call.deadline.since(call.started);
+        if let Some(patience) = self.patience
+            && now.since(call.started) <= patience
+        {
+            wait = wait.min(patience);
+        }
         // The queue's pace does not depend on this client's share, so a small window cannot make this true.
-        let fifo_wait = || stay.mul_f64(1.0 + backlog as f64 / f64::from(position));
-        let wait = self.wait_of(call, now);
-        if !is_longer_than_needed || now >= self.troubled_until {
-            self.size += 1;
-        } else if joined.is_among_many_clients() && self.is_minimal() && stay > wait / 2 {
-            self.pause(now);
-        } else if fifo_wait() / 2 > wait {
-            self.shrink();
-        } else {
-            self.size += 1;
-        }
+        let fifo_wait = stay.time + stay.time.mul_f64(backlog as f64) / stay.position;
+        fifo_wait / OVERLOAD_FACTOR > wait
     }
 
-    /// How long a call would have waited in all, as far as can be seen.
-    fn wait_of(&self, call: &Call, now: Moment) -> Duration {
-        let patience = self.patience.filter(|it| now.since(call.started) <= *it);
-        patience
-            .unwrap_or(Duration::MAX)
-            .min(call.deadline.since(call.started))
-    }
-
-    /// A call gave up after `stay` in the store.
-    pub(super) fn withdrawn(&mut self, (stay, joined): (Duration, Joined), now: Moment) {
-        self.needed = self.needed.max(stay);
-        // Slots that it has never used must not be filled now.
-        if mem::take(&mut self.is_new) {
-            self.size = self.size.min(self.used() + 1);
-        }
-        if joined.is_among_many_clients() && self.is_minimal() {
-            self.pause(now);
-        } else {
-            self.shrink();
-        }
-    }
-
-    /// Closes the window for a random time, so that the clients of a crowd take turns.
-    fn pause(&mut self, now: Moment) {
-        self.size = 0;
-        self.closed_until = Some(now + jitter((self.needed * 4).min(PERIOD * 2)));
+    /// A call gave up after this time in the store.
+    pub(super) fn withdrawn(&mut self, time: Duration) {
+        self.needed = self.needed.max(time);
+        self.shrink();
     }
 
     fn shrink(&mut self) {
-        self.size = (self.size - self.size.div_ceil(8)).max(1);
+        self.size = (self.size - self.size.div_ceil(DECREASE_DIVISOR)).max(1);
     }
 
-    /// A call of this age gave up, in the store or in the client.
-    pub(super) fn gave_up(&mut self, age: Duration, was_dropped: bool, now: Moment) {
-        self.patience = self.patience.filter(|_| now < self.troubled_until);
-        self.troubled_until = now + PERIOD;
-        if was_dropped {
-            self.patience = Some(follow(self.patience.unwrap_or_default(), age));
+    /// A call gave up, in the store or in the client.
+    pub(super) fn gave_up(&mut self, now: Moment) {
+        if self.is_calm(now) {
+            self.patience = None;
         }
+        self.troubled_until = now + PERIOD;
+    }
+
+    /// The future of the call that gave up was dropped at this age.
+    pub(super) fn dropped(&mut self, age: Duration) {
+        self.patience = Some(follow(self.patience.unwrap_or_default(), age));
     }
 
     /// When [`expire`](Self::expire) has something to do.
     pub(super) fn next_expiry(&self) -> Option<Moment> {
-        let slot = self.slots.first().map(|slot| slot.since + PERIOD);
-        slot.into_iter().chain(self.closed_until).min()
+        self.slots.first().map(|slot| slot.since + PERIOD)
     }
 
-    /// Ends a pause, and frees the slots of patient waiters and of futures that are no longer polled.
-    pub(super) fn expire(&mut self, backlog: &Backlog, now: Moment) {
-        self.closed_until.take_if(|end| *end <= now);
+    /// Frees the slots of patient waiters and of futures that are no longer polled.
+    pub(super) fn expire(&mut self, now: Moment) {
+        let is_calm = self.is_calm(now);
         let count = self
             .slots
             .partition_point(|slot| slot.since + PERIOD <= now);
-        let first = self.slots[..count].first().map(|slot| slot.joined);
-        let patient = self
-            .slots
-            .drain(..count)
-            .filter(|slot| slot.joined.is_some())
-            .count();
-        self.unanswered -= count - patient;
-        // With a wait of about a period, the first call is about to give up, and so are those that would get its slot.
-        let is_late = |call: Call| call.deadline < now + PERIOD / 10;
-        if let Some(joined) = first.filter(|_| self.is_new)
-            && backlog
-                .oldest()
-                .and_then(|id| backlog.get(id))
-                .is_some_and(is_late)
-        {
-            self.troubled_until = now + PERIOD;
-            self.withdrawn((PERIOD, joined.unwrap_or_default()), now);
-        }
-        self.is_new &= count == 0;
-        if now >= self.troubled_until {
-            self.size += patient;
+        for slot in self.slots.drain(..count) {
+            if !slot.is_answered {
+                self.unanswered -= 1;
+            } else if is_calm {
+                self.size += 1;
+            }
         }
     }
 
-    /// The oldest call that can still be served. If there is none, the one with the most time left.
+    /// The oldest call that can still be served. If there is none, the newest.
     pub(super) fn choose(&self, backlog: &mut Backlog, now: Moment) -> Option<CallId> {
-        if now >= self.troubled_until {
+        if self.is_calm(now) {
             return backlog.oldest();
         }
-        // A call that would only just be served is often withdrawn.
-        let served_at = now + self.needed * 2;
-        let oldest = backlog.oldest_viable(Moment::default(), served_at);
-        let viable = match (oldest, self.patience) {
-            // A call that has clearly outlasted the dropped ones has only its deadline.
-            (Some((started, _)), Some(patience)) if now.since(started) <= patience * 2 => {
-                backlog.oldest_viable(served_at - patience, served_at)
-            }
-            _ => oldest,
-        };
-        viable.or_else(|| backlog.latest_deadline())
+        let served_at = now + self.needed;
+        let mut viable = backlog.oldest_viable(Moment::default(), served_at);
+        if let Some((started, _)) = viable
+            && let Some(patience) = self.patience
+            && now.since(started) <= patience * OUTLASTING_FACTOR
+        {
+            viable = backlog.oldest_viable(served_at - patience, served_at);
+        }
+        viable.or_else(|| backlog.newest())
     }
 }

@@ -165,11 +165,6 @@ impl Withdrawal {
         self.queued_until.is_some()
     }
 
-    /// Whether it was sent, and the store has not confirmed it.
-    pub(crate) fn has_failed(&self) -> bool {
-        self.tries > 0 && !self.confirmed
-    }
-
     /// When it is given up.
     fn end(&self) -> Moment {
         match self.queued_until {
@@ -206,6 +201,9 @@ pub(crate) struct Round {
 
 /// tokio's timers stop while the machine is suspended; waking up every second notices that.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
+
+/// A withdrawal is repeated after this many times the store's reply time, at the earliest.
+const REPLY_TIMES_PER_REPEAT: u32 = 8;
 
 impl Agenda {
     /// Adds a lock; `true` if the watchdog must be woken for it.
@@ -515,7 +513,7 @@ impl Agenda {
             .as_ref()
             .map_or(Duration::ZERO, |_| now.since(withdrawal.at));
         let slowness = mem::replace(&mut withdrawal.reply_time, reply_time).min(reply_time);
-        withdrawal.at = now + withdrawal.pause().max(slowness * 8);
+        withdrawal.at = now + withdrawal.pause().max(slowness * REPLY_TIMES_PER_REPEAT);
         if self.closing {
             withdrawal.shorten_deadline(now);
         }

@@ -139,8 +139,6 @@ enum Route {
     Own(u32),
     /// The client's, with the number of failures.
     Fallback(u32),
-    /// The client's, to save a connection. The outcome says nothing about the watchdog's.
-    Borrowed,
 }
 
 impl Handle {
@@ -154,7 +152,6 @@ impl Handle {
     /// Records the outcome of a request. Concurrent failures count once.
     fn record(&self, route: Route, has_succeeded: bool) {
         match route {
-            Route::Borrowed => {}
             Route::Own(_) if has_succeeded => self.failures.store(0, Ordering::Relaxed),
             Route::Own(before) | Route::Fallback(before) => {
                 let (failures, order) = (&self.failures, Ordering::Relaxed);
@@ -169,7 +166,7 @@ impl Handle {
         shared: &Shared,
         route: Route,
     ) -> Result<Arc<dyn DistributedLock>, StoreError> {
-        if let Route::Fallback(_) | Route::Borrowed = route {
+        if let Route::Fallback(_) = route {
             return Ok(shared.store.clone());
         }
         if let Some(store) = self.store.lock().clone() {
@@ -370,17 +367,7 @@ async fn withdraw(shared: &Shared, handle: &Handle, withdrawal: Withdrawal) {
     let release = |store: Arc<dyn DistributedLock>| async move {
         dispatch::release(&*store, claim, mode).await
     };
-    // When a sale overloads the store, all clients would otherwise open a connection at the same moment.
-    let borrows = withdrawal.is_of_waiter()
-        && !withdrawal.has_failed()
-        && handle.store.lock().is_none()
-        && shared.admission.has_local_waiters(&claim.key);
-    let route = if borrows {
-        Route::Borrowed
-    } else {
-        handle.route()
-    };
-    let answer = request(shared, handle, route, release).await;
+    let answer = request(shared, handle, handle.route(), release).await;
     if withdrawal.is_first_for_guard() {
         shared.metrics.of(&withdrawal.claim().key).released(&answer);
     }

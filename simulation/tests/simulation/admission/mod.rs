@@ -1,9 +1,11 @@
 //! Admission control does no harm, and keeps a hot lock's throughput.
 
-use std::{cell::RefCell, rc::Rc, time::Duration};
+mod rules;
 
-use futures_util::{future::join_all, poll};
-use lock_core::{Error, LockClient, LockClientBuilder, LockKey};
+use std::{cell::RefCell, rc::Rc};
+
+use futures_util::future::join_all;
+use lock_core::{Error, LockClient, LockClientBuilder};
 use simulation::{
     Engine, Fault, MS, Operation, Process, SECOND, Server,
     load::{Arrivals, Callers, Load, Lock, SlowHolder},
@@ -53,7 +55,7 @@ fn assert_sale_keeps_its_throughput(clients: usize, lock: Lock, is_dropped: bool
     let sale = load(clients, [buyers]).run(0, false);
     println!("{clients} clients, {lock:?}, dropped {is_dropped}: {sale}; calm: {calm}");
     assert!(
-        sale.total() * 10 >= calm.total() * 8 && sale.errors == 0,
+        sale.total() * 10 >= calm.total() * 9 && sale.errors == 0,
         "{sale}; calm: {calm}"
     );
 }
@@ -68,32 +70,15 @@ fn a_sale_keeps_its_throughput() {
 #[ignore = "slow"]
 fn a_sale_keeps_its_throughput_with_many_clients_and_in_every_mode() {
     for lock in [Lock::Exclusive, Lock::Permit, Lock::Owned] {
-        for (clients, is_dropped) in [(1, false), (4, true), (100, false), (100, true)] {
+        for (clients, is_dropped) in [
+            (1, false),
+            (4, true),
+            (30, false),
+            (100, false),
+            (100, true),
+        ] {
             assert_sale_keeps_its_throughput(clients, lock, is_dropped);
         }
-    }
-}
-
-/// The first requests of all clients would take longer than a wait, and so would a queue with one waiter of each.
-#[test]
-#[ignore = "slow"]
-fn a_sale_keeps_its_throughput_with_many_new_clients_of_a_slow_store() {
-    for hold in [5 * MS, 20 * MS] {
-        let run = |clients, arrivals| {
-            let load = Load {
-                hold,
-                cost: 2 * MS,
-                ..load(clients, [callers(clients, arrivals, Lock::Exclusive)])
-            };
-            load.run(0, false)
-        };
-        let calm = run(4, Arrivals::Workers(8));
-        let sale = run(100, Arrivals::PerSecond(3000));
-        println!("{hold:?}: {sale}; calm: {calm}");
-        assert!(
-            sale.total() * 10 >= calm.total() * 8 && sale.errors == 0,
-            "{sale}; calm: {calm}"
-        );
     }
 }
 
@@ -171,6 +156,55 @@ fn a_large_pool_keeps_its_share_beside_a_small_one() {
         ..callers(clients, Arrivals::Workers(workers), Lock::Exclusive)
     };
     assert_harmless(&load(2, [pool(1, 300), pool(2, 20)]));
+}
+
+#[test]
+fn light_clients_beside_a_pool_do_not_time_out() {
+    // A grant takes about 6.5 ms, so the queue takes two thirds of the light clients' wait.
+    for workers in [24, 100] {
+        let pool = Callers {
+            wait: 35 * SECOND,
+            ..callers(1, Arrivals::Workers(workers), Lock::Exclusive)
+        };
+        let light = Callers {
+            clients: 1..5,
+            wait: 10 * MS * workers as u32,
+            ..callers(0, Arrivals::PerSecond(8), Lock::Exclusive)
+        };
+        let tally = load(5, [pool, light]).run(0, false);
+        assert_eq!(tally.timeouts, 0, "{workers} workers: {tally}");
+    }
+}
+
+#[test]
+fn a_fleet_of_readers_recovers_from_a_slow_writer_at_once() {
+    for wait in [500 * MS, SECOND] {
+        let readers = Callers {
+            wait,
+            ..callers(20, Arrivals::PerSecond(200), Lock::Read)
+        };
+        let load = Load {
+            slow_holder: Some(SlowHolder {
+                arrives_at: 4 * SECOND,
+                hold: 1500 * MS,
+            }),
+            ..load(20, [readers])
+        };
+        let tally = load.run(0, false);
+        assert_eq!((tally.timeouts, tally.late), (0, 0), "{wait:?}");
+    }
+}
+
+#[test]
+fn a_short_wait_ends_in_time_in_a_sale_over_many_clients() {
+    for lock in [Lock::Exclusive, Lock::Owned] {
+        let buyers = Callers {
+            wait: 200 * MS,
+            ..callers(30, Arrivals::PerSecond(600), lock)
+        };
+        let tally = load(30, [buyers]).run(0, false);
+        assert!(tally.late == 0 && tally.total() > 0, "{lock:?}: {tally}");
+    }
 }
 
 #[test]
@@ -264,56 +298,6 @@ fn a_short_wait_that_is_held_back_takes_one_operation_timeout_longer_at_most() {
 }
 
 #[test]
-fn futures_that_are_not_polled_delay_a_call_by_one_second() {
-    run(async || {
-        let (server, client) = setup(|it| it);
-        server.set_faults(|_| (now() == Duration::ZERO).then_some(Fault::RequestLost));
-        let mut parked = Vec::from_iter((0..8).map(|_| client.lock("k").into_future()));
-        for future in &mut parked {
-            assert!(poll!(future).is_pending());
-        }
-        let guard = client.lock("k").wait(100 * MS).await.unwrap();
-        assert_eq!(guard.waited(), SECOND + 2 * MS);
-    });
-}
-
-#[test]
-fn patient_waiters_reach_the_store_in_order_while_the_lock_is_held() {
-    run(async || {
-        let (server, client) = setup(|it| it);
-        let held = client.acquire("k").await.unwrap();
-        let turn = |_| client.lock("k").with(async |guard| guard.token());
-        let tokens = Process::current().spawn(join_all((0..1000).map(turn)));
-        sleep(5 * SECOND).await;
-        assert_eq!(server.view(&LockKey::new("k").unwrap()).waiters.len(), 1000);
-        held.release().await.unwrap();
-        let tokens = tokens.await.unwrap().into_iter().map(Result::unwrap);
-        assert!(tokens.is_sorted());
-    });
-}
-
-#[test]
-fn a_calm_time_saves_up_no_room_for_a_rush() {
-    run(async || {
-        let (server, client) = setup(|it| it);
-        let work = async |client: LockClient| {
-            while now() < 2 * SECOND {
-                client.with_lock("k", async |_| ()).await.unwrap();
-            }
-            std::mem::forget(client.acquire("k").await);
-        };
-        for _ in 0..3 {
-            Process::current().spawn(work(client.clone()));
-        }
-        sleep(2100 * MS).await;
-        let before = server.requests(Operation::Acquire);
-        spawn_waiters(&client, "k", 1000);
-        sleep(SECOND / 2).await;
-        assert!(server.requests(Operation::Acquire) - before < 100);
-    });
-}
-
-#[test]
 fn sets_with_a_free_first_lock_are_shed_before_they_take_it() {
     run(async || {
         let (server, client) = setup(|it| it);
@@ -324,74 +308,6 @@ fn sets_with_a_free_first_lock_are_shed_before_they_take_it() {
             sleep(MS).await;
         }
         assert!(server.requests(Operation::Acquire) < 300);
-    });
-}
-
-#[test]
-fn a_rush_keeps_the_queue_short() {
-    run(async || {
-        let (server, client) = setup(|it| it);
-        for _ in 0..3000 {
-            let buyer = client.semaphore("k", 2).wait(SECOND);
-            Process::current().spawn(buyer.with(async |_| sleep(10 * MS).await));
-            sleep(MS).await;
-        }
-        assert!(server.view(&LockKey::new("k").unwrap()).waiters.len() <= 16);
-    });
-}
-
-/// Starts a call with a wait of 1 s every 20 ms, until `end`.
-async fn rush(client: LockClient, end: Duration) {
-    while now() < end {
-        Process::current().spawn(client.lock("k").wait(SECOND).with(async |_| ()));
-        sleep(20 * MS).await;
-    }
-}
-
-#[test]
-fn a_store_that_has_not_answered_yet_gets_one_call_at_a_time() {
-    run(async || {
-        let (server, client) = setup(|it| it);
-        server.set_latency(2 * SECOND);
-        rush(client, 2900 * MS).await;
-        assert_eq!(server.requests(Operation::Acquire), 3);
-    });
-}
-
-#[test]
-fn slow_withdrawals_in_a_rush_open_no_connection() {
-    run(async || {
-        let (server, client) = setup(|it| it);
-        let holder = LockClient::new(server.connect());
-        let _held = holder.lock("k").manual_renewal().await.unwrap();
-        server.set_latency(150 * MS);
-        rush(client, 5 * SECOND).await;
-        assert!(server.requests(Operation::Release) > 0);
-        assert_eq!(server.connections(), 2);
-    });
-}
-
-#[test]
-fn a_client_pauses_between_waiters_in_a_crowded_queue_but_does_not_starve() {
-    run(async || {
-        let (server, client) = setup(|it| it);
-        let others = LockClient::builder(server.connect()).strict_fifo(true);
-        let others = others.build().unwrap();
-        let held = others.acquire("k").await.unwrap();
-        spawn_waiters(&others, "k", 300);
-        sleep(100 * MS).await;
-        let rush = Process::current().spawn(rush(client.clone(), 20 * SECOND));
-        sleep(5 * SECOND).await;
-        let before = server.requests(Operation::Release);
-        rush.await.unwrap();
-        // A withdrawal is a release. With one waiter at all times there would be 15; the pauses last 0.2 to 2 s.
-        let withdrawals = server.requests(Operation::Release) - before;
-        assert!((5..=10).contains(&withdrawals), "{withdrawals}");
-
-        held.release().await.unwrap();
-        let waited = client.acquire("k").await.unwrap().waited();
-        // One pause, and 2 ms for each waiter ahead.
-        assert!(waited < 2 * SECOND + 610 * MS, "{waited:?}");
     });
 }
 
