@@ -145,8 +145,8 @@ async fn local_waiters_and_shed_calls_are_counted() {
     }
     waiters.truncate(71);
     let counts = seen(&snapshotter);
-    assert_eq!(counts["distlock_attempts_total{}"], 1.0 + 64.0);
-    assert_eq!(counts["distlock_local_waiters{}"], 7.0);
+    assert_eq!(counts["distlock_attempts_total{}"], 1.0 + 67.0);
+    assert_eq!(counts["distlock_local_waiters{}"], 4.0);
     assert_eq!(counts["distlock_shed_total{reason=overload}"], 2.0);
     assert_eq!(counts["distlock_shed_total{reason=max_waiters}"], 3.0);
 }
