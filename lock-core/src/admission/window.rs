@@ -17,7 +17,7 @@
 //! | Skipping | A troubled window passes over calls whose deadline is too near for them to be served. |
 //! | Patience | It also passes over calls that are nearly as old as the futures that were dropped. |
 //!
-//! Each rule has a test in `simulation/tests/simulation/admission/rules.rs` that fails without it.
+//! Each rule has a test in the simulator's `admission/rules.rs` that fails without it.
 
 use std::time::Duration;
 

@@ -6,11 +6,11 @@ use futures_util::{future::join_all, poll};
 use lock_core::{LockClient, LockKey};
 use simulation::{
     Fault, MS, Operation, Process, SECOND, Server,
-    load::{Arrivals, Callers, Load, Lock, Tally},
+    load::{Arrivals, Callers, Load, Lock, SlowHolder},
     now, run, sleep, timeout,
 };
 
-use super::{assert_harmless, callers, load, setup, spawn_waiters};
+use super::{callers, load, setup, spawn_waiters};
 
 fn queued(server: &Server) -> usize {
     server.view(&LockKey::new("k").unwrap()).waiters.len()
@@ -31,7 +31,7 @@ fn slow_store(callers: Callers) -> Load {
 
 /// Asserts that a sale has at least `percent` of the grants that eight patient workers get.
 #[track_caller]
-fn assert_sells(sale: Load, percent: u32) -> Tally {
+fn assert_sells(sale: Load, percent: u32) {
     let calm = Load {
         callers: vec![callers(4, Arrivals::Workers(8), Lock::Exclusive)],
         ..sale.clone()
@@ -41,7 +41,6 @@ fn assert_sells(sale: Load, percent: u32) -> Tally {
         sale.total() * 100 >= calm.total() * percent && sale.errors == 0,
         "{sale}; calm: {calm}"
     );
-    sale
 }
 
 /// One waiter of each client is already more than this store can serve within a wait. The test also fails if
@@ -137,48 +136,43 @@ fn standing_queue_keeps_enough_waiters_for_a_semaphore() {
         is_dropped: true,
         ..callers(4, Arrivals::PerSecond(3000), Lock::Permit)
     });
-    println!("SUFF {sale}; calm: {calm}");
     assert!(
         sale.total() * 100 >= calm.total() * 96,
         "{sale}; calm: {calm}"
     );
 }
 
-/// The first waits are too short, but from then on FIFO order serves every call just in time.
+/// FIFO order would take 1.4 times the wait. Draining the queue would leave the lock to the patient client.
 #[test]
 fn standing_queue_is_left_alone_at_a_lock_near_its_limit() {
-    let workers = Callers {
-        wait: 35 * MS,
-        ..callers(2, Arrivals::Workers(98), Lock::Permit)
+    let hurried = callers(1, Arrivals::Workers(200), Lock::Exclusive);
+    let patient = Callers {
+        clients: 1..2,
+        wait: 35 * SECOND,
+        ..callers(0, Arrivals::Workers(20), Lock::Exclusive)
     };
-    let load = Load {
-        keys: 5,
-        cost: MS / 25,
-        hold: MS,
-        ..load(2, [workers])
-    };
-    println!("NEAR {}", load.run(0, false));
-    assert_harmless(&load);
+    let grants = load(2, [hurried, patient]).run(0, false).grants;
+    assert!(grants[0] > grants[1], "{grants:?}");
 }
 
 #[test]
 fn standing_queue_of_readers_is_not_drained() {
     let writers = Callers {
         clients: 1..2,
+        wait: 35 * SECOND,
         ..callers(0, Arrivals::Workers(2), Lock::Exclusive)
     };
-    let select_loop = Callers {
-        wait: 900 * MS,
-        is_dropped: true,
-        ..callers(1, Arrivals::Workers(1), Lock::Read)
-    };
-    let readers = callers(1, Arrivals::PerSecond(3000), Lock::Read);
     let load = Load {
-        hold: 100 * MS,
+        hold: 50 * MS,
         cost: MS / 50,
-        ..load(2, [readers, writers, select_loop])
+        slow_holder: Some(SlowHolder {
+            arrives_at: SECOND,
+            hold: 1500 * MS,
+        }),
+        ..load(2, [buyers(1, Lock::Read), writers])
     };
-    println!("READERS {}", load.run(0, false));
+    let tally = load.run(0, false);
+    assert!(tally.total() > 5000, "{tally}");
 }
 
 #[test]
