@@ -355,7 +355,12 @@ async fn release_all(
     let mut idle = Vec::new();
     // All renewals stop before the first await, since the future may be dropped.
     for held in locks {
-        let deadline = held.lease.state().ok();
+        let deadline = match held.lease.state() {
+            Ok(deadline) => Some(deadline),
+            Err(LostReason::MaxHold | LostReason::Closed) => None,
+            // The store's lease has ended too, or is about to.
+            Err(_) => continue,
+        };
         held.lose(LostReason::Closed, now);
         inner.watchdog.stop_renewing(held.id);
         if held.min_hold_end > now {
@@ -391,7 +396,7 @@ async fn release_all(
 /// A lock that a shutdown releases under its guard.
 struct IdleLock {
     held: Arc<Held>,
-    /// The local deadline, unless the lease had ended before. The store may still have the lock even then.
+    /// The local deadline, unless `max_hold` or an earlier shutdown has ended the renewals.
     deadline: Option<Moment>,
 }
 
@@ -399,7 +404,7 @@ impl IdleLock {
     async fn release(&self, inner: &Inner) -> Result<()> {
         let (held, key) = (&*self.held, &self.held.claim.key);
         if !held.take_release() {
-            // The watchdog or another shutdown releases it, or the store no longer has it.
+            // The watchdog or another shutdown releases it.
             return Ok(());
         }
         let unconfirmed = Unconfirmed { inner, held };

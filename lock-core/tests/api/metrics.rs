@@ -198,7 +198,7 @@ async fn failures_and_losses_are_counted_exactly() {
     let cut_off = client.lock("f").ttl(2000 * MS).acquire().await.unwrap();
     assert_eq!(cut_off.lost().await, LostReason::Unreachable);
 
-    // Nothing is in flight any more. Lost locks are released when their guards are dropped.
+    // Nothing is in flight any more. The shutdown releases only the lock whose lease has outlasted its `max_hold`.
     client.shutdown().await;
     let refused = 1.0 + (faults.renew.calls() - asked) as f64;
     let counts = seen(&snapshotter);
@@ -218,6 +218,7 @@ async fn failures_and_losses_are_counted_exactly() {
         ("lost_total{reason=unreachable}", 1.0),
         ("releases_total{outcome=failed}", 1.0),
         ("releases_total{outcome=gone}", 1.0),
+        ("releases_total{outcome=released}", 1.0),
     ]);
     assert_eq!(counts, exact);
 }
