@@ -70,9 +70,12 @@ pub async fn waiters_that_give_up_cost_few_requests(subject: &dyn Subject) {
         let before = spy.seen.attempts();
         // It keeps the lock's state in the client, as continuing arrivals do.
         let first = start(way()).await;
+        // These calls overlap: one that is dropped before the next begins has a free slot, and sends its request.
+        let mut dropped = Vec::new();
         for _ in 0..WAITERS {
-            drop(start(way()).await);
+            dropped.push(start(way()).await);
         }
+        drop(dropped);
         let timed_out = (0..WAITERS).map(|_| way().wait(Duration::from_millis(50)).acquire());
         for result in join_all(start_all(timed_out).await).await {
             let error = result.expect("no panic").expect_err("the lock is held");
