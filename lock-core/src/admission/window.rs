@@ -47,6 +47,10 @@ const MAX_SPARE_SLOTS: usize = 128;
 /// A lock is overloaded if FIFO order would take this many times a call's wait. A lock near its limit is not.
 const OVERLOAD_FACTOR: u32 = 2;
 
+/// A call is viable if it has this many times the time that calls need. One that would only just be served is often
+/// withdrawn, because the reply times of real stores scatter.
+const SAFETY_FACTOR: u32 = 2;
+
 /// An estimate falls by this fraction of the difference to each lower sample.
 const DECAY_DIVISOR: u32 = 8;
 
@@ -230,7 +234,7 @@ impl Window {
         if self.is_calm(now) {
             return backlog.oldest();
         }
-        let served_at = now + self.needed;
+        let served_at = now + self.needed * SAFETY_FACTOR;
         let mut viable = backlog.oldest_viable(Moment::default(), served_at);
         if let Some((started, _)) = viable
             && let Some(patience) = self.patience
