@@ -40,9 +40,10 @@ impl Probe {
             Kind::Redis => Self::Redis(redis::Redis::open(url).await?),
             // Every server gets the same requests, so the first one counts them.
             #[cfg(feature = "redis")]
-            Kind::Redlock if let Some(first) = target.redis_urls().first() => {
-                Self::Redis(redis::Redis::open(first).await?)
-            }
+            Kind::Redlock => match target.redis_urls().first() {
+                Some(first) => Self::Redis(redis::Redis::open(first).await?),
+                None => Self::None,
+            },
             #[cfg(feature = "postgres")]
             Kind::Postgres => Self::Postgres(postgres::Postgres::open(url).await?),
             #[cfg(feature = "mysql")]
