@@ -138,10 +138,12 @@ fn on_store(
     work: impl AsyncFnOnce(&Store) -> Result<i32, Failure>,
 ) -> Result<i32, Failure> {
     let store = Store::named(global)?;
-    tokio::runtime::Builder::new_current_thread()
+    let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::new(Kind::Internal, format!("cannot start: {error}")))?
-        .block_on(work(&store))
-        .map_err(|failure| failure.on(store.name()))
+        .map_err(|error| Failure::new(Kind::Internal, format!("cannot start: {error}")))?;
+    let result = runtime.block_on(work(&store));
+    // Dropping the runtime would wait for a name lookup that hangs.
+    runtime.shutdown_background();
+    result.map_err(|failure| failure.on(store.name()))
 }

@@ -18,12 +18,11 @@ pub(crate) struct Failure {
 /// What to try next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recovery {
-    /// The same request at the next member.
+    /// The same request at the next member. The connection is discarded, because behind a proxy only a new one
+    /// leads elsewhere.
     NextMember,
     /// The same: this member belongs to another cluster.
     WrongCluster,
-    /// The same request over a new connection.
-    Reconnect,
     /// The same request with a new token.
     Authenticate,
     /// The same request with another lease: this one has ended.
@@ -76,7 +75,7 @@ impl From<Error> for Failure {
             | Error::WatchError(_)
             | Error::LeaseKeepAliveError(_)
             | Error::EndpointError(_)
-            | Error::Internal(_) => (Transient, Recovery::Reconnect, "the connection broke"),
+            | Error::Internal(_) => (Transient, Recovery::NextMember, "the connection broke"),
             // Only wrong settings lead here: a connection that breaks later gives a status.
             Error::TransportError(_) => {
                 let what = "the certificates or the key for TLS cannot be used";
@@ -122,19 +121,19 @@ const TEXTS: &[(&[&str], Meaning)] = &[
     (&["too many operations in txn"],
         (Permanent, Recovery::Split, "the request has more operations than the server's --max-txn-ops")),
     (&["fatal alert: Certificate", "fatal alert: BadCertificate", "fatal alert: UnsupportedCertificate"],
-        (Permanent, Recovery::GiveUp, "the server requires a client certificate that it trusts")),
+        (Permanent, Recovery::NextMember, "the server requires a client certificate that it trusts")),
     (&["corrupt cluster"],
-        (Permanent, Recovery::GiveUp, "the member's data is damaged; replace the member")),
+        (Permanent, Recovery::NextMember, "the member's data is damaged; replace the member")),
     (&["certificate"],
-        (Permanent, Recovery::GiveUp, "the server's certificate is not trusted")),
+        (Permanent, Recovery::NextMember, "the server's certificate is not trusted")),
 ];
 
 /// gRPC's codes as numbers, so that this crate does not depend on tonic.
 #[rustfmt::skip]
 const CODES: &[(&[i32], Meaning)] = &[
-    (&[14], (Transient, Recovery::Reconnect, "the server cannot be reached")),
+    (&[14], (Transient, Recovery::NextMember, "the server cannot be reached")),
     // Cancelled, unknown, internal.
-    (&[1, 2, 13], (Transient, Recovery::Reconnect, "the connection broke")),
+    (&[1, 2, 13], (Transient, Recovery::NextMember, "the connection broke")),
     // Deadline exceeded, resource exhausted.
     (&[4, 8], (Transient, Recovery::NextMember, "the member could not answer in time")),
     (&[16], (Permanent, Recovery::Authenticate, "the server refused the user")),
@@ -197,7 +196,7 @@ pub(crate) fn contended() -> StoreError {
 #[cfg(test)]
 mod tests {
     use super::{
-        Recovery::{Authenticate, FreeSpace, GiveUp, NewLease, NextMember, Reconnect, Split},
+        Recovery::{Authenticate, FreeSpace, GiveUp, NewLease, NextMember, Split},
         *,
     };
 
@@ -220,13 +219,13 @@ mod tests {
             (Permanent, Split, "too many operations in txn request"),
             (Permanent, GiveUp, "request is too large"),
             (Permanent, GiveUp, "message larger than max (5 vs. 4)"),
-            (Permanent, GiveUp, "invalid peer certificate"),
+            (Permanent, NextMember, "invalid peer certificate"),
             (
                 Permanent,
-                GiveUp,
+                NextMember,
                 "received fatal alert: CertificateRequired",
             ),
-            (Permanent, GiveUp, "corrupt cluster"),
+            (Permanent, NextMember, "corrupt cluster"),
         ];
         // With a code that would mean something else.
         const OTHER: i32 = 99;
@@ -241,10 +240,10 @@ mod tests {
     #[test]
     fn every_code_has_its_kind_and_its_recovery() {
         let cases = [
-            (14, Transient, Reconnect),
-            (1, Transient, Reconnect),
-            (2, Transient, Reconnect),
-            (13, Transient, Reconnect),
+            (14, Transient, NextMember),
+            (1, Transient, NextMember),
+            (2, Transient, NextMember),
+            (13, Transient, NextMember),
             (4, Transient, NextMember),
             (8, Transient, NextMember),
             (16, Permanent, Authenticate),
@@ -269,7 +268,7 @@ mod tests {
     #[test]
     fn errors_without_a_status_have_their_kind_too() {
         let broken = Failure::from(Error::IoError(std::io::Error::other("reset")));
-        assert!(broken.error.is_transient() && broken.recovery == Reconnect);
+        assert!(broken.error.is_transient() && broken.recovery == NextMember);
         let wrong = Failure::from(Error::InvalidArgs("no host".to_owned()));
         assert!(!wrong.error.is_transient() && wrong.recovery == GiveUp);
     }

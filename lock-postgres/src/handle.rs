@@ -79,7 +79,7 @@ impl PostgresLock {
         let polls = match &builder.listen {
             Listen::SameUrl => connector.is_pooled(),
             Listen::Never => true,
-            Listen::Url(hosts) => !probe_notifications(&hosts.each, &mut session).await,
+            Listen::Url(hosts) => !probe_notifications(&connector, &hosts.each, &mut session).await,
         };
         let lost = health::lost_object(&connector, &mut session)
             .await

@@ -1,6 +1,6 @@
 //! Every way to reach a cluster.
 
-use integration_tests::servers::etcd::EtcdCluster;
+use integration_tests::servers::{authority::Authority, etcd::EtcdCluster, tls::TlsServer};
 use lock_core::{DistributedLock, Error};
 use lock_etcd::EtcdLock;
 
@@ -85,4 +85,51 @@ async fn clusters_are_reached_over_tls() {
     busy(&store, &queuing("l")).await;
     assert_eq!(keys(&cluster).await.len(), 2);
     store.release(&held).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_member_with_an_untrusted_certificate_is_left() {
+    let (trusted, other) = (Authority::new(), Authority::new());
+    let [good, bad] = [&trusted, &other].map(|authority| TlsServer::start("etcd", authority));
+    let (certificate, key) = trusted.sign();
+    let ca = std::fs::read(trusted.certificate()).unwrap();
+    let options = etcd_client::TlsOptions::new()
+        .ca_certificate(etcd_client::Certificate::from_pem(ca))
+        .identity(etcd_client::Identity::from_pem(certificate, key));
+    let connect = async |first: &TlsServer, second: &str| {
+        let url = format!("{},{}", first.url(), second.trim_start_matches("etcds://"));
+        let builder = EtcdLock::builder(&url).unwrap().operation_timeout(PATIENCE);
+        builder.tls(options.clone()).unwrap().connect().await
+    };
+    // Each store starts at a random member.
+    for number in 0..12 {
+        let store = connect(&bad, good.url()).await.unwrap();
+        granted(&store, &claim(&format!("l{number}"))).await;
+    }
+
+    // The error is permanent only if every member refuses.
+    let down = format!("127.0.0.1:{}", integration_tests::servers::free_port());
+    let also_bad = good.url().replace("127.0.0.1", "localhost");
+    for (second, is_transient) in [(down, true), (also_bad, false)] {
+        let error = connect(&bad, &second).await.unwrap_err();
+        assert!(error.to_string().contains("certificate"), "{error}");
+        assert_eq!(error.is_retryable(), is_transient, "{error}");
+    }
+}
+
+/// As behind `etcd gateway` or a Kubernetes Service, a new connection leads to another member.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn behind_one_address_a_member_without_a_leader_is_left() {
+    let cluster = EtcdCluster::divisible();
+    let follower = (cluster.leader() + 1) % 3;
+    let gateway = proxy(&cluster, follower).await;
+    let store = open(&through(&gateway)).await;
+    granted(&store, &claim("before")).await;
+    gateway.retarget(cluster.address(cluster.leader()));
+    cluster.isolate(follower);
+    eventually("the member knows that it has no leader", async || {
+        cluster.metric(follower, "etcd_server_has_leader", &[]) == 0.0
+    })
+    .await;
+    granted(&store, &claim("after")).await;
 }

@@ -4,6 +4,7 @@
 mod adapter;
 mod batcher;
 pub mod config;
+pub mod connection;
 mod grant;
 mod group;
 mod key_batcher;

@@ -6,7 +6,7 @@
 mod reply;
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, BTreeSet, HashMap},
     fmt,
     future::Future,
     sync::{
@@ -23,7 +23,7 @@ use futures_util::{
 };
 use lock_core::{
     StoreError,
-    backend::{self, Credentials, Rotation, timeout},
+    backend::{self, Credentials, Rotation, connection::none_usable, timeout},
 };
 use metrics::counter;
 use parking_lot::Mutex;
@@ -75,6 +75,12 @@ impl Member {
             cluster: None,
             client: None,
         }
+    }
+
+    /// Its address without the scheme.
+    fn name(&self) -> &str {
+        let address = &*self.address;
+        address.split_once("://").map_or(address, |(_, host)| host)
     }
 }
 
@@ -144,11 +150,13 @@ impl Cluster {
 
     fn names(&self) -> String {
         let members = self.members.lock();
-        let names = members.all.iter().map(|member| {
-            let address = &*member.address;
-            address.split_once("://").map_or(address, |(_, host)| host)
-        });
-        names.collect::<Vec<_>>().join(", ")
+        Vec::from_iter(members.all.iter().map(Member::name)).join(", ")
+    }
+
+    /// The number of members, without those that the URL repeats.
+    fn distinct_members(&self) -> usize {
+        let members = self.members.lock();
+        BTreeSet::from_iter(members.all.iter().map(Member::name)).len()
     }
 
     fn len(&self) -> usize {
@@ -261,7 +269,7 @@ impl Cluster {
             return Ok(());
         }
         let what = format!("{} leads to another cluster now", link.member.address);
-        let (error, recovery) = (StoreError::transient(what), Recovery::Reconnect);
+        let (error, recovery) = (StoreError::transient(what), Recovery::NextMember);
         Err(Failure { error, recovery })
     }
 
@@ -290,6 +298,10 @@ impl Cluster {
         }
         Ok(connect(anonymous).await?)
     }
+}
+
+fn as_transient(error: StoreError) -> StoreError {
+    StoreError::transient(error.to_string())
 }
 
 /// Asks a member for the id of its cluster.
@@ -457,27 +469,8 @@ impl Connection {
         let members = self.cluster.len() as u32;
         let ask = async || {
             let member = self.cluster.current();
-            let asked = async {
-                let link = self.open(&member).await?;
-                let answer = self.ask(&link, request(&link)).await;
-                match &answer {
-                    Ok(_) => {
-                        *link.answered.lock() = Instant::now();
-                        self.list_members(&link);
-                    }
-                    Err(error)
-                        if matches!(
-                            error.recovery,
-                            Recovery::Reconnect | Recovery::Authenticate
-                        ) =>
-                    {
-                        self.discard(&link);
-                    }
-                    Err(_) => {}
-                }
-                answer
-            };
-            asked.await.map_err(|error| (member, error))
+            let answer = self.ask_member(&member, &request).await;
+            answer.map_err(|failure| (member, failure))
         };
         // In tests that pause tokio's clock, it runs ahead of the real one, and connections time out while
         // the server is answering. Then only the operation timeout ends the tries.
@@ -486,6 +479,7 @@ impl Connection {
             || virtual_begin.elapsed() > begin.elapsed() + self.cluster.operation_timeout;
         let mut in_flight = FuturesUnordered::new();
         let mut authenticated = false;
+        let mut failures = BTreeMap::new();
         for tries in 1.. {
             in_flight.push(ask());
             let answer = match timeout(self.cluster.hedge_delay() * tries, in_flight.next()).await {
@@ -503,10 +497,21 @@ impl Connection {
             };
             match failure.recovery {
                 Recovery::Authenticate if !authenticated => authenticated = true,
-                Recovery::NextMember | Recovery::Reconnect | Recovery::WrongCluster
-                    if tries <= 3 * members || runs_ahead() =>
-                {
+                Recovery::NextMember | Recovery::WrongCluster => {
                     self.cluster.leave(&member);
+                    failures.insert(member.name().to_owned(), failure.error);
+                    let refusals = failures.values().filter(|error| !error.is_transient());
+                    let all_refuse = refusals.count() >= self.cluster.distinct_members();
+                    if all_refuse || tries > 3 * members && !runs_ahead() {
+                        let error = none_usable(failures.into_iter().collect());
+                        // A member that was not heard from may still work.
+                        let error = if all_refuse {
+                            error
+                        } else {
+                            as_transient(error)
+                        };
+                        return Err(Failure { error, ..failure });
+                    }
                     // The next member is tried at once; after all of them have failed, with a pause.
                     if tries >= members {
                         sleep(backoff(tries / members)).await;
@@ -516,6 +521,32 @@ impl Connection {
             }
         }
         unreachable!("the last try returns")
+    }
+
+    /// Sends a request to one member, and discards the connection if that is at fault.
+    async fn ask_member<T, F>(
+        &self,
+        member: &Member,
+        request: &impl Fn(&Arc<Link>) -> F,
+    ) -> Result<T, Failure>
+    where
+        T: Reply,
+        F: Future<Output = Result<T, etcd_client::Error>>,
+    {
+        let link = self.open(member).await?;
+        let answer = self.ask(&link, request(&link)).await;
+        match &answer {
+            Ok(_) => {
+                *link.answered.lock() = Instant::now();
+                self.list_members(&link);
+            }
+            Err(Failure {
+                recovery: Recovery::Authenticate | Recovery::NextMember,
+                ..
+            }) => self.discard(&link),
+            Err(_) => {}
+        }
+        answer
     }
 
     /// Awaits the reply to a request, and rejects it if another cluster has decided it.

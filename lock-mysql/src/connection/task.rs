@@ -7,7 +7,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::{LockKey, StoreError, backend::timeout};
+use lock_core::{
+    LockKey, StoreError,
+    backend::{
+        connection::{Liveness, check_idle},
+        timeout,
+    },
+};
 use metrics::counter;
 use tokio::{sync::mpsc::UnboundedReceiver, task::yield_now};
 
@@ -23,10 +29,6 @@ const MAX_REQUESTS: usize = 256;
 const MAX_PACKET: usize = 1 << 20;
 /// How long a row counts as locked by another session, unless a write shows otherwise.
 const SUSPECT_FOR: Duration = Duration::from_secs(60);
-/// After so long without a reply, a firewall may have dropped the connection silently.
-const QUIET: Duration = Duration::from_secs(5);
-/// How long such a connection may take to answer a ping. A write can take longer on a healthy connection.
-const QUIET_LIMIT: Duration = Duration::from_secs(1);
 
 pub(super) struct Task {
     connector: Arc<Connector>,
@@ -73,11 +75,11 @@ impl Task {
 
     /// Answers the batches, and leaves those that an error concerns. If it is dropped, so is the connection.
     async fn send_all(&mut self, batches: &mut VecDeque<Batch>) -> Result<(), StoreError> {
-        if self.answered_at.elapsed() >= QUIET
-            && let Some(mut session) = self.session.take()
-            && let Ok(Ok(())) = timeout(QUIET_LIMIT, session.ping()).await
-        {
-            self.session = Some(session);
+        if let Some(mut session) = self.session.take() {
+            let ping = async { session.ping().await.is_ok() };
+            if check_idle(self.answered_at.elapsed(), ping).await == Liveness::Alive {
+                self.session = Some(session);
+            }
         }
         // One new connection at most: the callers pause between their tries.
         let mut may_reconnect = self.session.is_some();

@@ -20,7 +20,7 @@ use std::{
 
 use lock_core::{
     StoreError, Ttl,
-    backend::{Rotation, timeout},
+    backend::{Rotation, connection::none_usable, timeout},
 };
 use sqlx::{ConnectOptions, Connection, postgres::PgConnectOptions};
 use uuid::Uuid;
@@ -198,7 +198,7 @@ impl Connector {
         match read_only {
             // Locks can still be inspected there, and a write reports why it fails.
             Some((number, session, log)) => self.adopt(number, session, log),
-            None => Err(primary::none_of(refusals)),
+            None => Err(none_usable(refusals)),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, fmt, path::Path, time::Duration};
 
-use lock_core::{StoreError, StoreErrorKind};
+use lock_core::StoreError;
 use sqlx::{PgConnection, PgPool, Row, postgres::PgConnectOptions};
 use tokio::sync::watch;
 
@@ -240,34 +240,6 @@ impl Primary {
     }
 }
 
-/// Combines the errors of all hosts; with a single host, returns its error.
-pub(crate) fn none_of(mut refusals: Vec<(String, StoreError)>) -> StoreError {
-    if refusals.len() == 1
-        && let Some((_, error)) = refusals.pop()
-    {
-        return error;
-    }
-    let kind = if refusals.iter().any(|(_, error)| error.is_transient()) {
-        StoreErrorKind::Transient
-    } else {
-        StoreErrorKind::Permanent
-    };
-    // Names each reason once.
-    let mut reasons: Vec<(String, String)> = Vec::new();
-    for (host, error) in refusals {
-        let error = error.to_string();
-        match reasons.iter_mut().find(|(_, known)| *known == error) {
-            Some((hosts, _)) => *hosts += &format!(", {host}"),
-            None => reasons.push((host, error)),
-        }
-    }
-    let reasons = reasons
-        .iter()
-        .map(|(hosts, error)| format!("{hosts}: {error}"));
-    let reasons: Vec<_> = reasons.collect();
-    StoreError::new(kind, format!("no host can be used; {}", reasons.join("; ")))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -321,19 +293,6 @@ mod tests {
         );
         assert_eq!(primary.found(0, "c", log(2, 1)).unwrap(), 1);
         assert_eq!(primary.found(1, "b", log(2, 3)).unwrap(), 2);
-    }
-
-    #[test]
-    fn every_reason_is_reported_once() {
-        let refusals = [("a", "down"), ("b", "standby"), ("c", "down")];
-        let refusals =
-            refusals.map(|(host, error)| (host.to_owned(), StoreError::permanent(error)));
-        let error = none_of(refusals.into());
-        assert!(!error.is_transient());
-        assert_eq!(
-            error.to_string(),
-            "no host can be used; a, c: down; b: standby"
-        );
     }
 
     #[test]

@@ -4,7 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use lock_core::{
     StoreError,
-    backend::{Elapsed, jitter, timeout},
+    backend::{
+        Elapsed,
+        connection::{Liveness, check_idle},
+        jitter, timeout,
+    },
 };
 use sqlx::Connection;
 use tokio::time::{Instant, sleep};
@@ -17,19 +21,14 @@ use crate::{
 /// How often a request is sent if its connection breaks.
 const TRIES: u32 = 4;
 
-/// After so long without a reply, a connection may be dead: firewalls drop idle ones, usually after
-/// minutes, some after seconds.
-const QUIET: Duration = Duration::from_secs(5);
-
-/// How long such a connection may take to answer a ping before it is replaced.
-const QUIET_LIMIT: Duration = Duration::from_secs(1);
-
 pub(crate) struct Reconnecting {
     connector: Arc<Connector>,
     session: Option<Session>,
     /// When the server last answered.
     answered: Instant,
-    /// The server process of a connection that was abandoned with a statement in flight.
+    /// When the last statement was sent.
+    sent: Instant,
+    /// The server process of a connection that was abandoned with that statement in flight.
     abandoned: Option<Backend>,
 }
 
@@ -64,6 +63,7 @@ impl Reconnecting {
             connector,
             session,
             answered: Instant::now(),
+            sent: Instant::now(),
             abandoned: None,
         }
     }
@@ -74,22 +74,20 @@ impl Reconnecting {
             Some(session) => session,
             None => self.connect().await.map_err(Failure::Connection)?,
         };
+        self.sent = Instant::now();
         Ok((self.session.insert(session), self.connector.request_timeout))
     }
 
-    /// An idle connection is tested with a ping, because the reply to a write may be slow on a healthy one.
     async fn take_usable(&mut self) -> Option<Session> {
         let session = self.session.take();
         let mut session = session.filter(|session| self.connector.is_current(session))?;
-        if self.answered.elapsed() > QUIET {
-            let limit = self.connector.request_timeout.min(QUIET_LIMIT);
-            let Ok(answer) = timeout(limit, session.connection.ping()).await else {
-                self.connector.primary.try_others_first(session.changes);
-                return None;
-            };
-            answer.ok()?;
+        let ping = async { session.connection.ping().await.is_ok() };
+        match check_idle(self.answered.elapsed(), ping).await {
+            Liveness::Alive => return Some(session),
+            Liveness::Broken => {}
+            Liveness::Silent => self.connector.primary.try_others_first(session.changes),
         }
-        Some(session)
+        None
     }
 
     /// Evaluates the reply to an attempt. `None` means: try again, the connection was replaced.
@@ -124,17 +122,30 @@ impl Reconnecting {
         Ok(None)
     }
 
+    /// Opens a session, and terminates the abandoned one so that its statement cannot take effect after later ones.
+    ///
+    /// If that fails, for example for lack of the permission, requests fail only until the statement's
+    /// `statement_timeout` has passed.
     async fn connect(&mut self) -> Result<Session, StoreError> {
+        const LIMIT: Duration = Duration::from_secs(2);
         let mut session = self.connector.connect().await?;
-        if let Some(backend) = &self.abandoned {
-            let ended = timeout(Duration::from_secs(2), session.terminate(backend)).await;
-            if !matches!(ended, Ok(Ok(()))) {
-                let message = "an abandoned statement is still running";
-                return Err(StoreError::transient(message));
-            }
-            self.abandoned = None;
+        let Some(backend) = self.abandoned.take() else {
+            return Ok(session);
+        };
+        let terminated = timeout(LIMIT, session.terminate(&backend)).await;
+        let may_be_running = self.sent.elapsed() < self.connector.request_timeout;
+        let error = match terminated {
+            Ok(Ok(())) => return Ok(session),
+            Ok(Err(error)) if !may_be_running && !breaks_connection(&error) => return Ok(session),
+            Ok(Err(error)) => store_error(error),
+            Err(_) => no_answer(LIMIT),
+        };
+        if may_be_running {
+            self.abandoned = Some(backend);
         }
-        Ok(session)
+        Err(StoreError::transient(format!(
+            "an abandoned statement may still be running, and cannot be terminated: {error}"
+        )))
     }
 
     fn abandon(&mut self) {

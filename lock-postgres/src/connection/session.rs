@@ -109,19 +109,24 @@ impl Session {
         rows
     }
 
-    /// Ends a server process whose connection was abandoned during a statement, so that the statement cannot
-    /// take effect after later ones.
+    /// Ends another server process, if it still exists.
     pub(crate) async fn terminate(&mut self, backend: &Backend) -> Result<(), sqlx::Error> {
         let (false, Some(started)) = (self.pooled, &backend.started) else {
             return Ok(());
         };
-        let query = Query::new(
-            "SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_get_activity($1)
-             WHERE extract(epoch FROM backend_start)::text = $2",
-        )
-        .bind(backend.pid)
-        .bind(started.clone());
-        match self.rows(query).await?.first() {
+        let query = |selected: &str| {
+            let sql = format!(
+                "SELECT {selected} FROM pg_stat_get_activity($1)
+                 WHERE extract(epoch FROM backend_start)::text = $2"
+            );
+            Query::new(sql).bind(backend.pid).bind(started.clone())
+        };
+        // Postgres checks the permission for a function even if no row calls it.
+        if self.rows(query("pid")).await?.is_empty() {
+            return Ok(());
+        }
+        let terminate = query("pg_terminate_backend(pid, 1000)");
+        match self.rows(terminate).await?.first() {
             Some(row) if !row.try_get::<bool, _>(0)? => Err(sqlx::Error::Protocol(
                 "the server process does not terminate".into(),
             )),

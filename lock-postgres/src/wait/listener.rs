@@ -11,11 +11,11 @@ use std::{
 
 use lock_core::{
     HoldId,
-    backend::{backoff, timeout},
+    backend::{Elapsed, backoff, connection::MAX_SILENCE, timeout},
 };
 use parking_lot::Mutex;
 use sqlx::{
-    AssertSqlSafe, Row,
+    Acquire, AssertSqlSafe, Connection, Row,
     postgres::{PgConnectOptions, PgListener, PgPoolOptions},
 };
 use tokio::sync::Notify;
@@ -210,8 +210,6 @@ pub(crate) async fn listen(
     waiters: Arc<Waiters>,
 ) {
     let channel = format!("distlock_{}", connector.process.simple());
-    let can_move = connector.primary.can_move() || hosts.as_ref().is_some_and(|all| all.len() > 1);
-    let mut primary = connector.primary.changes();
     let mut failures = 0;
     let mut attempts = 0;
     loop {
@@ -219,28 +217,17 @@ pub(crate) async fn listen(
             Some(hosts) => hosts[attempts % hosts.len()].clone(),
             None => connector.primary.host(),
         };
-        let lost = match subscribe(with_defaults(host), &channel).await {
+        let lost = match subscribe(&connector, &host, &channel).await {
             // Only the server that gets the requests sends notifications.
-            Ok((_, server)) if can_move && !connector.primary.is_at(&server) => None,
+            Ok((_, server)) if !connector.primary.is_at(&server) => None,
             Ok((mut listener, server)) => {
                 failures = 0;
                 metrics::connected("listen");
                 waiters.set_listening(true);
-                let lost = loop {
-                    let notification = tokio::select! {
-                        notification = listener.try_recv() => notification,
-                        _ = primary.wait_for(|found| !found.is(&server)), if can_move => Ok(None),
-                    };
-                    match notification {
-                        Ok(Some(notification)) => {
-                            // Any role may notify, and it is only a hint, so invalid payloads are ignored.
-                            if let Ok(hold) = notification.payload().parse() {
-                                waiters.notify(hold_id(&hold));
-                            }
-                        }
-                        Ok(None) => break None,
-                        Err(error) => break Some(error),
-                    }
+                let mut primary = connector.primary.changes();
+                let lost = tokio::select! {
+                    lost = forward(&mut listener, &waiters, connector.request_timeout) => lost.err(),
+                    _ = primary.wait_for(|found| !found.is(&server)) => None,
                 };
                 waiters.set_listening(false);
                 lost
@@ -258,13 +245,43 @@ pub(crate) async fn listen(
     }
 }
 
+/// Passes notifications on to the waiters until the connection ends, or does not answer a ping within `limit`.
+async fn forward(
+    listener: &mut PgListener,
+    waiters: &Waiters,
+    limit: Duration,
+) -> Result<(), sqlx::Error> {
+    loop {
+        let Ok(notification) = timeout(MAX_SILENCE, listener.try_recv()).await else {
+            let ping = async { listener.acquire().await?.ping().await };
+            timeout(limit, ping).await.map_err(timed_out)??;
+            continue;
+        };
+        let Some(notification) = notification? else {
+            return Ok(());
+        };
+        // Any role may notify, and it is only a hint, so invalid payloads are ignored.
+        if let Ok(hold) = notification.payload().parse() {
+            waiters.notify(hold_id(&hold));
+        }
+    }
+}
+
+fn timed_out(_: Elapsed) -> sqlx::Error {
+    sqlx::Error::Io(std::io::ErrorKind::TimedOut.into())
+}
+
 /// Whether a notification from `session` arrives at one of `hosts`: the address to listen on may belong to a
 /// pooler, or lead to another database.
-pub(crate) async fn probe_notifications(hosts: &[PgConnectOptions], session: &mut Session) -> bool {
+pub(crate) async fn probe_notifications(
+    connector: &Connector,
+    hosts: &[PgConnectOptions],
+    session: &mut Session,
+) -> bool {
     const LIMIT: Duration = Duration::from_secs(2);
     let channel = format!("distlock_{}", Uuid::new_v4().simple());
     for host in hosts {
-        let subscribed = subscribe(with_defaults(host.clone()), &channel);
+        let subscribed = subscribe(connector, host, &channel);
         let Ok(Ok((mut listener, _))) = timeout(LIMIT, subscribed).await else {
             continue;
         };
@@ -279,9 +296,11 @@ pub(crate) async fn probe_notifications(hosts: &[PgConnectOptions], session: &mu
 
 /// Opens a listening connection. Returns also when its server was started.
 async fn subscribe(
-    options: PgConnectOptions,
+    connector: &Connector,
+    host: &PgConnectOptions,
     channel: &str,
 ) -> Result<(PgListener, String), sqlx::Error> {
+    let options = with_defaults(host.clone());
     // The driver needs a pool for a listener; this one has only its connection.
     let pool = PgPoolOptions::new()
         .max_connections(1)
@@ -296,8 +315,12 @@ async fn subscribe(
     let settings = "SET idle_session_timeout = 0; SET tcp_keepalives_idle = 60;
         SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 6;
         SELECT extract(epoch FROM pg_postmaster_start_time())::text";
-    let rows = sqlx::raw_sql(settings).fetch_all(&mut listener).await?;
-    let started = rows.first().ok_or(sqlx::Error::RowNotFound)?.try_get(0)?;
-    listener.listen(channel).await?;
+    let set_up = async {
+        let rows = sqlx::raw_sql(settings).fetch_all(&mut listener).await?;
+        listener.listen(channel).await?;
+        rows.first().ok_or(sqlx::Error::RowNotFound)?.try_get(0)
+    };
+    let started = timeout(connector.request_timeout, set_up).await;
+    let started = started.map_err(timed_out)??;
     Ok((listener, started))
 }

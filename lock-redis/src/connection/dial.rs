@@ -1,12 +1,12 @@
 //! Reaching a server: its address, a time limit, and what a failure means.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use lock_core::{
     StoreError,
     backend::{self, timeout},
 };
-use redis::{AsyncConnectionConfig, ConnectionAddr, RedisError};
+use redis::{AsyncConnectionConfig, ConnectionAddr, PushInfo, PushKind, RedisError, Value};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,
@@ -46,6 +46,23 @@ pub(crate) fn without_timeouts() -> AsyncConnectionConfig {
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None)
+}
+
+/// The settings for a connection that subscribes, which must use RESP3.
+///
+/// `on_message` is called with each message, and with `None` when the connection has ended. It runs on the task that
+/// reads, so it must not block.
+pub(crate) fn with_messages(
+    on_message: impl Fn(Option<&[u8]>) + Send + Sync + 'static,
+) -> AsyncConnectionConfig {
+    without_timeouts().set_push_sender(move |push: PushInfo| {
+        match (&push.kind, push.data.last()) {
+            (PushKind::Message, Some(Value::BulkString(text))) => on_message(Some(text)),
+            (PushKind::Disconnection, _) => on_message(None),
+            _ => {}
+        }
+        Ok::<_, Infallible>(())
+    })
 }
 
 /// The error that a server sends before it closes a new connection at once. redis-rs loses it, so this

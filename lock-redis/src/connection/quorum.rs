@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use lock_core::StoreError;
+use lock_core::{StoreError, backend::connection::none_usable};
 use tokio::time::{Instant, timeout_at};
 
 /// How long to wait for a majority if fewer answers are enough.
@@ -16,7 +16,7 @@ const LINGER: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 ///
-/// One of the errors, if there is no reply at all.
+/// The errors of all servers, if there is no reply at all.
 pub(crate) async fn answers<T>(
     asked: impl Iterator<Item = impl Future<Output = Result<T, StoreError>>>,
 ) -> Result<Vec<T>, StoreError> {
@@ -35,20 +35,20 @@ pub(crate) async fn answers<T>(
 ///
 /// # Errors
 ///
-/// One of the errors, if there is no success.
+/// The errors of all servers, if there is no success.
 pub(crate) fn successes<T>(
     results: impl IntoIterator<Item = Result<T, StoreError>>,
 ) -> Result<Vec<T>, StoreError> {
     let mut answers = Vec::new();
-    let mut refused = StoreError::transient("there is no server to ask");
+    let mut failures = Vec::new();
     for result in results {
         match result {
             Ok(answer) => answers.push(answer),
-            Err(error) => refused = error,
+            Err(error) => failures.push((String::new(), error)),
         }
     }
     if answers.is_empty() {
-        return Err(refused);
+        return Err(none_usable(failures));
     }
     Ok(answers)
 }

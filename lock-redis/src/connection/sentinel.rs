@@ -13,22 +13,22 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, future::join_all};
-use lock_core::{Finding, StoreError, StoreErrorKind};
+use futures_util::future::join_all;
+use lock_core::{Finding, StoreError, StoreErrorKind, backend::connection::MAX_SILENCE};
 use parking_lot::Mutex;
 use redis::{
-    Client, ConnectionAddr, ConnectionInfo, RedisError, Value,
-    aio::{MultiplexedConnection, PubSubStream},
+    Client, ConnectionAddr, ConnectionInfo, ProtocolVersion, RedisError, Value,
+    aio::MultiplexedConnection,
 };
 use tokio::{
-    sync::watch,
+    sync::{Notify, watch},
     task::JoinHandle,
     time::{Instant, sleep, timeout, timeout_at},
 };
 
 use crate::{
     connection::{
-        dial::{address, backoff, reach, with_host, without_timeouts},
+        dial::{address, backoff, reach, with_host, with_messages, without_timeouts},
         quorum,
     },
     record::{entry, text},
@@ -38,9 +38,6 @@ use crate::{
 /// The events of a failover ("Pub/Sub messages" in Sentinel's manual). The leader sends the last one only after it
 /// has reconfigured all replicas.
 const EVENTS: [&str; 3] = ["+try-failover", "+promoted-slave", "+switch-master"];
-
-/// How often a Sentinel is also asked while the store listens to it: notifications can be lost.
-const CHECK: Duration = Duration::from_secs(10);
 
 /// How often a Sentinel is asked if the user may not subscribe.
 const POLL: Duration = Duration::from_millis(100);
@@ -273,7 +270,9 @@ impl Sentinels {
             let meaning = "a failover needs a majority of the Sentinels; name all of them";
             Finding::warning("sentinel", what, meaning)
         }];
-        let subscriptions = reports.iter().map(|(index, _)| shared.subscribe(*index));
+        let subscriptions = reports
+            .iter()
+            .map(|(index, _)| shared.subscribe(*index, Arc::default()));
         if let Some(error) = join_all(subscriptions)
             .await
             .into_iter()
@@ -386,13 +385,24 @@ impl Shared {
         }
     }
 
-    async fn subscribe(&self, index: usize) -> Result<PubSubStream, StoreError> {
+    /// Opens a connection that signals `changed` at each event, and when it ends. With RESP3, it can still ask.
+    async fn subscribe(
+        &self,
+        index: usize,
+        changed: Arc<Notify>,
+    ) -> Result<MultiplexedConnection, StoreError> {
+        let info = self.clients[index].get_connection_info().clone();
+        let login = info.redis_settings().clone();
+        let info = info.set_redis_settings(login.set_protocol(ProtocolVersion::RESP3));
+        let config = with_messages(move |_| changed.notify_one());
         let subscribed = async {
-            let mut subscription = self.clients[index].get_async_pubsub().await?;
+            let mut connection = Client::open(info)?
+                .get_multiplexed_async_connection_with_config(&config)
+                .await?;
             for event in EVENTS {
-                subscription.subscribe(event).await?;
+                connection.subscribe(event).await?;
             }
-            Ok(subscription.into_on_message())
+            Ok(connection)
         };
         reach(&self.describe(index), self.limit, subscribed).await
     }
@@ -437,30 +447,28 @@ async fn listen_to(sentinels: &Weak<Shared>, index: usize) -> Result<(), StoreEr
     let Some(shared) = sentinels.upgrade() else {
         return Ok(());
     };
-    let mut events = match shared.subscribe(index).await {
+    let changed = Arc::new(Notify::new());
+    let mut connection = match shared.subscribe(index, changed.clone()).await {
         Err(error) if error.is_transient() => return Err(error),
         // The restricted user of Sentinel's manual may not subscribe.
         subscribed => subscribed.ok(),
     };
+    let polls = connection.is_none();
     drop(shared);
-    let (mut connection, mut disputed) = (None, None);
+    let mut disputed = None;
     while let Some(shared) = sentinels.upgrade() {
-        // After the subscription, so that no change is missed.
+        // This follows the subscription, so that no change is missed, and it proves that the subscription is alive.
         let report = shared.ask(index, &mut connection).await?;
         if !shared.update(index, &report) && disputed.as_ref() != Some(&report.master) {
             // It lags behind, or the Sentinels have lost their epoch; all of them together can tell.
             shared.master().await?;
-            disputed = events.is_none().then_some(report.master);
+            disputed = polls.then_some(report.master);
         }
         drop(shared);
-        match &mut events {
-            Some(events) => {
-                connection = None;
-                if let Ok(None) = timeout(CHECK, events.next()).await {
-                    return Err(StoreError::transient("the Sentinel closed the connection"));
-                }
-            }
-            None => sleep(POLL).await,
+        if polls {
+            sleep(POLL).await;
+        } else {
+            timeout(MAX_SILENCE, changed.notified()).await.ok();
         }
     }
     Ok(())

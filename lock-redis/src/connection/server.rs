@@ -1,6 +1,6 @@
 //! A server: how to reach it, and how to check where a new connection leads.
 
-use std::{convert::Infallible, fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{
     StoreError, StoreErrorKind,
@@ -8,14 +8,16 @@ use lock_core::{
 };
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, Pipeline, ProtocolVersion,
-    PushInfo, PushKind, RedisError, Value, aio::MultiplexedConnection,
+    RedisError, Value, aio::MultiplexedConnection,
 };
 use tokio::sync::watch;
 
 use crate::{
     connection::{
         acks::Acks,
-        dial::{address, no_answer, reach, read_refusal, with_host, without_timeouts},
+        dial::{
+            address, no_answer, reach, read_refusal, with_host, with_messages, without_timeouts,
+        },
         metrics,
         sentinel::{Master, Sentinels},
         uptime::{Standing, Voter},
@@ -368,26 +370,13 @@ impl Server {
         }
     }
 
-    /// Subscribes to a channel, until the connection is dropped.
-    ///
-    /// `on_message` is called with each message, and with `None` when the connection has ended. It runs on
-    /// the task that reads, so it must not block.
+    /// Subscribes to a channel, until the connection is dropped; see [`with_messages`].
     pub(crate) async fn subscribe(
         &self,
         channel: &str,
         on_message: impl Fn(Option<&[u8]>) + Send + Sync + 'static,
     ) -> Result<Link, StoreError> {
-        let config = AsyncConnectionConfig::new()
-            .set_connection_timeout(None)
-            .set_response_timeout(Some(self.operation_timeout))
-            .set_push_sender(move |push: PushInfo| {
-                match (&push.kind, push.data.last()) {
-                    (PushKind::Message, Some(Value::BulkString(text))) => on_message(Some(text)),
-                    (PushKind::Disconnection, _) => on_message(None),
-                    _ => {}
-                }
-                Ok::<_, Infallible>(())
-            });
+        let config = with_messages(on_message).set_response_timeout(Some(self.operation_timeout));
         // Only RESP3 has push messages.
         let link = self.open(Some(ProtocolVersion::RESP3), &config).await?;
         let mut subscribing = link.connection.clone();

@@ -5,7 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::{Busy, HoldId, OwnerId, StoreError, backend::jitter};
+use lock_core::{
+    Busy, HoldId, OwnerId, StoreError,
+    backend::{connection::MAX_SILENCE, jitter},
+};
 use parking_lot::Mutex;
 use tokio::{
     select,
@@ -25,8 +28,6 @@ use crate::{
 
 /// How long a subscription stays open after the last waiter has gone.
 const LINGER: Duration = Duration::from_secs(3);
-/// How often a quiet subscription is checked.
-const HEARTBEAT: Duration = Duration::from_secs(5);
 /// How often a waiter tries again that cannot be notified.
 const POLL: Duration = Duration::from_millis(500);
 /// How long the first acquisition that has to queue waits for the subscription.
@@ -441,7 +442,7 @@ impl Listener {
                 }
             }
             drop(shared);
-            if checked.elapsed() >= HEARTBEAT {
+            if checked.elapsed() >= MAX_SILENCE {
                 // A server that was demoted keeps the connection, but grants no more locks.
                 self.server.check_role(&mut link.connection).await?;
                 checked = Instant::now();

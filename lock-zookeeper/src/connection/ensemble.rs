@@ -14,7 +14,7 @@ use futures_util::{
 };
 use lock_core::{
     StoreError,
-    backend::{Rotation, backoff, timeout},
+    backend::{Rotation, backoff, connection::none_usable, timeout},
 };
 use tokio::{
     net::TcpStream,
@@ -105,8 +105,8 @@ impl Ensemble {
         let (mut first, mut longest, mut session) = loop {
             match probes.next().await {
                 Some(Ok(probed)) => break probed,
-                Some(Err(error)) => errors.push(error),
-                None => return Err(combine(errors)),
+                Some(Err(error)) => errors.push((String::new(), error)),
+                None => return Err(none_usable(errors)),
             }
         };
         let mut others = Vec::new();
@@ -354,16 +354,6 @@ impl Ensemble {
 /// A server closes new connections without a reply in both cases.
 const NO_SESSION: &str =
     "it has no quorum, or this machine has used up the connections that maxClientCnxns allows";
-
-/// One error for those of all members. A permanent one decides.
-fn combine(mut errors: Vec<StoreError>) -> StoreError {
-    let permanent = errors.iter().position(|error| !error.is_transient());
-    if let Some(index) = permanent.or((errors.len() == 1).then_some(0)) {
-        return errors.swap_remove(index);
-    }
-    let messages: Vec<_> = errors.iter().map(StoreError::to_string).collect();
-    StoreError::transient(messages.join("; "))
-}
 
 /// A thread with a dedicated runtime. It stops when this is dropped.
 #[derive(Debug)]

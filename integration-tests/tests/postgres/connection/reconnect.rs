@@ -274,6 +274,49 @@ async fn a_pools_new_password_is_used() {
     client.acquire("k").await.unwrap().release().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_listener_that_dies_silently_is_replaced() {
+    let place = Place::on(Arc::new(PostgresServer::start()));
+    let _held = place.client().await.acquire("k").await.unwrap();
+    let proxy = Proxy::start(place.server.address()).await.unwrap();
+    let through = format!("postgres://postgres@{}/postgres", proxy.address());
+    let store = place.builder().listen_url(&through).unwrap();
+    let client = LockClient::new(Arc::new(store.connect().await.unwrap()));
+    let _waiter = tokio::spawn(client.lock("k").wait(Wait::Forever).acquire());
+    // The server still counts the dead one.
+    let listeners = "SELECT count(*) FROM pg_stat_activity
+        WHERE query ILIKE 'LISTEN%' AND query LIKE ANY (
+            SELECT '%' || replace(process::text, '-', '') || '%' FROM QUEUE)";
+    let listeners = listeners.replace("QUEUE", &place.table("queue"));
+    for count in 1..=2 {
+        until(secs(60), async || {
+            place.server.value::<i64>(&listeners).await == count
+        })
+        .await;
+        proxy.forget_all();
+    }
+}
+
+/// Some hardened databases revoke the function, and Postgres checks that even if there is nothing to terminate.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_role_that_may_not_terminate_sessions_reconnects() {
+    let server = PostgresServer::start();
+    let harden = "CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app;
+        REVOKE EXECUTE ON FUNCTION pg_terminate_backend(integer, bigint) FROM PUBLIC";
+    server.sql(harden).await;
+    let proxy = Proxy::start(server.address()).await.unwrap();
+    let url = format!("postgres://app@{}/postgres", proxy.address());
+    let store = PostgresLock::builder(&url)
+        .unwrap()
+        .operation_timeout(secs(2));
+    let store = store.connect().await.unwrap();
+    // The first session ends, and the second one lives on.
+    for cut in [Proxy::reset_all, Proxy::forget_all] {
+        cut(&proxy);
+        until(secs(20), async || store.inspect(&key("k")).await.is_ok()).await;
+    }
+}
+
 /// Neither holders nor waiters have a transaction open, so that an index can be built while
 /// they hold and wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

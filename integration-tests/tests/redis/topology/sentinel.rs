@@ -8,6 +8,7 @@ use std::{
 };
 
 use integration_tests::{
+    deployment::{Deployment, Network, Servers},
     program,
     servers::{redis::RedisServer, sentinel::Watched},
 };
@@ -195,6 +196,29 @@ async fn clients_move_as_soon_as_the_replica_is_promoted() {
     }
     let leader = deployment.sentinel.command(&["SENTINEL", "MASTER", "main"]);
     assert!(leader.contains("failover_in_progress"), "{leader}");
+}
+
+/// Without its subscriptions, a client would keep writing to the old master during a planned failover.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_subscription_that_dies_silently_is_replaced() {
+    let servers = Deployment::Sentinel.start();
+    let Servers::Sentinel(watched) = &servers else {
+        unreachable!()
+    };
+    let network = Network::to(&servers).await;
+    let store = open(network.url()).await;
+    granted(&store, &claim("l")).await;
+    // The Sentinels still count the dead subscriptions.
+    for subscribers in 1..=2 {
+        eventually("every Sentinel has a live subscriber", async || {
+            watched.sentinels.iter().all(|sentinel| {
+                let clients = sentinel.command(&["CLIENT", "LIST"]);
+                clients.matches(" sub=3 ").count() == subscribers
+            })
+        })
+        .await;
+        network.forget_all();
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,104 @@
+//! The rules that the connections of all stores follow; see "Connections" in ARCHITECTURE.md.
+
+use std::time::Duration;
+
+use crate::{StoreError, StoreErrorKind};
+
+/// How long a connection may be silent before it has to prove that it is alive. Firewalls drop idle connections
+/// without notice, usually after minutes and sometimes after seconds.
+///
+/// A connection that only listens sends a request after this time. Any other is checked when it is next used.
+pub const MAX_SILENCE: Duration = Duration::from_secs(5);
+
+/// Whether an idle connection may still be used, given the time since its last reply. `ping` returns whether the
+/// server has answered, and runs only after [`MAX_SILENCE`].
+///
+/// The next request cannot serve as the check, because a write may be slow on a healthy connection.
+pub async fn check_idle(silence: Duration, ping: impl Future<Output = bool>) -> Liveness {
+    const LIMIT: Duration = Duration::from_secs(1);
+    if silence < MAX_SILENCE {
+        return Liveness::Alive;
+    }
+    match crate::host::timeout(LIMIT, ping).await {
+        Ok(true) => Liveness::Alive,
+        Ok(false) => Liveness::Broken,
+        Err(_) => Liveness::Silent,
+    }
+}
+
+/// The result of [`check_idle`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Liveness {
+    /// The connection can be used.
+    Alive,
+    /// The connection was closed or reset.
+    Broken,
+    /// The server or the network does not answer.
+    Silent,
+}
+
+/// Combines the errors of all members that were tried, each with the member's name or an empty string. The result is
+/// permanent only if every error is. A single error is returned as it is.
+pub fn none_usable(mut failures: Vec<(String, StoreError)>) -> StoreError {
+    if failures.len() == 1
+        && let Some((_, error)) = failures.pop()
+    {
+        return error;
+    }
+    let kind = match failures.first() {
+        Some((_, first)) if failures.iter().all(|(_, it)| !it.is_transient()) => first.kind(),
+        _ => StoreErrorKind::Transient,
+    };
+    // Each reason appears once, after the members that it concerns.
+    let mut reasons: Vec<(String, Vec<String>)> = Vec::new();
+    for (member, error) in failures {
+        let reason = error.to_string();
+        let member = (!member.is_empty()).then_some(member);
+        match reasons.iter_mut().find(|(known, _)| *known == reason) {
+            Some((_, members)) => members.extend(member),
+            None => reasons.push((reason, Vec::from_iter(member))),
+        }
+    }
+    let mut message = "no host can be used".to_owned();
+    for (reason, members) in reasons {
+        message += "; ";
+        if !members.is_empty() {
+            message += &format!("{}: ", members.join(", "));
+        }
+        message += &reason;
+    }
+    StoreError::new(kind, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_reason_is_reported_once() {
+        let failures = [
+            ("a", "down"),
+            ("b", "standby"),
+            ("c", "down"),
+            ("", "d is busy"),
+        ];
+        let failures = failures.map(|(host, error)| (host.into(), StoreError::permanent(error)));
+        assert_eq!(
+            none_usable(failures.into()).to_string(),
+            "no host can be used; a, c: down; b: standby; d is busy"
+        );
+    }
+
+    #[test]
+    fn an_error_is_permanent_only_if_all_members_refuse() {
+        use StoreErrorKind::{Permanent, Transient};
+        for (kinds, expected) in [
+            ([Permanent, Permanent], Permanent),
+            ([Permanent, Transient], Transient),
+            ([Transient, Permanent], Transient),
+        ] {
+            let failures = kinds.map(|kind| (String::new(), StoreError::new(kind, "no")));
+            assert_eq!(none_usable(failures.into()).kind(), expected, "{kinds:?}");
+        }
+    }
+}
