@@ -33,6 +33,9 @@ pub struct EtcdLockBuilder {
     prefix: String,
     operation_timeout: Duration,
     lease_pool: usize,
+    /// The files of the `tls` settings, which each connection reads again.
+    #[cfg(feature = "tls-no-provider")]
+    certificates: Option<lock_core::backend::certificates::Certificates>,
 }
 
 #[derive(Clone)]
@@ -88,6 +91,8 @@ impl EtcdLockBuilder {
             prefix: DEFAULT_PREFIX.to_owned(),
             operation_timeout: settings::OPERATION_TIMEOUT.default,
             lease_pool: settings::LEASE_POOL.default,
+            #[cfg(feature = "tls-no-provider")]
+            certificates: None,
         }
     }
 
@@ -174,6 +179,18 @@ impl EtcdLockBuilder {
         Ok(self)
     }
 
+    #[cfg(feature = "tls-no-provider")]
+    pub(crate) fn tls_files(
+        self,
+        files: lock_core::backend::certificates::Certificates,
+    ) -> Result<Self> {
+        let first = crate::connection::tls_options(files.last_good());
+        Ok(Self {
+            certificates: Some(files),
+            ..self.tls(first)?
+        })
+    }
+
     /// Connects, and logs a warning if the cluster's version or settings weaken the guarantees.
     ///
     /// # Errors
@@ -223,8 +240,10 @@ impl EtcdLockBuilder {
                     Some(tls) => options.with_tls(tls.timeout(limit)),
                     None => options,
                 };
-                Cluster::new(&addresses, options, login, limit)
-                    .with_rotation(Rotation::new(rotates))
+                let cluster = Cluster::new(&addresses, options, login, limit);
+                #[cfg(feature = "tls-no-provider")]
+                let cluster = cluster.with_certificates(self.certificates);
+                cluster.with_rotation(Rotation::new(rotates))
             }
         };
         let handle = Handle::open(cluster, &self.prefix, self.lease_pool).await;

@@ -55,23 +55,9 @@ impl StoreConfig for EtcdConfig {
             .lease_pool(self.lease_pool as usize);
         #[cfg(feature = "tls-no-provider")]
         let builder = match target.read_certificates()? {
-            Some(pem) => builder.tls(tls_options(pem))?,
+            Some(files) => builder.tls_files(files)?,
             None => builder,
         };
         Ok(opening(builder.connect()))
-    }
-}
-
-#[cfg(feature = "tls-no-provider")]
-fn tls_options(pem: lock_core::backend::config::Pem) -> etcd_client::TlsOptions {
-    use etcd_client::{Certificate, Identity, TlsOptions};
-
-    let options = match pem.ca {
-        Some(ca) => TlsOptions::new().ca_certificate(Certificate::from_pem(ca)),
-        None => TlsOptions::new().with_native_roots(),
-    };
-    match pem.identity {
-        Some((certificate, key)) => options.identity(Identity::from_pem(certificate, key)),
-        None => options,
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use lock_core::{
     Result,
     backend::config::{
-        Descriptor, InvalidSetting, Key, Opening, Pem, Range, StoreConfig, Target, duration,
+        Descriptor, InvalidSetting, Key, Opening, Range, StoreConfig, Target, TlsConfig, duration,
         opening,
     },
 };
@@ -95,8 +95,10 @@ impl StoreConfig for MySqlConfig {
 
     fn open(&self, target: Target<'_>) -> Result<Opening> {
         let mut options = url::parse(target.url)?;
-        if let Some(pem) = target.read_certificates()? {
-            options = with_certificates(options, pem)?;
+        // This reports a missing file before anything is sent.
+        target.read_certificates()?;
+        if let Some(files) = target.tls {
+            options = with_certificates(options, files)?;
         }
         let mut builder = MySqlLock::builder_with(options)
             .prefix(target.prefix)
@@ -117,19 +119,17 @@ impl StoreConfig for MySqlConfig {
 /// Applies the `tls` section.
 fn with_certificates(
     mut options: MySqlConnectOptions,
-    pem: Pem,
+    files: &TlsConfig,
 ) -> Result<MySqlConnectOptions, InvalidSetting> {
     if matches!(options.get_ssl_mode(), MySqlSslMode::Disabled) {
         let message = "the URL turns TLS off, with ssl-mode=disabled";
         return Err(InvalidSetting::new("tls", message));
     }
-    if let Some(ca) = pem.ca {
-        options = url::verifying(options.ssl_ca_from_pem(ca), MySqlSslMode::VerifyIdentity);
+    if let Some(ca) = &files.ca {
+        options = url::verifying(options.ssl_ca(ca), MySqlSslMode::VerifyIdentity);
     }
-    if let Some((certificate, key)) = pem.identity {
-        options = options
-            .ssl_client_cert_from_pem(certificate)
-            .ssl_client_key_from_pem(key);
+    if let (Some(certificate), Some(key)) = (&files.certificate, &files.key) {
+        options = options.ssl_client_cert(certificate).ssl_client_key(key);
     }
     Ok(options)
 }

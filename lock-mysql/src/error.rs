@@ -9,6 +9,7 @@ use std::{
 use lock_core::{
     StoreError,
     StoreErrorKind::{self, Permanent, Transient},
+    backend::tls,
 };
 use sqlx::mysql::{MySqlConnectOptions, MySqlDatabaseError, MySqlSslMode};
 
@@ -75,9 +76,8 @@ pub(crate) fn is_missing_table(error: &StoreError) -> bool {
         == Some(1146)
 }
 
-/// The driver has no error kind for a rejected certificate.
 fn is_about_certificate(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::InvalidData && error.to_string().contains("certificate")
+    error.kind() == io::ErrorKind::InvalidData && tls::is_about_certificate(&error.to_string())
 }
 
 /// Converts the error of a login, which its options can explain.
@@ -94,11 +94,12 @@ pub(crate) fn login_error(error: sqlx::Error, options: &MySqlConnectOptions) -> 
             server.message()
         )),
         (sqlx::Error::Tls(cause), _) if cause.to_string().contains("built without TLS") => {
-            Some(lock_core::backend::tls::SQLX_NEEDS_FEATURE.to_owned())
+            Some(tls::SQLX_NEEDS_FEATURE.to_owned())
         }
         // rustls parses the certificate even if it verifies nothing.
         (sqlx::Error::Io(cause), _)
-            if is_about_certificate(cause) && matches!(mode, Preferred | Required) =>
+            if cause.to_string().contains("invalid peer certificate")
+                && matches!(mode, Preferred | Required) =>
         {
             Some(format!(
                 "the server's certificate is unusable; give it one in X.509 version 3, or set ssl-mode=disabled: {cause}"
@@ -140,7 +141,7 @@ pub(crate) fn store_error(error: sqlx::Error) -> StoreError {
             (kind, format!("{advice}: {}", server.message()))
         }
         (sqlx::Error::Io(error), _) if is_about_certificate(error) => {
-            (Permanent, format!("the server cannot be trusted: {error}"))
+            (Permanent, tls::certificate_error(error))
         }
         (sqlx::Error::Io(error), _) => (Transient, format!("cannot reach the server: {error}")),
         (sqlx::Error::Protocol(message), _) if message.contains("authentication plugin") => (

@@ -2,7 +2,10 @@
 
 use std::io;
 
-use lock_core::{StoreError, StoreErrorKind};
+use lock_core::{
+    StoreError, StoreErrorKind,
+    backend::tls::{certificate_error, is_about_certificate},
+};
 use sqlx::{
     error::DatabaseError,
     postgres::{PgDatabaseError, PgSeverity},
@@ -20,15 +23,11 @@ pub(crate) fn store_error(error: sqlx::Error) -> StoreError {
             };
             (kind, format!("{advice}{}", error.message()))
         }
-        // The driver has no error kind for it.
         sqlx::Error::Io(error)
             if error.kind() == io::ErrorKind::InvalidData
-                && error.to_string().contains("certificate") =>
+                && is_about_certificate(&error.to_string()) =>
         {
-            (
-                StoreErrorKind::Permanent,
-                format!("the server cannot be trusted: {error}"),
-            )
+            (StoreErrorKind::Permanent, certificate_error(error))
         }
         sqlx::Error::Io(error) => (
             StoreErrorKind::Transient,

@@ -9,7 +9,9 @@ use std::{
 
 use lock_core::{
     DistributedLock, Error, Result, StoreError,
-    backend::{Boxed, Credentials, DEFAULT_PREFIX, parameter::warn_ignored},
+    backend::{
+        Boxed, Credentials, DEFAULT_PREFIX, certificates::Certificates, parameter::warn_ignored,
+    },
 };
 use redis::{Client, ConnectionInfo, io::tcp::TcpSettings};
 
@@ -52,6 +54,8 @@ pub struct RedisLockBuilder {
     /// Whether `nodes` are independent servers.
     is_redlock: bool,
     credentials: Option<Credentials>,
+    /// The files of the `tls` settings, which each connection reads again.
+    certificates: Option<Certificates>,
     pub(crate) options: Options,
 }
 
@@ -127,6 +131,7 @@ impl RedisLockBuilder {
             ignored: Vec::new(),
             is_redlock: false,
             credentials: None,
+            certificates: None,
             options: Options::default(),
         }
     }
@@ -240,6 +245,15 @@ impl RedisLockBuilder {
         Ok(self)
     }
 
+    #[cfg(feature = "tls-no-provider")]
+    pub(crate) fn tls_files(self, files: Certificates) -> Result<Self> {
+        let first = crate::connection::dial::driver_certificates(files.last_good());
+        Ok(Self {
+            certificates: Some(files),
+            ..self.tls(first)?
+        })
+    }
+
     /// Connects, and logs a warning if the server's settings weaken the guarantees.
     ///
     /// For a `rediss://` URL, rustls needs a process-wide crypto provider. If there is none, the feature
@@ -321,7 +335,7 @@ impl RedisLockBuilder {
         let sentinels = match &self.sentinel {
             Some(sentinel) => {
                 let master = self.client.get_connection_info();
-                let sentinels = Sentinels::new(sentinel, master, limit);
+                let sentinels = Sentinels::new(sentinel, master, self.certificates.clone(), limit);
                 Some(sentinels.map_err(|error| unusable(&error))?)
             }
             None => None,
@@ -330,6 +344,7 @@ impl RedisLockBuilder {
             self.client.get_connection_info().clone(),
             sentinels,
             self.credentials,
+            self.certificates,
             limit,
             self.options.acks,
         );

@@ -117,15 +117,7 @@ impl StoreConfig for RedisConfig {
         };
         #[cfg(feature = "tls-no-provider")]
         let builder = match target.read_certificates()? {
-            Some(pem) => builder.tls(redis::TlsCertificates {
-                root_cert: pem.ca,
-                client_tls: pem
-                    .identity
-                    .map(|(client_cert, client_key)| redis::ClientTlsConfig {
-                        client_cert,
-                        client_key,
-                    }),
-            })?,
+            Some(files) => builder.tls_files(files)?,
             None => builder,
         };
         Ok(match plain {

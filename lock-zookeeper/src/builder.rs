@@ -50,6 +50,9 @@ pub struct ZooKeeperLockBuilder {
     /// The same, after they were read.
     #[cfg(feature = "tls-no-provider")]
     pub(crate) tls: Option<Tls>,
+    /// The files of the `tls` settings, if the certificates come from there.
+    #[cfg(feature = "tls-no-provider")]
+    pub(crate) files: Option<lock_core::backend::certificates::Certificates>,
     /// The path above the node of the prefix: empty, or with a slash before each part.
     chroot: String,
     prefix: String,
@@ -85,6 +88,8 @@ impl ZooKeeperLockBuilder {
             certificates: target.uses_tls.then(Certificates::default),
             #[cfg(feature = "tls-no-provider")]
             tls: None,
+            #[cfg(feature = "tls-no-provider")]
+            files: None,
             chroot: target.chroot,
             prefix: DEFAULT_PREFIX.to_owned(),
             operation_timeout: settings::OPERATION_TIMEOUT.default,
@@ -178,7 +183,7 @@ impl ZooKeeperLockBuilder {
     }
 
     #[cfg(feature = "tls-no-provider")]
-    fn secure(&mut self) -> Result<&mut Certificates> {
+    pub(crate) fn secure(&mut self) -> Result<&mut Certificates> {
         self.certificates
             .as_mut()
             .ok_or_else(|| Error::InvalidConfig {

@@ -49,15 +49,9 @@ impl StoreConfig for ZooKeeperConfig {
             .prefix(target.prefix)
             .operation_timeout(self.operation_timeout);
         #[cfg(feature = "tls-no-provider")]
-        if let Some(pem) = target.read_certificates()? {
-            // A file that is not UTF-8 is rejected later, as an invalid certificate.
-            let text = |pem: Vec<u8>| String::from_utf8_lossy(&pem).into_owned();
-            if let Some(ca) = pem.ca {
-                builder = builder.ca_certificate(text(ca))?;
-            }
-            if let Some((certificate, key)) = pem.identity {
-                builder = builder.identity(text(certificate), text(key))?;
-            }
+        if let Some(files) = target.read_certificates()? {
+            *builder.secure()? = files.last_good().into();
+            builder.files = Some(files);
         }
         builder.check()?;
         Ok(opening(builder.connect()))

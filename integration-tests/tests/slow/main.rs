@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "the helpers of tests are tests as well")]
 
 mod campaign;
+mod certificates;
 mod distant_groups;
 mod endurance;
 mod first_program;

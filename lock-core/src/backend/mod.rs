@@ -3,6 +3,7 @@
 
 mod adapter;
 mod batcher;
+pub mod certificates;
 pub mod config;
 pub mod connection;
 mod grant;

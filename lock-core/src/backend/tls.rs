@@ -1,4 +1,4 @@
-//! The crypto provider for TLS connections.
+//! The crypto provider for TLS connections, and their errors.
 
 /// Completes a message about something that needs TLS, in a build without it.
 pub const NEEDS_FEATURE: &str = "needs the feature `tls` or `tls-no-provider`";
@@ -6,6 +6,23 @@ pub const NEEDS_FEATURE: &str = "needs the feature `tls` or `tls-no-provider`";
 /// The message for a connection that needs TLS, if sqlx was built without it.
 pub const SQLX_NEEDS_FEATURE: &str = "the connection needs TLS; enable distlock's feature `tls`, or \
     `tls-no-provider` together with one of sqlx 0.9's, such as `tls-rustls-aws-lc-rs`";
+
+/// Whether the text of a connection's error says that one side has rejected the other's certificate. The drivers have no
+/// error kind for that. These are the texts of rustls, such as `invalid peer certificate` and `CertificateExpired`.
+pub fn is_about_certificate(text: &str) -> bool {
+    ["certificate", "Certificate", "UnknownCA"]
+        .iter()
+        .any(|word| text.contains(word))
+}
+
+/// Describes an error that [is about a certificate](is_about_certificate). An alert comes from the server.
+pub fn certificate_error(error: &std::io::Error) -> String {
+    if error.to_string().contains("alert") {
+        format!("the server requires a client certificate that it trusts: {error}")
+    } else {
+        format!("the server cannot be trusted: {error}")
+    }
+}
 
 /// Makes sure that the process has a default crypto provider. The feature `tls` installs ring if there is none.
 ///

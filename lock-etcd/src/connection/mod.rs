@@ -23,7 +23,9 @@ use futures_util::{
 };
 use lock_core::{
     StoreError,
-    backend::{self, Credentials, Rotation, connection::none_usable, timeout},
+    backend::{
+        self, Credentials, Rotation, connection::none_usable, timeout, tls::is_about_certificate,
+    },
 };
 use metrics::counter;
 use parking_lot::Mutex;
@@ -41,6 +43,8 @@ pub(crate) struct Cluster {
     options: ConnectOptions,
     login: Option<Credentials>,
     rotation: Rotation,
+    #[cfg(feature = "tls-no-provider")]
+    certificates: Option<backend::certificates::Certificates>,
     operation_timeout: Duration,
     members: Mutex<Members>,
     /// When the list of members was last read.
@@ -110,6 +114,8 @@ impl Cluster {
             options,
             login,
             rotation: Rotation::default(),
+            #[cfg(feature = "tls-no-provider")]
+            certificates: None,
             operation_timeout,
             members: Mutex::new(Members {
                 all: all.collect(),
@@ -125,6 +131,17 @@ impl Cluster {
 
     pub(crate) fn with_rotation(self, rotation: Rotation) -> Self {
         Self { rotation, ..self }
+    }
+
+    #[cfg(feature = "tls-no-provider")]
+    pub(crate) fn with_certificates(
+        self,
+        certificates: Option<backend::certificates::Certificates>,
+    ) -> Self {
+        Self {
+            certificates,
+            ..self
+        }
     }
 
     pub(crate) fn of_client(client: Client, operation_timeout: Duration) -> Self {
@@ -283,6 +300,14 @@ impl Cluster {
         }
         let connect = |options| Client::connect([&*member.address], Some(options));
         let anonymous = self.options.clone();
+        #[cfg(feature = "tls-no-provider")]
+        let anonymous = match &self.certificates {
+            Some(files) => {
+                let tls = tls_options(files.current().await);
+                anonymous.with_tls(tls.timeout(self.operation_timeout))
+            }
+            None => anonymous,
+        };
         if let Some(login) = &self.login {
             let (name, password) = login().await?;
             match connect(anonymous.clone().with_user(name, password)).await {
@@ -297,6 +322,20 @@ impl Cluster {
             }
         }
         Ok(connect(anonymous).await?)
+    }
+}
+
+#[cfg(feature = "tls-no-provider")]
+pub(crate) fn tls_options(pem: backend::certificates::Pem) -> etcd_client::TlsOptions {
+    use etcd_client::{Certificate, Identity, TlsOptions};
+
+    let options = match pem.ca {
+        Some(ca) => TlsOptions::new().ca_certificate(Certificate::from_pem(ca)),
+        None => TlsOptions::new().with_native_roots(),
+    };
+    match pem.identity {
+        Some((certificate, key)) => options.identity(Identity::from_pem(certificate, key)),
+        None => options,
     }
 }
 
@@ -534,7 +573,15 @@ impl Connection {
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
         let link = self.open(member).await?;
-        let answer = self.ask(&link, request(&link)).await;
+        let mut answer = self.ask(&link, request(&link)).await;
+        // The driver reconnects with the certificates of the first connection, so only a new one can tell whether the
+        // member refuses the current ones.
+        if let Err(failure) = &mut answer
+            && failure.recovery == Recovery::NextMember
+            && is_about_certificate(&failure.error.to_string())
+        {
+            failure.error = as_transient(failure.error.clone());
+        }
         match &answer {
             Ok(_) => {
                 *link.answered.lock() = Instant::now();

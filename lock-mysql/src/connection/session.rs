@@ -1,11 +1,15 @@
 //! Logging in, and running statements.
 
 use futures_util::TryStreamExt;
-use lock_core::{StoreError, backend::Rotation};
+use lock_core::{
+    StoreError,
+    backend::{Rotation, certificates::NamedCertificates},
+};
 use metrics::counter;
 use parking_lot::Mutex;
 use sqlx::{
     AssertSqlSafe, ConnectOptions, Connection, Either, Executor, MySqlConnection, Row as _,
+    mysql::MySqlConnectOptions,
 };
 use tokio::sync::watch;
 
@@ -14,6 +18,7 @@ use crate::{
     error::{login_error, read_only, store_error},
     record::Row,
     statements::Statements,
+    url::tls_parameters,
 };
 
 /// The largest `group_concat_max_len` that MariaDB accepts. A queue is read as one value.
@@ -34,6 +39,7 @@ pub(crate) struct Connector {
     /// The last server that accepted a write; empty after it has refused one.
     server: Mutex<Option<String>>,
     rotation: Rotation,
+    certificates: NamedCertificates,
 }
 
 /// The result of one statement.
@@ -55,6 +61,7 @@ impl Connector {
         Self {
             statements: Statements::new(&options.prefix),
             rotation: Rotation::new(options.has_pool()),
+            certificates: NamedCertificates::default(),
             options,
             server_changes: watch::Sender::new(()),
             server: Mutex::new(None),
@@ -65,7 +72,7 @@ impl Connector {
     pub(super) async fn connect(&self) -> Result<Session, StoreError> {
         // Nothing depends on the session's time zone, character set or `sql_mode`, and Vitess rejects the statement
         // with which sqlx would set the last.
-        let options = self.options.options();
+        let options = self.with_current_certificates(self.options.options()).await;
         let options = options
             .pipes_as_concat(false)
             .no_engine_substitution(false)
@@ -110,6 +117,28 @@ impl Connector {
             return Err(read_only());
         }
         Ok(session)
+    }
+
+    async fn with_current_certificates(
+        &self,
+        mut options: MySqlConnectOptions,
+    ) -> MySqlConnectOptions {
+        let parameters = tls_parameters(&options);
+        let files = ["ssl-ca", "ssl-cert", "ssl-key"].map(|parameter| {
+            let (_, path) = parameters.iter().find(|(name, _)| name == parameter)?;
+            path.as_ref().map(Into::into)
+        });
+        if let Some(pem) = self.certificates.current(files).await {
+            if let Some(ca) = pem.ca {
+                options = options.ssl_ca_from_pem(ca);
+            }
+            if let Some((certificate, key)) = pem.identity {
+                options = options
+                    .ssl_client_cert_from_pem(certificate)
+                    .ssl_client_key_from_pem(key);
+            }
+        }
+        options
     }
 
     /// Notes that a session has written a row. The watchdog answers a change of the server without its backoff, so a

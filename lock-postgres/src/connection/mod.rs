@@ -14,13 +14,14 @@ mod warm_up;
 
 use std::{
     fmt,
+    path::PathBuf,
     sync::atomic::{AtomicU8, AtomicU32, Ordering},
     time::{Duration, Instant},
 };
 
 use lock_core::{
     StoreError, Ttl,
-    backend::{Rotation, connection::none_usable, timeout},
+    backend::{Rotation, certificates::NamedCertificates, connection::none_usable, timeout},
 };
 use sqlx::{ConnectOptions, Connection, postgres::PgConnectOptions};
 use uuid::Uuid;
@@ -41,6 +42,7 @@ pub(crate) struct Connector {
     pub(crate) primary: Primary,
     settings: Vec<(&'static str, String)>,
     rotation: Rotation,
+    certificates: NamedCertificates,
     mode: AtomicU8,
     pub(crate) names: Names,
     pub(crate) request_timeout: Duration,
@@ -87,6 +89,7 @@ impl Connector {
             primary: Primary::new(builder.server.clone()),
             settings,
             rotation: Rotation::new(matches!(builder.server, Server::Of(_))),
+            certificates: NamedCertificates::default(),
             mode: AtomicU8::new(match builder.pooler {
                 Pooler::Detect => UNKNOWN,
                 Pooler::None => DIRECT,
@@ -206,7 +209,7 @@ impl Connector {
         &self,
         host: &PgConnectOptions,
     ) -> Result<(Session, Option<Timeline>), StoreError> {
-        let host = with_defaults(host.clone());
+        let host = self.options(host).await;
         let session = self.log_in(&host).await;
         let session = session.map_err(|error| error.at(&host));
         let mut session = self.rotation.login(session)?;
@@ -216,6 +219,26 @@ impl Connector {
             None
         };
         Ok((session, log))
+    }
+
+    /// Returns the options for a new connection to `host`: with a name for administrators, without logging of
+    /// statements, and with the current contents of its certificate files.
+    pub(crate) async fn options(&self, host: &PgConnectOptions) -> PgConnectOptions {
+        let mut options = host.clone().disable_statement_logging();
+        if options.get_application_name().is_none() {
+            options = options.application_name("distlock");
+        }
+        if let Some(pem) = self.certificates.current(certificate_files(host)).await {
+            if let Some(ca) = pem.ca {
+                options = options.ssl_root_cert_from_pem(ca);
+            }
+            if let Some((certificate, key)) = pem.identity {
+                options = options
+                    .ssl_client_cert_from_pem(certificate)
+                    .ssl_client_key_from_pem(key);
+            }
+        }
+        options
     }
 
     /// Makes the session's host the primary, unless it is outdated.
@@ -230,13 +253,14 @@ impl Connector {
     }
 }
 
-/// Gives the session a name for administrators, and turns off the logging of statements.
-pub(crate) fn with_defaults(options: PgConnectOptions) -> PgConnectOptions {
-    let options = match options.get_application_name() {
-        Some(_) => options,
-        None => options.application_name("distlock"),
-    };
-    options.disable_statement_logging()
+/// Returns the paths of the CA, certificate and key. sqlx has no getters for them, but prints them into a URL
+/// (`build_url` in `options/parse.rs`). That panics for some users and hosts, which are therefore replaced.
+fn certificate_files(options: &PgConnectOptions) -> [Option<PathBuf>; 3] {
+    let url = options.clone().username("u").host("h").to_url_lossy();
+    ["sslrootcert", "sslcert", "sslkey"].map(|parameter| {
+        let (_, value) = url.query_pairs().find(|(name, _)| name == parameter)?;
+        value.strip_prefix("file: ").map(PathBuf::from)
+    })
 }
 
 pub(crate) fn no_answer(limit: Duration) -> StoreError {

@@ -10,7 +10,6 @@ use crate::{
     connection::{
         Connector, Session, no_answer, one,
         primary::{Timeline, name},
-        with_defaults,
     },
     error::store_error,
 };
@@ -123,7 +122,7 @@ pub(crate) async fn hosts(connector: &Connector) -> Vec<Finding> {
 }
 
 async fn examine(connector: &Connector, host: &PgConnectOptions) -> Result<Seen, StoreError> {
-    let options = with_defaults(host.clone()).extra_float_digits(None);
+    let options = connector.options(host).await.extra_float_digits(None);
     let mut connection = options.connect().await.map_err(store_error)?;
     let sql = "SELECT CASE WHEN NOT pg_is_in_recovery()
         THEN extract(epoch FROM pg_postmaster_start_time())::text END AS started,

@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use uuid::Uuid;
 
 use crate::{
-    connection::{Connector, Session, metrics, with_defaults},
+    connection::{Connector, Session, metrics},
     record::hold_id,
 };
 
@@ -300,7 +300,7 @@ async fn subscribe(
     host: &PgConnectOptions,
     channel: &str,
 ) -> Result<(PgListener, String), sqlx::Error> {
-    let options = with_defaults(host.clone());
+    let options = connector.options(host).await;
     // The driver needs a pool for a listener; this one has only its connection.
     let pool = PgPoolOptions::new()
         .max_connections(1)

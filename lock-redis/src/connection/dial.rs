@@ -4,9 +4,12 @@ use std::{convert::Infallible, time::Duration};
 
 use lock_core::{
     StoreError,
-    backend::{self, timeout},
+    backend::{self, certificates::Certificates, timeout, tls::is_about_certificate},
 };
-use redis::{AsyncConnectionConfig, ConnectionAddr, PushInfo, PushKind, RedisError, Value};
+use redis::{
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, PushInfo, PushKind, RedisError,
+    Value, aio::MultiplexedConnection,
+};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,
@@ -39,6 +42,34 @@ pub(crate) fn with_host(address: &ConnectionAddr, host: &str, port: u16) -> Conn
         _ => {}
     }
     address
+}
+
+/// Opens a connection, with the current contents of the certificate files.
+pub(crate) async fn open(
+    info: ConnectionInfo,
+    certificates: Option<&Certificates>,
+    config: &AsyncConnectionConfig,
+) -> Result<MultiplexedConnection, RedisError> {
+    let client = match certificates {
+        #[cfg(feature = "tls-no-provider")]
+        Some(files) => Client::build_with_tls(info, driver_certificates(files.current().await))?,
+        _ => Client::open(info)?,
+    };
+    client
+        .get_multiplexed_async_connection_with_config(config)
+        .await
+}
+
+#[cfg(feature = "tls-no-provider")]
+pub(crate) fn driver_certificates(pem: backend::certificates::Pem) -> redis::TlsCertificates {
+    let identity = |(client_cert, client_key)| redis::ClientTlsConfig {
+        client_cert,
+        client_key,
+    };
+    redis::TlsCertificates {
+        root_cert: pem.ca,
+        client_tls: pem.identity.map(identity),
+    }
 }
 
 /// Without the timeouts of the client library: this crate has its own.
@@ -98,10 +129,7 @@ pub(crate) async fn reach<T>(
             // A missing or untrusted certificate is a permanent error; TLS has no error kind for it.
             Err(if text.contains("CertificateRequired") {
                 StoreError::permanent(format!("{text}; the server requires a client certificate"))
-            } else if ["ertificate", "UnknownCA"]
-                .iter()
-                .any(|word| text.contains(word))
-            {
+            } else if is_about_certificate(&text) {
                 StoreError::permanent(text)
             } else {
                 StoreError::transient(text)

@@ -14,11 +14,13 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use lock_core::{Finding, StoreError, StoreErrorKind, backend::connection::MAX_SILENCE};
+use lock_core::{
+    Finding, StoreError, StoreErrorKind,
+    backend::{certificates::Certificates, connection::MAX_SILENCE},
+};
 use parking_lot::Mutex;
 use redis::{
-    Client, ConnectionAddr, ConnectionInfo, ProtocolVersion, RedisError, Value,
-    aio::MultiplexedConnection,
+    ConnectionAddr, ConnectionInfo, ProtocolVersion, RedisError, Value, aio::MultiplexedConnection,
 };
 use tokio::{
     sync::{Notify, watch},
@@ -28,7 +30,7 @@ use tokio::{
 
 use crate::{
     connection::{
-        dial::{address, backoff, reach, with_host, with_messages, without_timeouts},
+        dial::{self, address, backoff, reach, with_host, with_messages, without_timeouts},
         quorum,
     },
     record::{entry, text},
@@ -150,7 +152,8 @@ impl fmt::Display for Sentinels {
 
 struct Shared {
     name: String,
-    clients: Vec<Client>,
+    sentinels: Vec<ConnectionInfo>,
+    certificates: Option<Certificates>,
     limit: Duration,
     known: watch::Sender<Known>,
     listener: Mutex<Option<JoinHandle<()>>>,
@@ -169,6 +172,7 @@ impl Sentinels {
     pub(crate) fn new(
         config: &SentinelConfig,
         server: &ConnectionInfo,
+        certificates: Option<Certificates>,
         limit: Duration,
     ) -> Result<Self, RedisError> {
         let mut login = redis::RedisConnectionInfo::default();
@@ -178,7 +182,7 @@ impl Sentinels {
         if let Some(password) = &config.password {
             login = login.set_password(password);
         }
-        let clients = config.sentinels.iter().map(|sentinel| {
+        let sentinels = config.sentinels.iter().map(|sentinel| {
             let (ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. }) =
                 sentinel
             else {
@@ -190,11 +194,12 @@ impl Sentinels {
                 epoch: 0,
             };
             let info = server.clone().set_addr(sentinel.address(server.addr()));
-            Client::open(info.set_redis_settings(login.clone()))
+            Ok(info.set_redis_settings(login.clone()))
         });
         Ok(Self(Arc::new(Shared {
             name: config.name.clone(),
-            clients: clients.collect::<Result<_, _>>()?,
+            sentinels: sentinels.collect::<Result<_, RedisError>>()?,
+            certificates,
             limit,
             known: watch::Sender::default(),
             listener: Mutex::default(),
@@ -239,7 +244,7 @@ impl Sentinels {
         let mut listener = self.0.listener.lock();
         if listener.as_ref().is_none_or(JoinHandle::is_finished) {
             let each =
-                (0..self.0.clients.len()).map(|index| listen(Arc::downgrade(&self.0), index));
+                (0..self.0.sentinels.len()).map(|index| listen(Arc::downgrade(&self.0), index));
             let all = join_all(each);
             *listener = Some(tokio::spawn(async move { drop(all.await) }));
         }
@@ -256,7 +261,7 @@ impl Sentinels {
 
     /// Whether there are enough of them to elect a new master, and how a failover would go.
     pub(crate) async fn examine(&self) -> Vec<Finding> {
-        let (shared, all) = (&*self.0, self.0.clients.len());
+        let (shared, all) = (&*self.0, self.0.sentinels.len());
         let reports = join_all(shared.ask_all()).await;
         let reports: Vec<_> = reports.into_iter().flatten().collect();
         let what = format!(
@@ -312,7 +317,7 @@ impl Shared {
             // The one that knows better may only be slow.
             reports = quorum::successes(join_all(self.ask_all()).await)?;
         }
-        let (count, all) = (reports.len(), self.clients.len());
+        let (count, all) = (reports.len(), self.sentinels.len());
         let master =
             latest(&reports).ok_or_else(|| StoreError::transient("there is no Sentinel"))?;
         // A majority is right even with an older epoch: the Sentinels may have been reset.
@@ -337,7 +342,7 @@ impl Shared {
     fn ask_all(
         &self,
     ) -> impl Iterator<Item = impl Future<Output = Result<(usize, Report), StoreError>>> {
-        let asked = (0..self.clients.len())
+        let asked = (0..self.sentinels.len())
             .map(move |index| async move { Ok((index, self.ask(index, &mut None).await?)) });
         asked.collect::<Vec<_>>().into_iter()
     }
@@ -348,7 +353,7 @@ impl Shared {
         index: usize,
         connection: &mut Option<MultiplexedConnection>,
     ) -> Result<Report, StoreError> {
-        let (client, at) = (&self.clients[index], self.describe(index));
+        let at = self.describe(index);
         let mut questions = redis::pipe();
         for question in ["MASTER", "GET-MASTER-ADDR-BY-NAME"] {
             questions.cmd("SENTINEL").arg(question).arg(&self.name);
@@ -357,11 +362,10 @@ impl Shared {
             let config = without_timeouts();
             let connection = match connection {
                 Some(connection) => connection,
-                None => connection.insert(
-                    client
-                        .get_multiplexed_async_connection_with_config(&config)
-                        .await?,
-                ),
+                None => {
+                    let info = self.sentinels[index].clone();
+                    connection.insert(dial::open(info, self.certificates.as_ref(), &config).await?)
+                }
             };
             let mut replies = connection
                 .send_packed_commands(&questions, 0, 2)
@@ -391,14 +395,12 @@ impl Shared {
         index: usize,
         changed: Arc<Notify>,
     ) -> Result<MultiplexedConnection, StoreError> {
-        let info = self.clients[index].get_connection_info().clone();
+        let info = self.sentinels[index].clone();
         let login = info.redis_settings().clone();
         let info = info.set_redis_settings(login.set_protocol(ProtocolVersion::RESP3));
         let config = with_messages(move |_| changed.notify_one());
         let subscribed = async {
-            let mut connection = Client::open(info)?
-                .get_multiplexed_async_connection_with_config(&config)
-                .await?;
+            let mut connection = dial::open(info, self.certificates.as_ref(), &config).await?;
             for event in EVENTS {
                 connection.subscribe(event).await?;
             }
@@ -408,7 +410,7 @@ impl Shared {
     }
 
     fn describe(&self, index: usize) -> String {
-        let at = address(self.clients[index].get_connection_info().addr());
+        let at = address(self.sentinels[index].addr());
         format!("the Sentinel at {at}")
     }
 

@@ -4,11 +4,11 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{
     StoreError, StoreErrorKind,
-    backend::{Credentials, Rotation, timeout},
+    backend::{Credentials, Rotation, certificates::Certificates, timeout},
 };
 use redis::{
-    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, Pipeline, ProtocolVersion,
-    RedisError, Value, aio::MultiplexedConnection,
+    AsyncConnectionConfig, ConnectionAddr, ConnectionInfo, Pipeline, ProtocolVersion, RedisError,
+    Value, aio::MultiplexedConnection,
 };
 use tokio::sync::watch;
 
@@ -16,7 +16,8 @@ use crate::{
     connection::{
         acks::Acks,
         dial::{
-            address, no_answer, reach, read_refusal, with_host, with_messages, without_timeouts,
+            self, address, no_answer, reach, read_refusal, with_host, with_messages,
+            without_timeouts,
         },
         metrics,
         sentinel::{Master, Sentinels},
@@ -44,6 +45,7 @@ pub(crate) struct Server {
     /// Set if it is one of the servers of a Redlock.
     voter: Option<Voter>,
     credentials: Option<Credentials>,
+    certificates: Option<Certificates>,
     rotation: Rotation,
     operation_timeout: Duration,
     /// How many replicas must acknowledge a grant or a renewal.
@@ -79,6 +81,7 @@ impl Server {
         info: ConnectionInfo,
         sentinels: Option<Sentinels>,
         credentials: Option<Credentials>,
+        certificates: Option<Certificates>,
         operation_timeout: Duration,
         acks: u32,
     ) -> Self {
@@ -89,6 +92,7 @@ impl Server {
             voter: None,
             rotation: Rotation::new(credentials.is_some()),
             credentials,
+            certificates,
             operation_timeout,
             acks,
             last: Arc::default(),
@@ -320,12 +324,8 @@ impl Server {
             })??;
             redis = redis.set_username(user).set_password(password);
         }
-        let opened = async {
-            let client = Client::open(info.set_redis_settings(redis))?;
-            client
-                .get_multiplexed_async_connection_with_config(config)
-                .await
-        };
+        let info = info.set_redis_settings(redis);
+        let opened = dial::open(info, self.certificates.as_ref(), config);
         let connection = self.reached(async {
             match opened.await {
                 Err(error) if error.is_io_error() && !error.is_connection_refusal() => {

@@ -66,6 +66,10 @@ pub(crate) struct Unchecked {
 impl Ensemble {
     pub(crate) fn new(options: ZooKeeperLockBuilder) -> Result<Self, StoreError> {
         let thread = Thread::start()?;
+        #[cfg(feature = "tls-no-provider")]
+        if let (Some(tls), Some(files)) = (&options.tls, &options.files) {
+            thread.runtime.spawn(tls.clone().follow(files.clone()));
+        }
         Ok(Self {
             rotation: Rotation::new(options.rotates),
             options,
@@ -296,7 +300,7 @@ impl Ensemble {
             .with_fail_eagerly();
         #[cfg(feature = "tls-no-provider")]
         if let Some(tls) = &self.options.tls {
-            connector = connector.with_tls(tls.options.clone());
+            connector = connector.with_tls(tls.options());
         }
         let Some(login) = &self.options.login else {
             return Ok(connector);

@@ -1,9 +1,13 @@
 //! Certificates, and why a TLS connection fails.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use lock_core::StoreError;
+use lock_core::{
+    StoreError,
+    backend::certificates::{Certificates as Files, Pem},
+};
+use parking_lot::Mutex;
 use rustls::{
     AlertDescription::{BadCertificate, CertificateRequired, CertificateUnknown, UnknownCA},
     ClientConfig, RootCertStore,
@@ -14,7 +18,7 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
-use zookeeper_client::TlsOptions;
+use zookeeper_client::{TlsCa, TlsCerts, TlsDynamicCerts, TlsIdentity, TlsOptions};
 
 use crate::url::server_name;
 
@@ -30,13 +34,34 @@ pub(crate) struct Certificates {
 /// The same certificates, for the sessions and for a test connection that finds out why they fail.
 #[derive(Clone)]
 pub(crate) struct Tls {
-    pub(crate) options: TlsOptions,
-    connector: TlsConnector,
+    sessions: TlsDynamicCerts,
+    connector: Arc<Mutex<TlsConnector>>,
+}
+
+impl From<Pem> for Certificates {
+    /// A file that is not UTF-8 is rejected later, as an invalid certificate.
+    fn from(pem: Pem) -> Self {
+        let text = |pem: Vec<u8>| String::from_utf8_lossy(&pem).into_owned();
+        Self {
+            ca: pem.ca.map(text),
+            identity: pem
+                .identity
+                .map(|(certificate, key)| (text(certificate), text(key))),
+        }
+    }
 }
 
 impl Certificates {
     /// Reads them all; nothing is sent. The process must have a crypto provider.
     pub(crate) fn read(&self) -> Result<Tls, String> {
+        let (sessions, connector) = self.parse()?;
+        Ok(Tls {
+            sessions: TlsDynamicCerts::new(sessions),
+            connector: Arc::new(Mutex::new(connector)),
+        })
+    }
+
+    fn parse(&self) -> Result<(TlsCerts, TlsConnector), String> {
         let system;
         let ca = match &self.ca {
             Some(pem) => pem,
@@ -48,24 +73,23 @@ impl Certificates {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates(ca)?);
         let config = ClientConfig::builder().with_root_certificates(roots);
-        let options = TlsOptions::new().with_pem_ca(ca);
-        let mut options = options.map_err(|error| format!("the CA certificates: {error}"))?;
+        let ca = TlsCa::from_pem(ca).map_err(|error| format!("the CA certificates: {error}"))?;
+        let mut sessions = TlsCerts::builder().with_ca(ca);
         let config = match &self.identity {
             Some((certificate, key)) => {
                 let unusable = |error: String| format!("the key of the certificate: {error}");
                 let own = PrivateKeyDer::from_pem_slice(key.as_bytes());
                 let own = own.map_err(|error| unusable(error.to_string()))?;
                 let config = config.with_client_auth_cert(certificates(certificate)?, own);
-                let with_identity = options.with_pem_identity(certificate, key);
-                options = with_identity.map_err(|error| unusable(error.to_string()))?;
+                let identity = TlsIdentity::from_pem(certificate, key);
+                sessions =
+                    sessions.with_identity(identity.map_err(|error| unusable(error.to_string()))?);
                 config.map_err(|error| unusable(error.to_string()))?
             }
             None => config.with_no_client_auth(),
         };
-        Ok(Tls {
-            options,
-            connector: TlsConnector::from(Arc::new(config)),
-        })
+        let sessions = sessions.build().map_err(|error| error.to_string())?;
+        Ok((sessions, TlsConnector::from(Arc::new(config))))
     }
 }
 
@@ -92,12 +116,38 @@ fn system_roots() -> Result<String, String> {
 }
 
 impl Tls {
+    pub(crate) fn options(&self) -> TlsOptions {
+        TlsOptions::new().with_certs(self.sessions.clone())
+    }
+
+    /// Keeps the certificates up to date with their files. A session reconnects without notice, so they cannot be
+    /// read for each connection.
+    pub(crate) async fn follow(self, files: Files) {
+        let mut applied = files.last_good();
+        loop {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let pem = files.current().await;
+            if pem == applied {
+                continue;
+            }
+            applied = pem.clone();
+            match Certificates::from(pem).parse() {
+                Ok((sessions, connector)) => {
+                    self.sessions.update(sessions);
+                    *self.connector.lock() = connector;
+                }
+                Err(error) => tracing::warn!(error, "the new certificates cannot be used"),
+            }
+        }
+    }
+
     /// Connects to a member; `None` if it fails before the handshake.
     pub(crate) async fn connect(&self, member: &str) -> Option<io::Result<TlsStream<TcpStream>>> {
         let (host, _) = member.rsplit_once(':')?;
         let name = server_name(host)?;
         let stream = TcpStream::connect(member).await.ok()?;
-        Some(self.connector.connect(name, stream).await)
+        let connector = self.connector.lock().clone();
+        Some(connector.connect(name, stream).await)
     }
 
     /// Finds out why a member cannot be reached over TLS, which zookeeper-client only logs.

@@ -11,7 +11,7 @@ mod target;
 use std::{fmt, sync::Arc};
 
 pub use key::{Key, Range, Value};
-pub use target::{Pem, StoreUrl, Target, TlsConfig};
+pub use target::{StoreUrl, Target, TlsConfig};
 
 use super::{Boxed, NameRule};
 use crate::{DistributedLock, Error, Result};

@@ -1,14 +1,11 @@
 //! The settings that all stores have in common: URL, prefix and certificates.
 
-use std::{
-    fmt, fs,
-    path::{Path, PathBuf},
-};
+use std::{fmt, path::PathBuf};
 
 use serde::Deserialize;
 
 use super::InvalidSetting;
-use crate::backend::{DEFAULT_PREFIX, url::redact};
+use crate::backend::{DEFAULT_PREFIX, certificates::Certificates, url::redact};
 
 /// The store to open.
 #[derive(Clone, Copy)]
@@ -19,14 +16,6 @@ pub struct Target<'a> {
     pub prefix: &'a str,
     /// The `tls` section.
     pub tls: Option<&'a TlsConfig>,
-}
-
-/// The contents of the files in the `tls` section.
-pub struct Pem {
-    /// The CA certificates.
-    pub ca: Option<Vec<u8>>,
-    /// The client certificate and its key.
-    pub identity: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 impl<'a> Target<'a> {
@@ -44,23 +33,8 @@ impl<'a> Target<'a> {
     /// # Errors
     ///
     /// Names the file that cannot be read.
-    pub fn read_certificates(&self) -> Result<Option<Pem>, InvalidSetting> {
-        let Some(tls) = self.tls else {
-            return Ok(None);
-        };
-        let read = |key: &str, path: &Path| {
-            fs::read(path).map_err(|error| {
-                InvalidSetting::new(key, format!("{} cannot be read: {error}", path.display()))
-            })
-        };
-        let ca = tls.ca.as_ref().map(|ca| read("tls.ca", ca)).transpose()?;
-        let identity = match (&tls.certificate, &tls.key) {
-            (Some(certificate), Some(key)) => {
-                Some((read("tls.certificate", certificate)?, read("tls.key", key)?))
-            }
-            _ => None,
-        };
-        Ok(Some(Pem { ca, identity }))
+    pub fn read_certificates(&self) -> Result<Option<Certificates>, InvalidSetting> {
+        self.tls.map(Certificates::read).transpose()
     }
 }
 

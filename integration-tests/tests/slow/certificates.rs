@@ -1,0 +1,50 @@
+//! Certificate files that change while a lock is held, as they do under cert-manager or Vault.
+
+use std::{fs, time::Duration};
+
+use distlock::LockConfig;
+use integration_tests::{
+    claims::eventually,
+    servers::{authority::Authority, tls::TlsServer},
+};
+
+macro_rules! test_stores {
+    ($($store:ident),+) => {$(
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $store() {
+            a_holder_survives_a_rotation(stringify!($store)).await;
+        }
+    )+};
+}
+test_stores!(redis, postgres, mysql, etcd, zookeeper);
+
+async fn a_holder_survives_a_rotation(store: &str) {
+    let (old, new) = (Authority::new(), Authority::new());
+    let mut server = TlsServer::start(store, &old);
+    let files = tempfile::tempdir().unwrap();
+    let file = |name: &str| files.path().join(name);
+    old.issue_into(files.path());
+    let mut settings = LockConfig::loader().set("url", server.url(), "the test");
+    for name in ["ca", "certificate", "key"] {
+        let path = file(&format!("{name}.pem")).display().to_string();
+        settings = settings.set(&format!("tls.{name}"), &path, "the test");
+    }
+    let settings = settings.load().unwrap();
+    // The first handshake of ZooKeeper's JVM is slow.
+    let locks = integration_tests::claims::connected(async || settings.connect().await).await;
+    let guard = locks.acquire("k").await.unwrap();
+    let mut restart_with = async |authority: &Authority, what: &str| {
+        server.restart_with(authority);
+        eventually(what, async || {
+            guard.renew(Duration::from_secs(30)).await.is_ok()
+        })
+        .await;
+    };
+
+    // A new certificate has arrived, but not its key.
+    fs::write(file("certificate.pem"), old.sign().0).unwrap();
+    restart_with(&old, "it reconnects with the last good files").await;
+    new.issue_into(files.path());
+    restart_with(&new, "it reconnects with the new files").await;
+    guard.release().await.unwrap();
+}

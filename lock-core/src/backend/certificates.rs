@@ -1,0 +1,168 @@
+//! Certificate files, which tools such as cert-manager and Vault replace while the process runs.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use parking_lot::Mutex;
+
+use super::config::{InvalidSetting, TlsConfig};
+
+/// The contents of the files in a [`TlsConfig`]. It has no `Debug`, because of the key.
+#[derive(Clone, PartialEq)]
+pub struct Pem {
+    /// The CA certificates.
+    pub ca: Option<Vec<u8>>,
+    /// The client certificate and its key.
+    pub identity: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+/// Certificate files with their last good contents. Clones share those.
+#[derive(Clone)]
+pub struct Certificates {
+    files: Arc<TlsConfig>,
+    last_good: Arc<Mutex<Pem>>,
+    /// Whether the last reading failed, so that a lasting fault is logged once.
+    is_failing: Arc<AtomicBool>,
+}
+
+impl Certificates {
+    /// Reads the files for the first time. Their contents are left to the driver, whose errors are more specific.
+    ///
+    /// # Errors
+    ///
+    /// Names the file that cannot be read.
+    pub fn read(files: &TlsConfig) -> Result<Self, InvalidSetting> {
+        Ok(Self {
+            last_good: Arc::new(Mutex::new(read(files)?)),
+            files: Arc::new(files.clone()),
+            is_failing: Arc::default(),
+        })
+    }
+
+    /// Returns the last good contents, without reading the files.
+    pub fn last_good(&self) -> Pem {
+        self.last_good.lock().clone()
+    }
+
+    /// Reads the files again, for a new connection. Returns the last good contents if one is missing or half written.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "a simulation has no certificates"
+    )]
+    pub async fn current(&self) -> Pem {
+        let this = self.clone();
+        // A stalled file system must not block the thread that renews locks.
+        let reloaded = tokio::task::spawn_blocking(move || this.reload()).await;
+        let error = reloaded.ok().and_then(Result::err);
+        let was_failing = self.is_failing.swap(error.is_some(), Ordering::Relaxed);
+        if error.is_some() && !was_failing {
+            tracing::warn!(
+                error,
+                "the certificate files cannot be used; using their former contents"
+            );
+        }
+        self.last_good()
+    }
+
+    fn reload(&self) -> Result<(), String> {
+        let pem = read(&self.files).map_err(|error| error.to_string())?;
+        if pem != *self.last_good.lock() {
+            #[cfg(feature = "_tls-no-provider")]
+            check(&pem)?;
+            *self.last_good.lock() = pem;
+        }
+        Ok(())
+    }
+}
+
+/// The [`Certificates`] of a store whose connection options name the files, as those of sqlx do.
+///
+/// sqlx reads the files once for each set of options (`cached_connector` in its source).
+#[derive(Default)]
+pub struct NamedCertificates(Mutex<Vec<Certificates>>);
+
+impl NamedCertificates {
+    /// Returns the current contents of the CA, certificate and key files. Returns `None` if there are none, or if they
+    /// have never been readable, which the driver then reports.
+    pub async fn current(&self, [ca, certificate, key]: [Option<PathBuf>; 3]) -> Option<Pem> {
+        /// A store has at most two URLs, but a pool may name other files over time.
+        const KEPT: usize = 4;
+        let files = TlsConfig {
+            ca,
+            certificate,
+            key,
+        };
+        if files == TlsConfig::default() {
+            return None;
+        }
+        let known = self.0.lock().iter().find(|it| *it.files == files).cloned();
+        if let Some(known) = known {
+            return Some(known.current().await);
+        }
+        let new = Certificates::read(&files).ok()?;
+        let mut all = self.0.lock();
+        all.insert(0, new.clone());
+        all.truncate(KEPT);
+        Some(new.last_good())
+    }
+}
+
+impl std::fmt::Debug for NamedCertificates {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NamedCertificates").finish_non_exhaustive()
+    }
+}
+
+fn read(files: &TlsConfig) -> Result<Pem, InvalidSetting> {
+    let read = |key: &str, path: &Path| {
+        fs::read(path).map_err(|error| {
+            InvalidSetting::new(key, format!("{} cannot be read: {error}", path.display()))
+        })
+    };
+    let ca = files.ca.as_ref().map(|ca| read("tls.ca", ca)).transpose()?;
+    let identity = match (&files.certificate, &files.key) {
+        (Some(certificate), Some(key)) => {
+            Some((read("tls.certificate", certificate)?, read("tls.key", key)?))
+        }
+        _ => None,
+    };
+    Ok(Pem { ca, identity })
+}
+
+/// Checks that each file is complete, and that the key belongs to the certificate.
+#[cfg(feature = "_tls-no-provider")]
+fn check(pem: &Pem) -> Result<(), &'static str> {
+    use rustls::{
+        crypto::CryptoProvider,
+        pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+        sign::CertifiedKey,
+    };
+
+    let parse = |pem: &[u8]| {
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+        chain.ok().filter(|chain| !chain.is_empty())
+    };
+    if let Some(ca) = &pem.ca {
+        parse(ca).ok_or("the CA file is incomplete")?;
+    }
+    let Some((certificate, key)) = &pem.identity else {
+        return Ok(());
+    };
+    let chain = parse(certificate).ok_or("the certificate file is incomplete")?;
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| "the key file is incomplete")?;
+    let provider = CryptoProvider::get_default().cloned();
+    #[cfg(feature = "_tls")]
+    let provider = provider.or_else(|| Some(Arc::new(rustls::crypto::ring::default_provider())));
+    // sqlx works without a default provider. Then the pair is not checked.
+    if let Some(provider) = provider {
+        CertifiedKey::from_der(chain, key, &provider)
+            .map_err(|_| "the key does not fit the certificate")?;
+    }
+    Ok(())
+}
