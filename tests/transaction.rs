@@ -31,18 +31,15 @@ async fn items(db: &SqlitePool) -> sqlx::Result<i64> {
         .await
 }
 
-/// The statement of docs/recipes.md, with numbered parameters.
+/// The fenced write of docs/recipes.md, without its casts, as the page says for SQLite.
 fn update() -> String {
-    let (_, rest) = include_str!("../docs/recipes.md")
-        .split_once("```sql\n")
+    let (_, section) = include_str!("../docs/recipes.md")
+        .split_once("## Fencing in SQL")
         .unwrap();
-    let (statement, _) = rest.split_once("```").unwrap();
-    let names = [":items", ":token", ":owner", ":id"];
-    let numbers = ["?1", "?2", "?3", "?4"];
-    let names = names.into_iter().zip(numbers);
-    names.fold(statement.to_owned(), |text, (name, number)| {
-        text.replace(name, number)
-    })
+    let mut blocks = section.split("```sql\n");
+    let block = blocks.find(|block| block.starts_with("UPDATE stock SET items"));
+    let (statement, _) = block.unwrap().split_once("```").unwrap();
+    statement.replace("::text::uuid", "")
 }
 
 /// Reads and writes in one transaction; `false` if the ticket is not the newest.
@@ -53,10 +50,10 @@ async fn sell(db: &SqlitePool, ticket: Ticket) -> sqlx::Result<bool> {
         .await?;
     tokio::task::yield_now().await;
     let written = sqlx::query(AssertSqlSafe(update()))
-        .bind(left - 1)
+        .bind(1)
         .bind(ticket.token.as_u64() as i64)
         .bind(ticket.owner.to_string())
-        .bind(1)
+        .bind(left - 1)
         .execute(&mut *tx)
         .await?;
     tx.commit().await?;

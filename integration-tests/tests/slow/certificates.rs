@@ -27,7 +27,7 @@ async fn a_holder_survives_a_rotation(store: &str) {
     let mut settings = LockConfig::loader().set("url", server.url(), "the test");
     for name in ["ca", "certificate", "key"] {
         let path = file(&format!("{name}.pem")).display().to_string();
-        settings = settings.set(&format!("tls.{name}"), &path, "the test");
+        settings = settings.set(format!("tls.{name}"), &path, "the test");
     }
     let settings = settings.load().unwrap();
     // The first handshake of ZooKeeper's JVM is slow.
