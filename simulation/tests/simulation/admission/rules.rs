@@ -230,6 +230,30 @@ fn skipping_keeps_a_sale_going() {
     assert_sells(load(4, [buyers(4, Lock::Exclusive)]), 90);
 }
 
+/// Calls have needed 200 ms. When the only slot is freed, the older call has about 300 ms left.
+#[test]
+fn skipping_passes_over_a_call_that_would_only_just_be_served() {
+    run(async || {
+        let (_, client) = setup(|it| it);
+        let held = client.acquire("k").await.unwrap();
+        let turn = |wait| {
+            let turn = client.lock("k").wait(wait).with(async |it| it.token());
+            Process::current().spawn(turn)
+        };
+        let first = join_all((0..30).map(|_| turn(200 * MS)));
+        sleep(190 * MS).await;
+        turn(200 * MS);
+        first.await;
+        sleep(10 * MS).await;
+        let older = turn(500 * MS);
+        sleep(MS).await;
+        let newer = turn(2 * SECOND);
+        sleep(250 * MS).await;
+        held.release().await.unwrap();
+        assert!(newer.await.unwrap().unwrap() < older.await.unwrap().unwrap());
+    });
+}
+
 #[test]
 fn skipping_ends_when_no_call_gives_up() {
     run(async || {
