@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use lock_core::{
     Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
     LockKey, LockPage, Majority, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError,
+    Ticket,
     backend::{Holds, Modes, Operations, RenewalResult, Renewed},
 };
 use redis::Client;
@@ -217,6 +218,15 @@ impl DistributedLock for RedisLock {
         let attempt =
             |node: Arc<Node>| async move { node.try_acquire_above(claim, mode, token).await };
         self.with_node(&claim.key, Repeat::Always, attempt).await
+    }
+
+    async fn replace_ticket(
+        &self,
+        current: FencingToken,
+        ticket: &Ticket,
+    ) -> Result<(), StoreError> {
+        let replace = |node: Arc<Node>| async move { node.replace_ticket(current, ticket).await };
+        self.with_node(&ticket.key, Repeat::Always, replace).await
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, env, ffi::OsString};
 
-use distlock::{FencingToken, LockClient, LockKey, OwnerId};
+use distlock::{FencingToken, LockClient, LockKey, OwnerId, Sharing};
 
 use crate::failure::{Failure, Kind};
 
@@ -72,7 +72,11 @@ impl OuterLocks {
             }
             Some(holder) if holder.owner == owner => {
                 let may_be_upgraded = holder.holds > 1;
-                may_be_upgraded || token.is_none_or(|token| holder.token == token)
+                // After a fault, Redlock can raise the token of a grant. No other store has only readers.
+                let may_be_raised = client.capabilities().sharing == Sharing::Readers;
+                let is_same =
+                    |token| holder.token == token || may_be_raised && holder.token > token;
+                may_be_upgraded || token.is_none_or(is_same)
             }
             _ => false,
         };

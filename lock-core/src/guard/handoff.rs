@@ -40,6 +40,9 @@ use crate::{
 pub struct Handoff {
     pub(crate) claim: Claim,
     pub(crate) token: FencingToken,
+    /// The owner in the ticket, if that is another member of the group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) founder: Option<OwnerId>,
     #[serde(default, skip_serializing_if = "is_exclusive")]
     pub(crate) mode: Mode,
     /// The permits that an upgraded guard returns to.
@@ -123,13 +126,14 @@ impl LockClient {
             sent: started,
             ttl: membership.ttl,
         };
+        let mut grant_info = GrantInfo {
+            mode: handoff.mode,
+            token: handoff.token,
+            founder: handoff.founder.unwrap_or(claim.owner),
+        };
+        grant_info.update_ticket(&membership);
         let terms = Terms {
-            grant_info: GrantInfo {
-                mode: handoff.mode,
-                // A voter of a majority may still have an earlier group.
-                token: membership.token.max(handoff.token),
-                founder: membership.founder,
-            },
+            grant_info,
             others: membership.holds.saturating_sub(1),
             ttl: claim.ttl,
             max_hold,
@@ -179,12 +183,17 @@ impl Handoff {
                 ))),
             };
         };
-        if holder.token != self.token && self.in_two_stores && !inner.has_two_stores {
+        let mut has_token = holder.token == self.token;
+        if !has_token {
+            let in_voter = inner.send(store.has_voter_with(&claim.key, self.token));
+            has_token = in_voter.await.map_err(failed)?;
+        }
+        if !has_token && self.in_two_stores && !inner.has_two_stores {
             return Err(
                 self.held_in("two stores, and this client lacks the one that issued its token")
             );
         }
-        let holds = match Some(holder).filter(|holder| holder.token == self.token) {
+        let holds = match Some(holder).filter(|_| has_token) {
             Some(holder) if holder.owner == claim.owner => Some(holder.holds),
             // An owner that also has a shared hold may be stored as a group.
             Some(holder) if holder.owner == OwnerId::GROUP => {

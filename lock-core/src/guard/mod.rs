@@ -538,9 +538,11 @@ impl LockGuard {
         }
         // Both are now up to the process that attaches the lock.
         (pending.needs_release, pending.attempt_in_flight) = (false, false);
+        let ticket = self.ticket();
         Ok(Handoff {
             claim: self.held.claim(),
-            token: self.token(),
+            token: ticket.token,
+            founder: Some(ticket.owner).filter(|founder| *founder != self.owner()),
             mode: self.held.mode(),
             downgrade_to: Some(self.shared).filter(|mode| *mode != Mode::READ),
             attempt_in_flight: self.held.attempt_in_flight,

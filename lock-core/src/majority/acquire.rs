@@ -11,7 +11,8 @@ use super::{
     voters::STRAGGLER_TIMEOUT,
 };
 use crate::{
-    Busy, Claim, FencingToken, Holder, Membership, Mode, SharedAttempt, StoreError,
+    Busy, Claim, DistributedLock, FencingToken, Holder, Membership, Mode, SharedAttempt,
+    StoreError, Ticket,
     backend::{CLAIM_WINDOW, backoff, timeout},
     host::{Instant, sleep},
     store::dispatch,
@@ -60,7 +61,7 @@ impl Majority {
         loop {
             let step = match self.first_answer(claim, mode, start).await? {
                 (first, SharedAttempt::Admitted(grant)) => {
-                    self.confirm_grant(claim, mode, first, grant, &rounds).await
+                    self.confirm_grant(claim, mode, first, grant).await
                 }
                 (first, SharedAttempt::Busy(busy)) => {
                     let confirmed = self.confirm_busy(claim, mode, first, busy, &mut rounds);
@@ -116,29 +117,14 @@ impl Majority {
         mode: Mode,
         first: usize,
         grant: Membership,
-        rounds: &Rounds,
     ) -> Step {
         let majority = self.voters.majority();
         let answers = self.replicate_grant(claim, mode, first, grant).await;
         let grants: Vec<_> = answers.given().filter_map(admitted).cloned().collect();
-        // Any later majority includes a store that knows this token, and so gets a larger one. An owner
-        // that reenters keeps its token, even if a store has another one for it.
+        // Any later majority includes a store that knows this token, and so gets a larger one.
         if let Some(agreed) = agreed(&grants, majority) {
-            self.disputes.granted(claim);
+            self.disputes.forget(claim);
             return Step::Done(Ok(SharedAttempt::Admitted(agreed)));
-        }
-        let reentered = grants.iter().filter(|it| it.holds > 1).map(|it| it.token);
-        if let Some(token) = reentered.min().filter(|_| grants.len() >= majority) {
-            self.disputes.stall(claim, token);
-        }
-        // Groups begin and end at different moments in each store, so a reader can be admitted to groups
-        // with different tokens. That ends when the earlier members have left, so it tries once more. Several readers
-        // in this state would keep the groups alive, so then they leave, and the first to return starts a new group.
-        if !mode.is_exclusive() && grants.len() >= majority {
-            if rounds.count == 0 {
-                return Step::Again;
-            }
-            return self.start_over(claim, mode, first).await;
         }
         let mut by_store = answers.by_store.iter().enumerate();
         let refusal = by_store.find_map(|(index, answer)| match answer {
@@ -232,8 +218,8 @@ impl Majority {
         Step::MoveTo(next)
     }
 
-    /// Asks the other stores for the grant that the store `first` has made, with the same token. If one has
-    /// given a larger token before, all are asked again for that one.
+    /// Asks the other stores for the grant that the store `first` has made, with the same token. If no
+    /// majority then agrees on a token, the largest wins, and the stores are asked again for that one.
     async fn replicate_grant(
         &self,
         claim: &Claim,
@@ -245,43 +231,33 @@ impl Majority {
             queue: false,
             ..claim.clone()
         };
-        let mut token = grant.token;
+        let mut ticket = ticket_of(&claim, &grant);
         let mut known = vec![None; self.voters.len()];
         known[first] = Some(grant);
+        let mut is_repeated = false;
         loop {
-            let answers = self.voters.ask(|index, store| {
-                let done = known[index].clone();
-                let done = done.filter(|grant: &Membership| grant.token == token);
-                let claim = &claim;
-                async move {
-                    match done {
-                        Some(grant) => Ok(SharedAttempt::Admitted(grant)),
-                        None => store.try_acquire_above(claim, mode, token).await,
-                    }
-                }
-            });
+            let answers = self
+                .voters
+                .ask(|index, store| adopt(store, &claim, mode, &ticket, known[index].clone()));
             let answers = answers.await;
             for (known, answer) in known.iter_mut().zip(&answers.by_store) {
                 *known = answer.as_ref().ok().and_then(admitted).cloned();
             }
-            let grants = || known.iter().flatten();
-            let agree = grants().filter(|grant| grant.token == token).count();
-            let largest = grants().map(|grant| grant.token).max();
-            // Other readers may already have this majority's ticket. Raising one more store to its token
-            // could pair that token with another founder.
-            let all: Vec<_> = grants().cloned().collect();
-            if !mode.is_exclusive() && agreed(&all, self.voters.majority()).is_some() {
+            for (voter, answer) in self.voters.iter().zip(&answers.by_store) {
+                if answer.is_err() {
+                    voter.missed_attempt();
+                }
+            }
+            let grants: Vec<_> = known.iter().flatten().cloned().collect();
+            let Some(target) = grant_to_spread(&grants, mode, self.voters.majority()) else {
+                return answers;
+            };
+            // A store raises its token only for a hold that it already has, so that can take a second request.
+            if is_repeated && target.token <= ticket.token {
                 return answers;
             }
-            match largest.filter(|largest| *largest > token) {
-                Some(largest)
-                    if agree < self.voters.majority()
-                        && grants().count() >= self.voters.majority() =>
-                {
-                    token = largest;
-                }
-                _ => return answers,
-            }
+            ticket = ticket_of(&claim, &target);
+            is_repeated = true;
         }
     }
 
@@ -291,6 +267,48 @@ impl Majority {
         self.release_everywhere(claim, mode, Some(first)).await;
         Step::Done(Err(self.disputes.end_return(claim)))
     }
+}
+
+/// Asks a store for a grant that another one has made with `ticket`. `known` is its grant from an earlier request.
+async fn adopt(
+    store: &dyn DistributedLock,
+    claim: &Claim,
+    mode: Mode,
+    ticket: &Ticket,
+    known: Option<Membership>,
+) -> Result<SharedAttempt, StoreError> {
+    match known {
+        Some(grant) if grant.token >= ticket.token => return Ok(SharedAttempt::Admitted(grant)),
+        // A raised token must come with its founder. Otherwise the ticket that a reader gets would depend on which
+        // stores have been raised by then.
+        Some(grant) if !mode.is_exclusive() => store.replace_ticket(grant.token, ticket).await?,
+        _ => {}
+    }
+    store.try_acquire_above(claim, mode, ticket.token).await
+}
+
+fn ticket_of(claim: &Claim, grant: &Membership) -> Ticket {
+    Ticket {
+        key: claim.key.clone(),
+        token: grant.token,
+        owner: grant.founder,
+    }
+}
+
+/// The grant to whose token the stores that have granted a request must raise theirs, if any.
+fn grant_to_spread(grants: &[Membership], mode: Mode, majority: usize) -> Option<Membership> {
+    if grants.len() < majority {
+        return None;
+    }
+    let Some(agreed) = agreed(grants, majority) else {
+        let largest = grants.iter().map(|grant| grant.token).max()?;
+        return grants.iter().find(|it| it.token == largest).cloned();
+    };
+    // A store's older group ends with its members. A writer's grant should survive the loss of any store.
+    if mode.is_exclusive() && grants.iter().any(|it| it.token < agreed.token) {
+        return Some(agreed);
+    }
+    None
 }
 
 fn admitted(attempt: &SharedAttempt) -> Option<&Membership> {

@@ -8,12 +8,12 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{acquire::MIN_PAUSE, answers::no_agreement, voters::STRAGGLER_TIMEOUT};
-use crate::{Claim, FencingToken, HoldId, LockKey, OwnerId, StoreError, host::Instant};
+use crate::{Claim, FencingToken, HoldId, LockKey, StoreError, host::Instant};
 
 /// How long a waiter keeps the first store's vote while other stores refuse it.
 const KEEP_VOTE_FOR: Duration = Duration::from_secs(1);
 
-/// How many stale grants, redirects and stalls are remembered.
+/// How many stale grants and redirects are remembered.
 const MAX_RECENT: usize = 256;
 
 #[derive(Default)]
@@ -26,27 +26,6 @@ pub(super) struct Disputes {
     redirects: Mutex<VecDeque<(HoldId, usize)>>,
     /// Grants that a minority has kept for too long, oldest first.
     stale: Mutex<VecDeque<(LockKey, FencingToken)>>,
-    /// Oldest first.
-    stalls: Mutex<VecDeque<Stall>>,
-}
-
-/// An owner that reenters a grant on whose token no majority agrees.
-///
-/// That grant may be left over from a late request, and each attempt extends its lease. So after each attempt the owner
-/// pauses for as long as the stall has lasted, up to two TTLs, until a pause lets the lease expire.
-struct Stall {
-    key: LockKey,
-    owner: OwnerId,
-    token: FencingToken,
-    since: Instant,
-    /// When the pause ends, measured from `since`.
-    paused_until: Duration,
-}
-
-impl Stall {
-    fn is_of(&self, claim: &Claim) -> bool {
-        self.owner == claim.owner && self.key == claim.key
-    }
 }
 
 #[derive(Clone, Copy, Default)]
@@ -62,10 +41,6 @@ impl Disputes {
     pub(super) fn resume(&self, claim: &Claim) -> Result<Option<usize>, StoreError> {
         if self.returning.lock().contains(&claim.hold) {
             return Err(self.end_return(claim));
-        }
-        let is_paused = |it: &Stall| it.is_of(claim) && it.since.elapsed() < it.paused_until;
-        if self.stalls.lock().iter().any(is_paused) {
-            return Err(no_agreement());
         }
         let mut redirects = self.redirects.lock();
         let index = redirects.iter().position(|(hold, _)| *hold == claim.hold);
@@ -129,36 +104,6 @@ impl Disputes {
         if let Some(detour) = self.detours.lock().get_mut(&claim.hold) {
             detour.short_since = None;
         }
-    }
-
-    /// Begins or continues a [`Stall`] at the grant with this token.
-    pub(super) fn stall(&self, claim: &Claim, token: FencingToken) {
-        let ttl = claim.ttl.as_duration();
-        let continues =
-            |it: &Stall| it.token == token && it.since.elapsed() < it.paused_until + ttl;
-        let earlier = self.end_stall(claim).filter(continues);
-        let since = earlier.map_or_else(Instant::now, |it| it.since);
-        let lasted = since.elapsed();
-        let stall = Stall {
-            key: claim.key.clone(),
-            owner: claim.owner,
-            token,
-            since,
-            paused_until: lasted + lasted.min(2 * ttl),
-        };
-        remember(&self.stalls, stall);
-    }
-
-    /// Records that a majority has granted a request.
-    pub(super) fn granted(&self, claim: &Claim) {
-        self.forget(claim);
-        self.end_stall(claim);
-    }
-
-    fn end_stall(&self, claim: &Claim) -> Option<Stall> {
-        let mut stalls = self.stalls.lock();
-        let index = stalls.iter().position(|it| it.is_of(claim))?;
-        stalls.remove(index)
     }
 
     pub(super) fn is_stale(&self, key: &LockKey, token: FencingToken) -> bool {

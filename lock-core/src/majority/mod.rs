@@ -5,15 +5,17 @@ mod answers;
 mod disputes;
 mod release;
 mod renew;
+mod restore;
 mod view;
 mod voters;
 
 use std::{fmt, sync::Arc};
 
+use answers::no_agreement;
 use async_trait::async_trait;
 use disputes::Disputes;
 use futures_util::future::{join_all, select_all, try_join_all};
-use voters::Voters;
+use voters::{Voter, Voters};
 
 use crate::{
     Busy, Capabilities, Claim, DistributedLock, Durability, Error, FencingToken, Finding,
@@ -32,7 +34,8 @@ use crate::{
 /// The first store that responds keeps the queue, and only a request that it grants is sent to the
 /// others. No request can therefore take votes from the first waiter. All stores adopt that grant's
 /// token, so every later majority has a larger one. A lock is busy only if a majority says so, and a
-/// renewal restores the votes that its holder has lost.
+/// renewal restores the votes that its holder has lost. If no majority agrees on the token of a grant,
+/// the next request that joins it raises the token to the largest.
 ///
 /// The stores must implement [`DistributedLock::try_acquire_above`], as Redis and the memory store
 /// do. Without a majority of such stores, an acquisition fails with
@@ -68,7 +71,7 @@ impl Majority {
     /// Returns [`Error::InvalidConfig`] for fewer than three stores, which could not tolerate a
     /// failure.
     pub fn new(stores: impl IntoIterator<Item = Arc<dyn DistributedLock>>) -> Result<Self, Error> {
-        let voters: Voters = stores.into_iter().collect();
+        let voters: Voters = stores.into_iter().map(Voter::new).collect();
         if voters.len() < 3 {
             return Err(Error::InvalidConfig {
                 what: format!(
@@ -155,6 +158,15 @@ impl DistributedLock for Majority {
         Ok(self.merge(&self.views(key).await?))
     }
 
+    async fn has_voter_with(&self, key: &LockKey, token: FencingToken) -> Result<bool, StoreError> {
+        let views = self.views(key).await?;
+        let Some(holder) = self.merge(&views).and_then(|info| info.holder) else {
+            return Err(no_agreement());
+        };
+        let mut holders = views.given().flatten().flat_map(|info| &info.holder);
+        Ok(holders.any(|it| it.owner == holder.owner && it.token == token))
+    }
+
     async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
         self.list_all(prefix, page).await
     }
@@ -202,9 +214,9 @@ impl DistributedLock for Majority {
     }
 
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
-        let stores = try_join_all(self.voters.iter().map(|voter| voter.store.dedicated()));
+        let voters = try_join_all(self.voters.iter().map(Voter::dedicated));
         Ok(Arc::new(Self {
-            voters: stores.await?.into_iter().collect(),
+            voters: voters.await?.into_iter().collect(),
             disputes: self.disputes.clone(),
             capabilities: self.capabilities.clone(),
         }))

@@ -23,18 +23,21 @@ impl Majority {
         self.disputes.forget(claim);
         let answers = self.release_everywhere(claim, mode, self.voters.first());
         let answers = answers.await.require_majority()?;
-        for (voter, answer) in self.voters.iter().zip(&answers.by_store) {
-            if answer.as_ref().is_err_and(StoreError::is_transient) {
-                repeat_release(voter, claim.clone(), mode);
-            }
-        }
         let holds = answers.given().filter_map(|answer| match answer {
             Release::Released { holds } => Some(*holds),
             _ => None,
         });
         let unknown = answers.given().filter(|it| **it == Release::NotHeld);
         let held = !answers.leaves_no_majority(unknown.count());
-        Ok(match holds.max() {
+        let holds = holds.max();
+        for (voter, answer) in self.voters.iter().zip(&answers.by_store) {
+            let awaits_attempt =
+                holds.is_some() && voter.has_missed_attempt_within(claim.ttl.as_duration());
+            if needs_repeat(answer, awaits_attempt) {
+                repeat_release(voter, claim.clone(), mode, awaits_attempt);
+            }
+        }
+        Ok(match holds {
             Some(holds) if held => Release::Released { holds },
             // The store with the queue hands the lock to a waiter before the others know of it.
             Some(_) if claim.queue => Release::Withdrawn,
@@ -80,9 +83,18 @@ impl Majority {
     }
 }
 
-/// Repeats a release that a store has not answered, until it answers or the lease has expired there. A queue position
-/// has no lease. The hold's ID is not used again, so this releases no later hold.
-fn repeat_release(voter: &Voter, claim: Claim, mode: Mode) {
+/// Whether a store may still have a hold after this reply to its release. `awaits_attempt` means that the attempt
+/// for the hold may still be on its way there.
+fn needs_repeat(answer: &Result<Release, StoreError>, awaits_attempt: bool) -> bool {
+    match answer {
+        Ok(release) => awaits_attempt && *release == Release::NotHeld,
+        Err(error) => error.is_transient(),
+    }
+}
+
+/// Repeats a release for as long as it [needs that](needs_repeat), or until the lease has expired in that store. A queue
+/// position has no lease. The hold's ID is not used again, so this releases no later hold.
+fn repeat_release(voter: &Voter, claim: Claim, mode: Mode, awaits_attempt: bool) {
     let Ok(permit) = voter.repeats.clone().try_acquire_owned() else {
         return;
     };
@@ -90,15 +102,17 @@ fn repeat_release(voter: &Voter, claim: Claim, mode: Mode) {
     host::spawn(async move {
         let (begin, _permit) = (Instant::now(), permit);
         let mut failures = 0;
-        let limit = claim
-            .ttl
-            .as_duration()
-            .max(MAX_OUTAGE * u32::from(claim.queue));
+        let ttl = claim.ttl.as_duration();
+        let limit = if claim.queue {
+            ttl.max(MAX_OUTAGE)
+        } else {
+            ttl
+        };
         while begin.elapsed() < limit {
             failures += 1;
             sleep(backoff(failures, STRAGGLER_TIMEOUT, FIRST_ANSWER)).await;
             let answer = dispatch::release(&*store, &claim, mode).await;
-            if !answer.is_err_and(|error| error.is_transient()) {
+            if !needs_repeat(&answer, awaits_attempt && begin.elapsed() < ttl) {
                 return;
             }
         }

@@ -1,12 +1,12 @@
-//! Renewing locks in all stores, and restoring the votes that a holder has lost.
+//! Renewing locks in all stores.
 
 use super::{
     Majority,
     answers::{Answers, agreed, no_answer},
-    voters::Voters,
+    restore::restore,
 };
 use crate::{
-    Claim, DistributedLock, FencingToken, Mode, OwnerId, Renewal, SharedRenewal, StoreError, host,
+    Claim, Mode, Renewal, SharedRenewal, host,
     store::{
         dispatch,
         operations::{Holds, RenewalResult, Renewed},
@@ -49,7 +49,7 @@ impl Majority {
         let (mut held, mut missing, mut is_taken_over) = (Vec::new(), Vec::new(), false);
         for (index, answer) in answers.by_store.iter().enumerate() {
             match answer.as_ref().map(|it| &it.renewal) {
-                Ok(Renewal::Renewed { ttl, revocation }) => held.push((index, *ttl, revocation)),
+                Ok(Renewal::Renewed { ttl, revocation }) => held.push((*ttl, revocation)),
                 Ok(Renewal::Gone { taken_over }) => {
                     missing.push(index);
                     is_taken_over |= taken_over;
@@ -66,15 +66,9 @@ impl Majority {
         if held.len() < self.voters.majority() {
             return Err(answers.failure());
         }
-        let (witness, ttl, _) = held[0];
+        let (ttl, _) = held[0];
         if !missing.is_empty() {
-            host::spawn(restore(
-                self.voters.clone(),
-                claim.clone(),
-                mode,
-                witness,
-                missing,
-            ));
+            host::spawn(restore(self.voters.clone(), claim.clone(), mode, missing));
         }
         let memberships = Vec::from_iter(answers.given().filter_map(|it| it.membership.clone()));
         // A store that missed the grant may have the group with a larger token.
@@ -83,57 +77,11 @@ impl Majority {
             match agreed(&memberships, self.voters.majority()).or(oldest.cloned()) {
                 Some(membership) => SharedRenewal::Renewed(membership).into(),
                 None => Renewal::Renewed {
-                    ttl: held.iter().fold(ttl, |shortest, it| shortest.min(it.1)),
-                    revocation: held.iter().find_map(|it| it.2.clone()),
+                    ttl: held.iter().fold(ttl, |shortest, it| shortest.min(it.0)),
+                    revocation: held.iter().find_map(|it| it.1.clone()),
                 }
                 .into(),
             },
         )
     }
-}
-
-/// Acquires a hold again in the `missing` stores, where the lock is free. `witness` is a store that has it.
-///
-/// That takes no vote from another owner, and the missing stores are a minority, so it cannot recreate a lock
-/// that was released meanwhile.
-async fn restore(voters: Voters, claim: Claim, mode: Mode, witness: usize, missing: Vec<usize>) {
-    let witness = &*voters[witness].store;
-    let claim = Claim {
-        queue: false,
-        ..claim
-    };
-    let Some(token) = token_of(witness, &claim).await else {
-        return;
-    };
-    for &index in &missing {
-        // The next renewal shows the result. A server that has just started reports an error, but keeps the hold.
-        let store = &voters[index].store;
-        store.try_acquire_above(&claim, mode, token).await.ok();
-    }
-    // Not only the witness decides: it may be the next to restart.
-    let gone = voters
-        .ask_patiently(|_, store| is_gone(store, &claim, mode))
-        .await;
-    if gone.leaves_no_majority(gone.given().filter(|is_gone| **is_gone).count()) {
-        for index in missing {
-            dispatch::release(&*voters[index].store, &claim, mode)
-                .await
-                .ok();
-        }
-    }
-}
-
-async fn token_of(store: &dyn DistributedLock, claim: &Claim) -> Option<FencingToken> {
-    let holder = store.inspect(&claim.key).await.ok()??.holder?;
-    let is_own = [claim.owner, OwnerId::GROUP].contains(&holder.owner);
-    is_own.then_some(holder.token)
-}
-
-async fn is_gone(
-    store: &dyn DistributedLock,
-    claim: &Claim,
-    mode: Mode,
-) -> Result<bool, StoreError> {
-    let renewed = dispatch::renew_now(store, claim, mode).await?;
-    Ok(matches!(renewed.renewal, Renewal::Gone { .. }))
 }

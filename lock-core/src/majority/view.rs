@@ -28,11 +28,11 @@ impl Majority {
         let is_majority = |is_same: &dyn Fn(&&Holder) -> bool| {
             holders().filter(is_same).count() >= self.voters.majority()
         };
-        // A single store may have lost the lock, still have an old grant, or have a larger token for this one.
+        // A single store may have lost the lock, still have an old grant, or have another token for this one.
         let held = || holders().filter(|one| is_majority(&|other| other.owner == one.owner));
         let holder = held()
             .find(|one| is_majority(&|other| other.token == one.token))
-            .or_else(|| held().min_by_key(|one| one.token));
+            .or_else(|| held().max_by_key(|one| one.token));
         let longest = known().max_by_key(|info| info.waiters.len())?;
         let info = LockInfo {
             holder: holder.and_then(|holder| {

@@ -35,17 +35,44 @@ pub(super) struct Voter {
     pub(super) store: Arc<dyn DistributedLock>,
     /// A permit for each release that may be repeated in the background.
     pub(super) repeats: Arc<Semaphore>,
+    /// When an attempt last got no reply, on any handle. Such an attempt may still be applied.
+    missed_attempt_at: Arc<Mutex<Option<Instant>>>,
     suspect_since: Mutex<Option<Instant>>,
     late_since: Mutex<Option<Instant>>,
 }
 
 impl Voter {
+    pub(super) fn new(store: Arc<dyn DistributedLock>) -> Self {
+        Self {
+            store,
+            repeats: Arc::new(Semaphore::new(MAX_REPEATS)),
+            missed_attempt_at: Arc::default(),
+            suspect_since: Mutex::default(),
+            late_since: Mutex::default(),
+        }
+    }
+
+    pub(super) async fn dedicated(&self) -> Result<Self, StoreError> {
+        Ok(Self {
+            missed_attempt_at: self.missed_attempt_at.clone(),
+            ..Self::new(self.store.dedicated().await?)
+        })
+    }
+
     pub(super) fn is_suspect(&self) -> bool {
         is_within(&self.suspect_since, SUSPECT_FOR)
     }
 
     pub(super) fn set_suspect(&self, is_suspect: bool) {
         *self.suspect_since.lock() = is_suspect.then(Instant::now);
+    }
+
+    pub(super) fn missed_attempt(&self) {
+        *self.missed_attempt_at.lock() = Some(Instant::now());
+    }
+
+    pub(super) fn has_missed_attempt_within(&self, period: Duration) -> bool {
+        is_within(&self.missed_attempt_at, period)
     }
 
     fn is_late(&self) -> bool {
@@ -75,15 +102,9 @@ impl Deref for Voters {
     }
 }
 
-impl FromIterator<Arc<dyn DistributedLock>> for Voters {
-    fn from_iter<I: IntoIterator<Item = Arc<dyn DistributedLock>>>(stores: I) -> Self {
-        let voters = stores.into_iter().map(|store| Voter {
-            store,
-            repeats: Arc::new(Semaphore::new(MAX_REPEATS)),
-            suspect_since: Mutex::default(),
-            late_since: Mutex::default(),
-        });
-        Self(voters.collect())
+impl FromIterator<Voter> for Voters {
+    fn from_iter<I: IntoIterator<Item = Voter>>(voters: I) -> Self {
+        Self(voters.into_iter().collect())
     }
 }
 

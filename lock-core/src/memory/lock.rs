@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 use super::queue::{Queue, Queued};
 use crate::{
     Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey, Mode, Moment,
-    OwnerId, Release, SharedAttempt, SharedRenewal, Ttl,
+    OwnerId, Release, SharedAttempt, SharedRenewal, Ticket, Ttl,
     backend::{CLAIM_WINDOW, Group, fits, next},
 };
 
@@ -87,13 +87,26 @@ impl Lock {
         }
     }
 
-    /// Raises the token of a grant to that of other stores, if this is its only hold.
+    /// Raises the token of the grant to that of other stores, if it has this hold.
     pub(super) fn raise_token(&mut self, hold: HoldId, token: FencingToken) {
-        if let Some(group) = &mut self.group
-            && let [member] = group.members.as_slice()
-            && matches!(member.holds[..], [(only, _)] if only == hold)
-        {
+        let Some(group) = &mut self.group else {
+            return;
+        };
+        let mut holds = group.members.iter().flat_map(|member| &member.holds);
+        if holds.any(|(other, _)| *other == hold) {
             group.token = group.token.max(token);
+        }
+    }
+
+    /// Replaces the ticket of the grant, if it has the token `current`.
+    pub(super) fn replace_ticket(&mut self, current: FencingToken, ticket: &Ticket) {
+        if let Some(group) = &mut self.group
+            && group.token == current
+        {
+            group.token = ticket.token;
+            if group.is_shared() {
+                group.founder = ticket.owner;
+            }
         }
     }
 

@@ -20,7 +20,7 @@ use lock::Lock;
 use crate::{
     Busy, Capabilities, Claim, Clock, DistributedLock, Durability, FencingToken, Finding,
     GroupInfo, LockInfo, LockKey, LockPage, Mode, Moment, OwnerId, Page, Release, SharedAttempt,
-    SharedRenewal, Sharing, StoreError, SystemClock, TokenSource,
+    SharedRenewal, Sharing, StoreError, SystemClock, Ticket, TokenSource,
     store::operations::{Holds, Operations, RenewalResult, Renewed},
 };
 
@@ -118,15 +118,14 @@ struct State {
 }
 
 impl State {
-    /// Returns the token of other stores, or the next one here if that is larger.
-    fn token_above(&mut self, given: FencingToken) -> FencingToken {
-        self.last_token = (self.last_token + 1).max(given.as_u64());
-        FencingToken::new(self.last_token).unwrap_or(given)
+    /// Returns `wanted`, or the successor of the last token if that is larger.
+    fn next_token(&self, wanted: u64) -> FencingToken {
+        let token = self.last_token.saturating_add(1).max(wanted);
+        FencingToken::new(token).unwrap_or_else(|| unreachable!("it is at least 1"))
     }
 
-    fn next_token(&mut self, now: Moment) -> FencingToken {
-        self.last_token = (self.last_token + 1).max(now.as_nanos() / 1000);
-        FencingToken::new(self.last_token).unwrap_or_else(|| unreachable!("it is at least 1"))
+    fn record_token(&mut self, token: FencingToken) {
+        self.last_token = self.last_token.max(token.as_u64());
     }
 }
 
@@ -140,16 +139,17 @@ impl MemoryLock {
     ) -> Result<SharedAttempt, StoreError> {
         let ttl = claim.ttl.max(self.capabilities().min_ttl);
         let (mut state, now) = self.state()?;
-        let token = match given {
-            Some(given) => state.token_above(given),
-            None => state.next_token(now),
-        };
+        let token = state.next_token(given.map_or(now.as_nanos() / 1000, FencingToken::as_u64));
         let lock = state.locks.entry(claim.key.clone()).or_default();
         lock.remove_expired(now);
         if let Some(given) = given {
             lock.raise_token(claim.hold, given);
         }
-        Ok(lock.attempt(claim, mode, ttl, token, now))
+        let attempt = lock.attempt(claim, mode, ttl, token, now);
+        if let SharedAttempt::Admitted(membership) = &attempt {
+            state.record_token(membership.token);
+        }
+        Ok(attempt)
     }
 
     fn renewal(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, StoreError> {
@@ -231,6 +231,19 @@ impl DistributedLock for MemoryLock {
         token: FencingToken,
     ) -> Result<SharedAttempt, StoreError> {
         self.attempt(claim, mode, Some(token))
+    }
+
+    async fn replace_ticket(
+        &self,
+        current: FencingToken,
+        ticket: &Ticket,
+    ) -> Result<(), StoreError> {
+        let (mut state, _) = self.state()?;
+        state.record_token(ticket.token);
+        if let Some(lock) = state.locks.get_mut(&ticket.key) {
+            lock.replace_ticket(current, ticket);
+        }
+        Ok(())
     }
 
     async fn wait(&self, claim: &Claim, _busy: &Busy) {

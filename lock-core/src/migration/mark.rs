@@ -79,6 +79,17 @@ impl Tokens {
         FencingToken::new(new.as_u64().saturating_add(switch.missing_offset)).unwrap_or(new)
     }
 
+    /// Returns a grant's token as the new store has it, or `None` if the old store has issued it.
+    pub(super) fn in_new_store(self, token: FencingToken) -> Option<FencingToken> {
+        match self {
+            Self::New => Some(token),
+            Self::Switched(switch) if token.as_u64() > switch.boundary => {
+                FencingToken::new(token.as_u64().saturating_sub(switch.missing_offset))
+            }
+            _ => None,
+        }
+    }
+
     pub(super) fn is_sealed(self) -> bool {
         matches!(self, Self::Switched(Switch { seal: Some(_), .. }))
     }

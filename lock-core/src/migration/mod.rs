@@ -261,6 +261,14 @@ impl DistributedLock for Both {
         self.extend_to_both(claim, mode).await
     }
 
+    async fn has_voter_with(&self, key: &LockKey, token: FencingToken) -> Result<bool, StoreError> {
+        let (side, token) = match self.tokens().await?.in_new_store(token) {
+            Some(token) => (&self.new, token),
+            None => (&self.old, token),
+        };
+        side.named(side.store.has_voter_with(key, token)).await
+    }
+
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
         self.findings().await
     }

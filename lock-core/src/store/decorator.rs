@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use crate::{
     Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
     LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
-    SharedRenewal, StoreError,
+    SharedRenewal, StoreError, Ticket,
 };
 
 /// Behavior added around a store, such as auditing or fault injection.
@@ -228,6 +228,13 @@ impl<D: Decorator> Decorated<D> {
     pub fn decorator(&self) -> &D {
         &self.decorator
     }
+
+    /// Returns the wrapped store's token, if the decorator adds a [`TokenOffset`](crate::TokenOffset).
+    fn without_offset(&self, token: FencingToken) -> Option<FencingToken> {
+        let own = self.store.capabilities().token_offset;
+        let added = self.capabilities().token_offset.saturating_sub(own);
+        FencingToken::new(token.as_u64().saturating_sub(added))
+    }
 }
 
 #[async_trait]
@@ -337,6 +344,29 @@ impl<D: Decorator> DistributedLock for Decorated<D> {
 
     async fn adopt(&self, claim: &Claim, mode: Mode) -> Result<bool, StoreError> {
         self.store.adopt(claim, mode).await
+    }
+
+    async fn replace_ticket(
+        &self,
+        current: FencingToken,
+        ticket: &Ticket,
+    ) -> Result<(), StoreError> {
+        let current = self.without_offset(current);
+        let (Some(current), Some(token)) = (current, self.without_offset(ticket.token)) else {
+            return Ok(());
+        };
+        let ticket = Ticket {
+            token,
+            ..ticket.clone()
+        };
+        self.store.replace_ticket(current, &ticket).await
+    }
+
+    async fn has_voter_with(&self, key: &LockKey, token: FencingToken) -> Result<bool, StoreError> {
+        match self.without_offset(token) {
+            Some(token) => self.store.has_voter_with(key, token).await,
+            None => Ok(false),
+        }
     }
 
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {

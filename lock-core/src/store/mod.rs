@@ -27,7 +27,7 @@ pub use async_trait::async_trait;
 
 use crate::{
     Busy, Capabilities, FencingToken, Finding, GroupInfo, LockInfo, LockKey, LockPage, Mode,
-    OwnerId, Page, StoreError, StoreErrorKind,
+    OwnerId, Page, StoreError, StoreErrorKind, Ticket,
 };
 
 pub use crate::{
@@ -78,9 +78,9 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
     /// Makes one attempt in any mode, without queueing, for a lock that other stores have granted
     /// with `token`.
     ///
-    /// The grant gets this token, or a larger one if this store has already issued a larger one. If
-    /// the hold is already granted, its token is raised to `token`, unless the owner has other
-    /// holds.
+    /// A new grant gets this token, or a larger one if this store has already issued a larger one. A
+    /// new hold in an existing grant keeps that grant's token. If the hold is already granted, the
+    /// grant's token is raised to `token`, whatever other holds it has.
     ///
     /// Only [`Majority`](crate::Majority) needs this. The default implementation fails with
     /// [`StoreErrorKind::NotSupported`].
@@ -226,6 +226,30 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
     #[doc(hidden)]
     async fn adopt(&self, _claim: &Claim, _mode: Mode) -> Result<bool, StoreError> {
         Ok(true)
+    }
+
+    /// Gives the grant that has the token `current` this ticket, which [other stores](crate::Majority)
+    /// have for it. Later grants still get larger tokens than both.
+    ///
+    /// By default, the grant keeps its token, which is safe.
+    #[doc(hidden)]
+    async fn replace_ticket(
+        &self,
+        _current: FencingToken,
+        _ticket: &Ticket,
+    ) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Returns whether a store of a [majority](crate::Majority) has this token for the lock's holder,
+    /// although [`inspect`](Self::inspect) may show another one.
+    #[doc(hidden)]
+    async fn has_voter_with(
+        &self,
+        _key: &LockKey,
+        _token: FencingToken,
+    ) -> Result<bool, StoreError> {
+        Ok(false)
     }
 
     /// Opens another handle to the same store, with separate connections, for use on another

@@ -81,6 +81,17 @@ pub(crate) struct GrantInfo {
     pub(crate) founder: OwnerId,
 }
 
+impl GrantInfo {
+    /// Takes the ticket of a renewal, unless it is older: the reply to an earlier renewal can arrive after that to a
+    /// later one, and a voter of a majority may still have an earlier group.
+    pub(crate) fn update_ticket(&mut self, membership: &Membership) {
+        if membership.token >= self.token {
+            self.token = membership.token;
+            self.founder = membership.founder;
+        }
+    }
+}
+
 /// When a request was sent, and the TTL that was granted to it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaseStart {
@@ -179,12 +190,7 @@ impl Held {
 
     /// Takes the ticket from the reply to a shared renewal: an upgrade by the same owner changes it.
     pub(crate) fn update_ticket(&self, membership: &Membership) {
-        let mut grant_info = self.grant_info.lock();
-        // The reply to an earlier renewal can arrive after that to a later one.
-        if membership.token >= grant_info.token {
-            grant_info.token = membership.token;
-            grant_info.founder = membership.founder;
-        }
+        self.grant_info.lock().update_ticket(membership);
     }
 
     /// The TTL that the store granted last.

@@ -12,6 +12,7 @@ pub(crate) struct Scripts {
     pub(crate) acquire: Lua,
     /// Like `acquire`, with the token that other servers have granted.
     pub(crate) acquire_above: Lua,
+    pub(crate) replace_ticket: Lua,
     pub(crate) release: Lua,
     pub(crate) batch: Lua,
     pub(crate) renew: Lua,
@@ -83,6 +84,7 @@ impl Scripts {
             acquire: granting(ACQUIRE),
             // This attempt does not queue, so the token takes the place of the channel.
             acquire_above: granting(&format!("given_token = ARGV[4]\n{ACQUIRE}")),
+            replace_ticket: writing(lua!("lib/record", "lib/queue", "replace_ticket")),
             release: writing(RELEASE),
             batch: granting(lua!("lib/record", "batch")),
             renew: granting(lua!("lib/record", "renew")),

@@ -5,7 +5,7 @@ use std::{num::NonZeroU32, sync::atomic::Ordering};
 use futures_util::future::BoxFuture;
 use lock_core::{
     Attempt, Busy, Claim, FencingToken, GroupInfo, HoldId, LockKey, Membership, Mode, OwnerId,
-    Release, Renewal, SharedAttempt, SharedRenewal,
+    Release, Renewal, SharedAttempt, SharedRenewal, Ticket,
     backend::{Modes, may_be_upgrade},
 };
 use redis::Value;
@@ -242,6 +242,28 @@ impl Node {
                 (None, Attempt::Granted(_)) => SharedAttempt::Busy(Busy::default()),
             }),
         }
+    }
+
+    /// Gives the grant that has the token `current` the ticket that other servers have for it.
+    pub(crate) async fn replace_ticket(
+        &self,
+        current: FencingToken,
+        ticket: &Ticket,
+    ) -> Result<(), Failure> {
+        // A client that has not shared a lock may lack the permissions for a group's keys.
+        let parts: &[Part] = if self.shares.load(Ordering::Relaxed) {
+            &Part::GROUP
+        } else {
+            &Part::ALL
+        };
+        let script = &self.batcher.scripts.replace_ticket;
+        let reply = self.batcher.run(script, &ticket.key, parts, |command| {
+            command
+                .arg(current.to_string())
+                .arg(ticket.token.to_string())
+                .arg(ticket.owner.to_string());
+        });
+        reply.await.map(drop)
     }
 
     /// Renews exclusive holds. The results are in the order of the claims.

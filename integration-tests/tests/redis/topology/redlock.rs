@@ -5,12 +5,13 @@ use std::{cell::RefCell, process::Command, sync::Arc, time::Instant};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use integration_tests::{
+    claims::{claim, granted},
     clock::ShiftedClock,
     proxy::Proxy,
     servers::{Shared, redis::RedisServer},
 };
 use lock_core::{
-    DistributedLock, Error, FenceGate, HoldId, LockClient, Severity,
+    DistributedLock, Error, FenceGate, FencingToken, HoldId, LockClient, Mode, Severity,
     conformance::{BEHAVIOURS, Subject},
 };
 use lock_redis::RedisLock;
@@ -281,6 +282,66 @@ async fn a_holder_survives_a_rolling_restart_that_loses_all_data() {
 }
 
 /// The waiter must leave nothing that makes the lock look busy.
+/// A store for only one of the servers.
+async fn only(server: &RedisServer) -> Arc<dyn DistributedLock> {
+    Arc::new(RedisLock::connect(&server.url()).await.unwrap())
+}
+
+/// A rival has got a larger token from the server that lost the vote.
+#[tokio::test]
+async fn a_restored_vote_has_the_ticket_of_its_grant() {
+    let servers = independent();
+    let (client, first) = (client_of(&servers).await, only(&servers[0]).await);
+    let founder = client.read("shared").await.unwrap();
+    for guard in [client.acquire("l").await, client.read("shared").await] {
+        let guard = guard.unwrap();
+        let ticket = guard.ticket();
+        first.force_release(guard.key(), None).await.unwrap();
+        let rival = claim(guard.key().as_str());
+        let larger = granted(&*first, &rival).await.token;
+        first.release(&rival).await.unwrap();
+        eventually("the server has the grant's token", async || {
+            guard.renew(ms(30_000)).await.unwrap();
+            let info = first.inspect(guard.key()).await.unwrap();
+            info.and_then(|it| it.holder).map(|it| it.token) == Some(ticket.token)
+        })
+        .await;
+        guard.renew(ms(30_000)).await.unwrap();
+        assert_eq!(guard.ticket(), ticket);
+        first.force_release(guard.key(), None).await.unwrap();
+        assert!(granted(&*first, &rival).await.token > larger);
+    }
+    drop(founder);
+}
+
+/// Each server has another token for the grant, which an earlier hold keeps alive.
+#[tokio::test]
+async fn a_request_that_joins_a_grant_raises_its_token_to_the_largest() {
+    let servers = independent();
+    let client = client_of(&servers).await;
+    for (key, mode) in [("l", Mode::Exclusive), ("shared", Mode::READ)] {
+        let earlier = claim(key);
+        let tokens = [30, 10, 20].map(|token| FencingToken::new(token).unwrap());
+        for (server, token) in servers.iter().zip(tokens) {
+            let store = only(server).await;
+            let attempt = store.try_acquire_above(&earlier, mode, token);
+            attempt.await.unwrap();
+            let request = store.request_release(&earlier.key, None, "please");
+            request.await.unwrap();
+        }
+        let guard = if mode.is_exclusive() {
+            client.lock(key).owner(earlier.owner).try_acquire().await
+        } else {
+            client.read(key).try_acquire().await
+        };
+        let ticket = guard.unwrap().ticket();
+        assert_eq!((ticket.token, ticket.owner), (tokens[0], earlier.owner));
+        let holder = client.inspect(key).await.unwrap().unwrap().holder.unwrap();
+        assert_eq!(holder.token, tokens[0]);
+        assert_eq!(holder.revocation.as_deref(), Some("please"));
+    }
+}
+
 #[tokio::test]
 async fn servers_that_have_just_started_report_an_error_and_keep_nothing() {
     let servers = [(); 3].map(|()| RedisServer::start());

@@ -67,14 +67,11 @@ if claim and claim.owner == owner then
 	if has_hold(claim, hold) then
 		-- Always a write, so that WAIT has something to wait for.
 		redis.call('PEXPIRE', CLAIM, lease)
+		if given_token and is_less(claim.token, given_token) then
+			set_token(claim, given_token)
+		end
 	else
 		claim.holds = claim.holds .. ',' .. hold
-		redis.call('SET', CLAIM, format_claim(claim), 'PX', lease)
-	end
-	-- The token is raised only if no other hold relies on it.
-	if given_token and claim.holds == hold and is_less(claim.token, given_token) then
-		claim.token = given_token
-		redis.call('SET', TOKEN, format_token(given_token, claim.mark == '+'), 'PX', RETENTION)
 		redis.call('SET', CLAIM, format_claim(claim), 'PX', lease)
 	end
 	if redis.call('ZREM', QUEUE, hold) == 1 then

@@ -105,12 +105,10 @@ if not is_held and not (member and member.permits >= permits) then
 	end
 end
 
--- An upgrade gets a new token, so that a former member cannot write with the same one. A given token is adopted only
--- if no other hold relies on the group's.
+-- An upgrade gets a new token, so that a former member cannot write with the same one.
 local permits_before = member and member.permits
 local is_upgrade = member and permits == ALL and permits_before < ALL
-local is_only_hold = is_held and member.count == 1 and redis.call('ZCARD', LEASES) == 1
-if is_upgrade or given_token and is_only_hold and is_less(claim.token, given_token) then
+if is_upgrade then
 	local lease = math.max(redis.call('PTTL', CLAIM), 1)
 	local refusal = grant_to_group(claim.since, claim.asker, lease, claim.mark == '+')
 	if refusal then
@@ -118,6 +116,9 @@ if is_upgrade or given_token and is_only_hold and is_less(claim.token, given_tok
 	end
 	redis.call('HSET', MEMBERS, 'token', claim.token)
 	redis.call('HDEL', MEMBERS, 'request:' .. owner)
+elseif given_token and is_held and is_less(claim.token, given_token) then
+	set_token(claim, given_token)
+	redis.call('HSET', MEMBERS, 'token', claim.token)
 end
 
 if not member and claim.reason then

@@ -40,6 +40,16 @@ local function grant(claim, lease, has_waiters)
 	return redis.pcall('SET', CLAIM, format_claim(claim), 'PX', lease)
 end
 
+-- Gives the current grant another token, and keeps its other fields. The last token never decreases.
+local function set_token(claim, token)
+	local last = read_token(redis.call('GET', TOKEN))
+	if last and is_less(last, token) then
+		redis.call('SET', TOKEN, format_token(token, claim.mark == '+'), 'PX', RETENTION)
+	end
+	claim.token = token
+	redis.call('SET', CLAIM, format_claim(claim), 'KEEPTTL')
+end
+
 -- Deletes the fields of a waiter that has left the queue.
 local function delete_waiter(hold, owner)
 	redis.call('HDEL', WAITERS, hold, 'owner:' .. owner)
@@ -121,7 +131,11 @@ local function hand_over(last_token, attempting)
 			local channel = waiter.channel
 			if channel == '-' or channel == own_channel or has_subscriber(channel) ~= false then
 				local now = read_clock()
-				local token = next_token(last_token or redis.pcall('GET', TOKEN), now)
+				local token = next_token(redis.pcall('GET', TOKEN), now)
+				if last_token then
+					-- The token key may have expired during the last grant, or exceed its token after `set_token`.
+					token = next_token(last_token, token or now)
+				end
 				local claim = { owner = waiter.owner, holds = hold, token = token, since = now, asker = waiter.asker }
 				if not token or grant(claim, WINDOW, #following > 0).err then
 					-- The server is out of memory, or the token key is foreign. The lock is released anyway.

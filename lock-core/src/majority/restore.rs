@@ -1,0 +1,99 @@
+//! Restoring the votes that a holder has lost, with the ticket of its grant.
+
+use super::{answers::Answers, voters::Voters};
+use crate::{Claim, DistributedLock, Mode, OwnerId, Renewal, StoreError, Ticket, store::dispatch};
+
+/// Acquires a hold again in the `missing` stores, where the lock is free.
+///
+/// That takes no vote from another owner, and the missing stores are a minority, so it cannot recreate a lock
+/// that was released meanwhile.
+///
+/// A store may grant the hold with a larger token, which a second request replaces. One request would not do: if it
+/// arrived after a later grant, it would bring back a token below that grant's.
+pub(super) async fn restore(voters: Voters, claim: Claim, mode: Mode, missing: Vec<usize>) {
+    let claim = Claim {
+        queue: false,
+        ..claim
+    };
+    let read_tickets = || voters.ask_patiently(|_, store| ticket_in(store, &claim, mode));
+    let Some(ticket) = prevailing(&read_tickets().await, &missing, voters.majority()) else {
+        return;
+    };
+    let mut restored = Vec::new();
+    for &index in &missing {
+        // A server that has just started reports an error, but keeps the hold.
+        let store = &*voters[index].store;
+        let attempt = store.try_acquire_above(&claim, mode, ticket.token);
+        attempt.await.ok();
+        if let Ok(Some(own)) = ticket_in(store, &claim, mode).await {
+            restored.push((store, own));
+        }
+    }
+    let tickets = read_tickets().await;
+    if tickets.leaves_no_majority(tickets.given().filter(|it| it.is_none()).count()) {
+        for index in missing {
+            let release = dispatch::release(&*voters[index].store, &claim, mode);
+            release.await.ok();
+        }
+    } else if let Some(ticket) = prevailing(&tickets, &missing, voters.majority()) {
+        // The grant has outlasted the restored votes' creation, so no other grant lies between the two tokens.
+        for (store, own) in restored {
+            if own != ticket {
+                store.replace_ticket(own.token, &ticket).await.ok();
+            }
+        }
+    }
+}
+
+/// The ticket on which a majority agrees, or else the largest. `None` unless a majority has the hold without the
+/// `missing` stores.
+fn prevailing(
+    tickets: &Answers<Option<Ticket>>,
+    missing: &[usize],
+    majority: usize,
+) -> Option<Ticket> {
+    let mut kept = Vec::new();
+    for (index, answer) in tickets.by_store.iter().enumerate() {
+        if let Ok(Some(ticket)) = answer
+            && !missing.contains(&index)
+        {
+            kept.push(ticket);
+        }
+    }
+    if kept.len() < majority {
+        return None;
+    }
+    let tokens = || kept.iter().map(|ticket| ticket.token);
+    let agreed = tokens().find(|one| tokens().filter(|other| other == one).count() >= majority);
+    let token = agreed.or(tokens().max())?;
+    // As for a grant, the earliest store with the token names the founder.
+    kept.into_iter().find(|it| it.token == token).cloned()
+}
+
+/// Renews a hold in one store, and returns its ticket there; `None` if the store does not have the hold.
+async fn ticket_in(
+    store: &dyn DistributedLock,
+    claim: &Claim,
+    mode: Mode,
+) -> Result<Option<Ticket>, StoreError> {
+    let key = claim.key.clone();
+    let renewed = dispatch::renew_now(store, claim, mode).await?;
+    if let Renewal::Gone { .. } = renewed.renewal {
+        return Ok(None);
+    }
+    if let Some(membership) = renewed.membership {
+        return Ok(Some(Ticket {
+            key,
+            token: membership.token,
+            owner: membership.founder,
+        }));
+    }
+    // An exclusive renewal shows no token. An owner that also reads may be stored as a group.
+    let holder = store.inspect(&key).await?.and_then(|info| info.holder);
+    let own = holder.filter(|holder| [claim.owner, OwnerId::GROUP].contains(&holder.owner));
+    Ok(own.map(|holder| Ticket {
+        key,
+        token: holder.token,
+        owner: claim.owner,
+    }))
+}
