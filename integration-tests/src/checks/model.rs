@@ -52,15 +52,30 @@ pub async fn compare(
     .await;
 }
 
-/// Plays a history for each seed below `count`, `at_once` of them side by side. `play` says whether the
+/// The first seed; 0 without it.
+const FIRST_SEED: &str = "DISTLOCK_TEST_FIRST_SEED";
+/// How many histories each test plays, instead of its own number.
+const HISTORIES: &str = "DISTLOCK_TEST_HISTORIES";
+
+fn number_from_env(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(
+        text.parse()
+            .unwrap_or_else(|error| panic!("{name}: {error}")),
+    )
+}
+
+/// Plays a history for each of `count` seeds, `at_once` of them side by side. `play` says whether the
 /// history counts: one that was too slow is played again, with fewer beside it.
 ///
 /// # Panics
 ///
 /// When half of them are still too slow after some minutes.
 pub(crate) async fn play(count: u64, mut at_once: usize, play: impl AsyncFn(u64) -> bool) {
-    let end = Instant::now() + Duration::from_secs(240);
-    let mut seeds: Vec<u64> = (0..count).collect();
+    let first = number_from_env(FIRST_SEED).unwrap_or(0);
+    let count = number_from_env(HISTORIES).unwrap_or(count);
+    let end = Instant::now() + Duration::from_secs(240.max(4 * count));
+    let mut seeds: Vec<u64> = (first..first + count).collect();
     loop {
         let played = stream::iter(seeds).map(async |seed| (seed, play(seed).await));
         let played: Vec<_> = played.buffer_unordered(at_once).collect().await;

@@ -9,11 +9,17 @@ use std::{
 
 use lock_core::{
     Asker, Attempt, Claim, DistributedLock, FencingToken, HoldId, LockKey, MemoryLock, Mode,
-    OwnerId, Release, Renewal, SharedAttempt, SharedRenewal, Ttl,
+    OwnerId, Release, Renewal, SharedAttempt, SharedRenewal, StoreErrorKind, Ticket, Ttl,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use crate::model::play;
+use crate::{claims::eventually, model::play};
+
+/// The shortest lease that a history lets expire.
+const SHORT_LEASE: Duration = Duration::from_millis(300);
+
+/// A distance between two tokens that no clock covers during a test.
+const FAR: i64 = 1 << 40;
 
 /// Compares the replies of `histories` random histories of 60 steps, `at_once` of them side by side.
 ///
@@ -21,13 +27,23 @@ use crate::model::play;
 /// A history in which that takes too long is void, whatever its answers are: a store may take the waiters for
 /// dead, after two seconds of silence, and the other not.
 ///
+/// In every fourth history, a lease expires. A store that can be a voter also gets the requests of a majority.
+///
 /// # Panics
 ///
 /// On the first answer that differs, with the seed of its history.
 pub async fn compare(store: &dyn DistributedLock, histories: u64, at_once: usize) {
+    let is_voter = can_vote(store).await;
     play(histories, at_once, async |seed| {
-        let mut history = History::new(seed);
-        for _ in 0..60 {
+        let mut history = History::new(seed, is_voter);
+        let mut needs_expiry = seed % 4 == 0;
+        for step in 0..60 {
+            if needs_expiry && step >= seed % 40 {
+                needs_expiry = !history.expire(store).await;
+                if history.is_slow() {
+                    return false;
+                }
+            }
             let begin = Instant::now();
             history.step(store).await;
             history.look(store).await;
@@ -41,12 +57,22 @@ pub async fn compare(store: &dyn DistributedLock, histories: u64, at_once: usize
     .await;
 }
 
+async fn can_vote(store: &dyn DistributedLock) -> bool {
+    let (claim, mode) = History::new(0, false).claims.remove(0);
+    let token = FencingToken::new(1).expect("it is not 0");
+    match store.try_acquire_above(&claim, mode, token).await {
+        Err(error) if error.kind() == StoreErrorKind::NotSupported => false,
+        attempt => attempt.map(|_| true).expect("an answer"),
+    }
+}
+
 /// What can be compared: everything but times and the numbers of tokens.
 #[derive(Debug, PartialEq)]
 enum Seen {
     In {
         holds: u32,
         is_new: bool,
+        has_given_token: bool,
         founder: Option<OwnerId>,
     },
     Busy {
@@ -71,10 +97,13 @@ struct History {
     tokens: [Option<FencingToken>; 2],
     /// When the previous step began: every waiter has tried again since then.
     previous: Instant,
+    /// When a short lease may end that both stores must still have.
+    short_lease_ends: Option<Instant>,
+    is_voter: bool,
 }
 
 impl History {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, is_voter: bool) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let owners: Vec<_> = (0..5).map(|_| OwnerId::random()).collect();
         let key =
@@ -103,12 +132,87 @@ impl History {
             waiting: Vec::new(),
             tokens: [None; 2],
             previous: Instant::now(),
+            short_lease_ends: None,
+            is_voter,
             random,
         }
     }
 
     fn is_slow(&self) -> bool {
         self.previous.elapsed() > Duration::from_millis(1900)
+            || self
+                .short_lease_ends
+                .is_some_and(|end| Instant::now() >= end)
+    }
+
+    /// Lets a new owner's lease expire, beside the other members and before a waiter. Returns `false` if the lock
+    /// does not admit that owner now.
+    async fn expire(&mut self, store: &dyn DistributedLock) -> bool {
+        if !self.waiting.is_empty() {
+            return false;
+        }
+        let lease = SHORT_LEASE.max(store.capabilities().min_ttl.as_duration());
+        let (claim, mode) = self.claims[self.random.random_range(0..self.claims.len())].clone();
+        let claim = Claim {
+            owner: OwnerId::random(),
+            hold: HoldId::random(),
+            ttl: Ttl::new(lease).expect("a valid ttl"),
+            queue: false,
+            ..claim
+        };
+        self.short_lease_ends = Some(Instant::now() + lease);
+        let expected = attempt(&self.memory, &claim, mode, None, &mut self.tokens[0]).await;
+        let found = attempt(store, &claim, mode, None, &mut self.tokens[1]).await;
+        self.check(&expected, &found, &claim, mode);
+        let is_admitted = matches!(expected, Seen::In { .. });
+        // A waiter that is silent for a longer lease would count as dead.
+        if is_admitted && lease == SHORT_LEASE {
+            let place = self.random.random_range(0..self.claims.len());
+            self.attempt(store, place, true, None).await;
+        }
+        if self.is_slow() {
+            return false;
+        }
+        self.short_lease_ends = None;
+        if !is_admitted {
+            return false;
+        }
+        for store in [&self.memory, store] {
+            eventually("the lease expires", async || {
+                let group = store.inspect_group(&claim.key).await.expect("an answer");
+                group.members.iter().all(|it| it.owner != claim.owner)
+            })
+            .await;
+        }
+        if self.waiting.is_empty() {
+            self.previous = Instant::now();
+        }
+        let is_renewed = renew(store, &claim, mode).await;
+        assert!(!is_renewed, "seed {}: an expired lease", self.seed);
+        self.retry_waiters(store).await;
+        self.look(store).await;
+        true
+    }
+
+    /// Gives the current grant another ticket, as a majority does for a restored vote.
+    async fn replace_ticket(&mut self, store: &dyn DistributedLock, claim: &Claim) {
+        let distance = [-3, FAR][self.random.random_range(0..2)];
+        let info = self.memory.inspect(&claim.key).await.expect("an answer");
+        let owner = match info.and_then(|info| info.holder) {
+            Some(holder) if holder.owner == OwnerId::GROUP => claim.owner,
+            Some(holder) => holder.owner,
+            None => return,
+        };
+        for (store, last) in [&self.memory, store].into_iter().zip(&mut self.tokens) {
+            let (Some(current), Some(token)) = (*last, shifted(*last, distance)) else {
+                continue;
+            };
+            let key = claim.key.clone();
+            let ticket = Ticket { key, token, owner };
+            let replaced = store.replace_ticket(current, &ticket).await;
+            replaced.expect("an answer");
+            *last = Some(token);
+        }
     }
 
     async fn step(&mut self, store: &dyn DistributedLock) {
@@ -118,9 +222,14 @@ impl History {
         let stores: [&dyn DistributedLock; 2] = [&memory, store];
         let mut seen = Vec::new();
         match self.random.random_range(0..100) {
+            0..3 if self.is_voter => self.replace_ticket(store, &claim).await,
+            3..18 if self.is_voter => {
+                let distance = [-3, 0, FAR, FAR][self.random.random_range(0..4)];
+                self.attempt(store, place, false, Some(distance)).await;
+            }
             0..45 => {
                 let queue = self.random.random_bool(0.7);
-                self.attempt(store, place, queue).await;
+                self.attempt(store, place, queue, None).await;
             }
             45..78 => {
                 for store in stores {
@@ -154,15 +263,18 @@ impl History {
                     seen.push(Seen::Done);
                 }
             }
-            92..97 => {
+            92..96 => {
                 for store in stores {
                     let removed = store.remove_member(&claim.key, claim.owner).await;
                     seen.push(Seen::Ended(removed.expect("an answer")));
                 }
             }
             _ => {
-                for store in stores {
-                    let ended = store.force_release(&claim.key, None).await;
+                // It names no grant, the last one, or one that does not exist.
+                let distance = [None, Some(0), Some(FAR)][self.random.random_range(0..3)];
+                for (store, last) in stores.into_iter().zip(self.tokens) {
+                    let token = distance.and_then(|distance| shifted(last, distance));
+                    let ended = store.force_release(&claim.key, token).await;
                     seen.push(Seen::Ended(ended.expect("an answer")));
                 }
             }
@@ -170,19 +282,30 @@ impl History {
         if let [expected, found] = &seen[..] {
             self.check(expected, found, &claim, mode);
         }
+        self.retry_waiters(store).await;
+    }
+
+    async fn retry_waiters(&mut self, store: &dyn DistributedLock) {
         for place in self.waiting.clone() {
-            self.attempt(store, place, true).await;
+            self.attempt(store, place, true, None).await;
         }
     }
 
-    async fn attempt(&mut self, store: &dyn DistributedLock, place: usize, queue: bool) {
+    /// With `above`, other stores have granted the lock with a token at that distance from the last one.
+    async fn attempt(
+        &mut self,
+        store: &dyn DistributedLock,
+        place: usize,
+        queue: bool,
+        above: Option<i64>,
+    ) {
         let (claim, mode) = &self.claims[place];
         let claim = Claim {
             queue,
             ..claim.clone()
         };
-        let expected = attempt(&self.memory, &claim, *mode, &mut self.tokens[0]).await;
-        let found = attempt(store, &claim, *mode, &mut self.tokens[1]).await;
+        let expected = attempt(&self.memory, &claim, *mode, above, &mut self.tokens[0]).await;
+        let found = attempt(store, &claim, *mode, above, &mut self.tokens[1]).await;
         if expected != found && !self.is_slow() {
             for store in [&self.memory, store] {
                 eprintln!("{:#?}", store.inspect_group(&claim.key).await);
@@ -225,24 +348,33 @@ impl History {
     }
 }
 
+fn shifted(token: Option<FencingToken>, distance: i64) -> Option<FencingToken> {
+    FencingToken::new(token?.as_u64().checked_add_signed(distance)?)
+}
+
 async fn attempt(
     store: &dyn DistributedLock,
     claim: &Claim,
     mode: Mode,
+    above: Option<i64>,
     last: &mut Option<FencingToken>,
 ) -> Seen {
-    let (token, holds, founder) = if mode.is_exclusive() {
+    let given = above.and_then(|distance| shifted(*last, distance));
+    let (token, holds, founder) = if mode.is_exclusive() && given.is_none() {
         match store.try_acquire(claim).await.expect("an answer") {
             Attempt::Granted(grant) => (grant.token, grant.holds, None),
             Attempt::Busy(busy) => return refused(&busy),
         }
     } else {
-        match store
-            .try_acquire_shared(claim, mode)
-            .await
-            .expect("an answer")
-        {
-            SharedAttempt::Admitted(member) => (member.token, member.holds, Some(member.founder)),
+        let attempt = match given {
+            Some(given) => store.try_acquire_above(claim, mode, given).await,
+            None => store.try_acquire_shared(claim, mode).await,
+        };
+        match attempt.expect("an answer") {
+            SharedAttempt::Admitted(member) => {
+                let founder = (!mode.is_exclusive()).then_some(member.founder);
+                (member.token, member.holds, founder)
+            }
             SharedAttempt::Busy(busy) => return refused(&busy),
             other => panic!("{other:?}"),
         }
@@ -252,6 +384,7 @@ async fn attempt(
     Seen::In {
         holds,
         is_new,
+        has_given_token: given == Some(token),
         founder,
     }
 }
