@@ -44,12 +44,18 @@ jobs:
 
   nightly:
     if: github.event_name == 'schedule'
+    strategy:
+      fail-fast: false
+      matrix:
+        check: [simulation, histories, released]
     runs-on: ubuntu-latest
-    container: rust:1.95-bookworm
+    container:
+      image: rust:1.95-bookworm
+      options: --shm-size 6g
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
       - run: git config --global --add safe.directory '*'
-      - run: .ci/nightly
+      - run: .ci/nightly ${{ matrix.check }}
