@@ -1,6 +1,10 @@
 //! Locks that a client holds throughout maintenance, as a leader or a long job does.
 
-use std::time::Duration;
+use std::{
+    convert::Infallible,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
 
 use lock_core::{Error, LockClient, LockGuard};
 use tokio::{
@@ -18,6 +22,9 @@ use crate::history::{Event, now};
 pub(super) const PER_CLIENT: u32 = 4;
 
 const POLL: Duration = Duration::from_millis(10);
+
+/// The pause between two requests of other owners for the key of a long hold.
+const VISIT_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LongHold {
@@ -48,7 +55,11 @@ impl LongHold {
                 sleep(POLL).await;
                 continue;
             };
-            let held_until = self.hold(&guard, &orders, &mut confirmed).await;
+            let visited_at = AtomicU64::new(0);
+            let held_until = tokio::select! {
+                held_until = self.hold(&guard, &orders, &mut confirmed, &visited_at) => held_until,
+                never = self.keep_visiting(&client, &guard, id, &visited_at) => match never {},
+            };
             let released = guard.release().await;
             tell(&Event::Ended {
                 id,
@@ -89,16 +100,70 @@ impl LongHold {
         }
     }
 
-    /// Returns the last time at which the lock was certainly held.
+    /// Contends for the held lock, and records when the last visit began that found the store in order.
+    async fn keep_visiting(
+        self,
+        client: &LockClient,
+        guard: &LockGuard,
+        id: u64,
+        visited_at: &AtomicU64,
+    ) -> Infallible {
+        let mut id = id + (1 << 62);
+        loop {
+            sleep(VISIT_PAUSE).await;
+            id += 1;
+            let begin = now();
+            if let Ok(true) = self.visit(client, guard, id).await {
+                visited_at.store(begin, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Returns whether another reader is admitted or another writer refused, and `inspect` shows the guard's token.
+    async fn visit(self, client: &LockClient, guard: &LockGuard, id: u64) -> Result<bool, Error> {
+        let (key, name, at) = (self.key, guard.key(), now());
+        if self.is_reader {
+            client.read(name).try_acquire().await?.release().await?;
+        } else {
+            match client.try_acquire(name).await {
+                Err(Error::Busy { .. }) => {}
+                Err(error) => return Err(error),
+                // The checker reports this hold if it overlaps the long one.
+                Ok(rival) => {
+                    tell(&Event::Asked {
+                        id,
+                        key,
+                        permits: 0,
+                        at,
+                    });
+                    tell_granted(id, &rival);
+                    tell(&Event::Ended {
+                        id,
+                        held_until: held(&rival).unwrap_or(0),
+                        at: now(),
+                        how: "released".to_owned(),
+                        refused: 0,
+                    });
+                    return Ok(false);
+                }
+            }
+        }
+        let holder = client.inspect(name).await?.and_then(|info| info.holder);
+        Ok(holder.is_some_and(|holder| holder.token == guard.token()))
+    }
+
+    /// Returns the last time at which the lock was certainly held. The last order also needs a successful visit.
     async fn hold(
         self,
         guard: &LockGuard,
         orders: &watch::Receiver<Orders>,
         confirmed: &mut u32,
+        visited_at: &AtomicU64,
     ) -> u64 {
         let deadline = || Instant::now() + guard.valid_for();
         let mut held_until = 0;
         let mut deadline_at_order = deadline();
+        let mut ordered_at = now();
         while let Some(now) = held(guard) {
             held_until = now;
             let orders = *orders.borrow();
@@ -107,9 +172,12 @@ impl LongHold {
             }
             let is_confirmed = if *confirmed > orders.confirmations {
                 deadline_at_order = deadline();
+                ordered_at = now;
                 false
             } else if *confirmed == 0 {
                 true
+            } else if orders.needs_renewal && visited_at.load(Ordering::Relaxed) < ordered_at {
+                false
             } else if self.on_demand {
                 match guard.renew(guard.ttl()).await {
                     Err(Error::Lost { .. }) => break,

@@ -93,8 +93,8 @@ fn every_bug_is_found() {
             .collect();
         for (name, fault) in sound {
             scope.spawn(move || {
-                let (seconds, failed) = fails(None, name, fault, SOUND_LIMIT);
-                assert_eq!(failed, None, "{name} {fault:?} fails without a bug");
+                let (seconds, outcome) = run(None, name, fault, LIMIT);
+                assert_eq!(outcome, Outcome::Passed, "{name} {fault:?} without a bug");
                 println!("{name} {fault:?} passes without a bug in {seconds:.1} s");
             });
         }
@@ -116,8 +116,13 @@ fn every_bug_is_found() {
 fn is_found(bug: Bug, check: Check) {
     let seconds = match check {
         Suite(name, fault) => {
-            let (seconds, failed) = fails(Some(bug), name, fault, Duration::from_secs(12));
-            assert!(failed.is_some(), "{name} {fault:?} does not find {bug:?}");
+            let may_hang = LIVENESS_BUGS.contains(&bug);
+            let limit = if may_hang { HANG_LIMIT } else { LIMIT };
+            let (seconds, outcome) = run(Some(bug), name, fault, limit);
+            assert!(
+                outcome == Outcome::Failed || may_hang && outcome == Outcome::TimedOut,
+                "{name} {fault:?} does not find {bug:?}: {outcome:?}"
+            );
             seconds
         }
         Campaign(faults) => campaign_finds(bug, faults),
@@ -146,20 +151,26 @@ fn campaign_finds(bug: Bug, faults: &str) -> f64 {
     report.found_after.unwrap_or(report.seconds)
 }
 
-/// How long a behavior may take without a bug, on a busy machine.
-const SOUND_LIMIT: Duration = Duration::from_secs(180);
+/// How long a behavior may take, on a busy machine.
+const LIMIT: Duration = Duration::from_secs(180);
 
-/// Runs a behavior. Returns its time in seconds, and the reason if it failed; taking longer than `limit` is a
-/// failure as well.
-fn fails(
-    bug: Option<Bug>,
-    name: &str,
-    fault: StoreFault,
-    limit: Duration,
-) -> (f64, Option<String>) {
+/// The bugs that keep a behavior from ending. Only for them does a timeout count as a detection.
+const LIVENESS_BUGS: &[Bug] = &[Bug::DeadWaiterStays];
+const HANG_LIMIT: Duration = Duration::from_secs(12);
+
+#[derive(Debug, PartialEq, Eq)]
+enum Outcome {
+    Passed,
+    Failed,
+    TimedOut,
+}
+
+/// Runs a behavior for at most `limit`. Returns its time in seconds, and its outcome.
+fn run(bug: Option<Bug>, name: &str, fault: StoreFault, limit: Duration) -> (f64, Outcome) {
     let behaviour: &Behaviour = conformance::ALL.iter().find(|(of, _)| *of == name).unwrap();
     let begin = Instant::now();
-    let run = || {
+    let timed_out = AtomicBool::new(false);
+    let check = || {
         conformance::run(async {
             let planted = Planted {
                 memory: MemoryLock::new(),
@@ -169,16 +180,16 @@ fn fails(
                 renewed: Arc::default(),
                 opened: AtomicBool::new(false),
             };
-            tokio::time::timeout(limit, behaviour.1(&planted))
-                .await
-                .expect("an end in time");
+            let ended = tokio::time::timeout(limit, behaviour.1(&planted)).await;
+            timed_out.store(ended.is_err(), Ordering::SeqCst);
         });
     };
-    let failure = catch_unwind(AssertUnwindSafe(run)).err().map(|panic| {
-        let text = panic.downcast::<String>();
-        text.map_or_else(|_| String::new(), |text| *text)
-    });
-    (begin.elapsed().as_secs_f64(), failure)
+    let outcome = match catch_unwind(AssertUnwindSafe(check)) {
+        Err(_) => Outcome::Failed,
+        Ok(()) if timed_out.load(Ordering::SeqCst) => Outcome::TimedOut,
+        Ok(()) => Outcome::Passed,
+    };
+    (begin.elapsed().as_secs_f64(), outcome)
 }
 
 struct Planted {
