@@ -2,10 +2,11 @@
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
+use lock_core::Member;
 use parking_lot::Mutex;
 
 use crate::{
-    Fault, MS, Process, Request, SECOND, Server, Topology, check,
+    Fault, MS, Operation, Process, Request, SECOND, Server, Topology, check,
     executor::at,
     fleet::{Fleet, Instance},
     now,
@@ -19,19 +20,21 @@ pub(crate) const MAX_LOST: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disturbance {
-    /// One process cannot reach one server, or any.
+    /// One process cannot reach some of the servers.
     Partition,
     /// No process can reach one server.
     Outage,
-    /// Some requests to one server, or to any, have faults.
+    /// Some requests to some of the servers have faults.
     FlakyNetwork,
+    /// One renewal of a process fails at some of the servers.
+    FailedRenewal,
     Notifications,
     Pause,
     BlockedRuntime,
     Crash,
     /// A drain whose limit may cut work off, followed by an exit.
     Restart,
-    /// A failover that loses the latest changes. A voter loses everything instead, and stays away for one TTL.
+    /// A failover that loses the latest changes. A voter loses everything instead, and has no vote for one TTL.
     DataLoss,
 }
 
@@ -41,6 +44,7 @@ impl Disturbance {
         Self::Outage,
         Self::FlakyNetwork,
         Self::FlakyNetwork,
+        Self::FailedRenewal,
         Self::Notifications,
         Self::Pause,
         Self::BlockedRuntime,
@@ -75,6 +79,8 @@ pub(crate) const FAULT_KINDS: &[&str] = &[
 struct Condition {
     /// The only process that it affects.
     process: Option<Process>,
+    /// If set, it affects one request of this kind, and then ends.
+    only_next: Option<Operation>,
     until: Duration,
     probability: f64,
     /// Each duration in these is an upper limit.
@@ -86,11 +92,17 @@ type Conditions = Arc<Mutex<Vec<Condition>>>;
 fn fault_of(conditions: &Conditions, request: Request) -> Option<Fault> {
     let mut conditions = conditions.lock();
     conditions.retain(|it| now() < it.until);
-    let applies = |it: &&Condition| it.process.is_none_or(|only| only == request.process);
+    let applies = |it: &&mut Condition| {
+        it.process.is_none_or(|only| only == request.process)
+            && it.only_next.is_none_or(|only| only == request.operation)
+    };
     let condition = conditions
-        .iter()
+        .iter_mut()
         .filter(applies)
         .find(|it| chance(it.probability))?;
+    if condition.only_next.is_some() {
+        condition.until = now();
+    }
     let some_of = |max| between(MS, max);
     Some(match pick(&condition.faults) {
         // TCP delivers everything when the partition heals.
@@ -113,6 +125,12 @@ pub(crate) async fn disturb(fleet: Rc<Fleet>) {
     let network: Vec<_> = fleet.servers.iter().map(script).collect();
     let plan = &fleet.plan;
     sleep_until(plan.fault_period.start).await;
+    if plan.loses_voter {
+        let (fleet, period) = (fleet.clone(), &plan.fault_period);
+        at(now() + up_to(period.end - period.start), move || {
+            stop_voter(&fleet)
+        });
+    }
     while now() < plan.fault_period.end {
         let instances = fleet.instances();
         if !instances.is_empty() {
@@ -131,17 +149,20 @@ fn apply(fleet: &Rc<Fleet>, network: &[Conditions], instance: Instance, length: 
     trace!("*** {disturbance:?} of {process} or {server} for {length:?}");
     let condition = |process, probability, faults| Condition {
         process,
+        only_next: None,
         until: now() + length,
         probability,
         faults,
     };
     let stall = Fault::Delayed(Duration::MAX);
     let cut = pick(&[Fault::Refused, Fault::RequestLost, Fault::ReplyLost, stall]);
-    let affected = if chance(0.5) {
-        network
-    } else {
-        &network[index..=index]
-    };
+    let share = pick(&[0.0, 0.5, 1.0]);
+    let mut affected = Vec::new();
+    for (other, conditions) in network.iter().enumerate() {
+        if other == index || chance(share) {
+            affected.push(conditions);
+        }
+    }
     match disturbance {
         Disturbance::Partition => {
             for conditions in affected {
@@ -169,6 +190,14 @@ fn apply(fleet: &Rc<Fleet>, network: &[Conditions], instance: Instance, length: 
                     .push(condition(None, probability, faults.clone()));
             }
         }
+        Disturbance::FailedRenewal => {
+            for conditions in affected {
+                conditions.lock().push(Condition {
+                    only_next: Some(Operation::Renew),
+                    ..condition(Some(process), 1.0, vec![Fault::Refused])
+                });
+            }
+        }
         Disturbance::Notifications => {
             server.set_notification_faults(pick(&[0.1, 0.5, 1.0]), pick(&[0.0, 0.1, 0.9]));
             at(now() + length, move || {
@@ -189,7 +218,14 @@ fn apply(fleet: &Rc<Fleet>, network: &[Conditions], instance: Instance, length: 
             fleet.exit(instance);
         }
         Disturbance::Restart => restart(fleet, instance, length),
-        Disturbance::DataLoss => lose_data(fleet, &server),
+        Disturbance::DataLoss if plan.topology == Topology::Majority => {
+            check::votes_lost();
+            report_bare_majorities(fleet, &server);
+            if server.wipe(between(MS, plan.max_ttl()), plan.max_ttl()) > 0 {
+                count("fault: data loss");
+            }
+        }
+        Disturbance::DataLoss => fail_over(fleet, &server),
     }
 }
 
@@ -205,20 +241,62 @@ pub(crate) fn restart(fleet: &Rc<Fleet>, instance: Instance, limit: Duration) {
     });
 }
 
-fn lose_data(fleet: &Fleet, server: &Server) {
+fn stop_voter(fleet: &Fleet) {
+    let index = below(fleet.servers.len());
+    let server = &fleet.servers[index];
+    trace!("*** {server} stops for good");
+    count("fault: stopped voter");
+    report_bare_majorities(fleet, server);
+    // A silent server delays each request to the others by 200 ms, and by 2 s if it keeps the queue. That is no fault
+    // of the client, but too long for short leases and waits.
+    let is_silent = index > 0 && fleet.plan.ttl >= 2 * SECOND && chance(0.5);
+    server.stop(if is_silent {
+        Fault::RequestLost
+    } else {
+        Fault::Refused
+    });
+}
+
+/// Tells the checks which holders have no majority with a current lease once `failing` is gone.
+fn report_bare_majorities(fleet: &Fleet, failing: &Server) {
+    // One renewal reaches the servers at slightly different times.
+    let spread = fleet.plan.ttl / 200;
+    for key in fleet.keys() {
+        let views: Vec<_> = fleet.servers.iter().map(|it| it.view(&key)).collect();
+        for lost in failing.view(&key).members {
+            let is_current = |it: &&Member| {
+                it.owner == lost.owner
+                    && it.remaining + spread >= lost.remaining
+                    && it.holds >= lost.holds
+                    && it.mode == lost.mode
+            };
+            let votes = views.iter().flat_map(|it| &it.members).filter(is_current);
+            if votes.count() - 1 <= fleet.servers.len() / 2 {
+                check::majority_lost(&key, &lost.asker);
+            }
+        }
+    }
+}
+
+fn fail_over(fleet: &Fleet, server: &Server) {
     let mark = fleet.settings_of(0).mark();
     let has_mark = || {
         mark.as_ref()
             .is_some_and(|key| server.view(key).limit.is_some())
     };
     let had_mark = has_mark();
-    let lost = if fleet.plan.topology == Topology::Majority {
-        check::votes_lost();
-        server.wipe(fleet.plan.max_ttl())
-    } else {
-        check::data_lost();
-        server.fail_over(between(MS, MAX_LOST))
-    };
+    let keys = fleet.keys();
+    let before: Vec<_> = keys.iter().map(|key| server.view(key).members).collect();
+    let lost = server.fail_over(between(MS, MAX_LOST));
+    for (key, before) in keys.iter().zip(before) {
+        let after = server.view(key).members;
+        let changed = before.iter().chain(&after);
+        let changed = changed.filter(|it| !before.contains(it) || !after.contains(it));
+        let holders: Vec<_> = changed.map(|it| it.asker.clone()).collect();
+        if !holders.is_empty() {
+            check::failed_over(key, &holders);
+        }
+    }
     if had_mark && !has_mark() {
         count("moves: lost switch");
         check::switch_lost();

@@ -7,7 +7,7 @@ use lock_core::{
 };
 
 use crate::{
-    Drift, Engine, MS, Process, SECOND, Server, Topology, Wrapper,
+    Drift, Engine, MS, Process, SECOND, Server, Topology, Wrapper, check,
     executor::at,
     now,
     plan::{Move, Plan},
@@ -85,7 +85,8 @@ impl Fleet {
             Topology::Rows if chance(0.5) => (&["mysql"], Engine::RowsAndQueue),
             Topology::Rows => (&["sql"], Engine::Rows),
             Topology::Both if plan.servers == 2 => (&["new", "old"], Engine::Memory),
-            _ => (&["s0", "s1", "s2", "s3", "s4"], Engine::Memory),
+            Topology::Majority => (&["s0", "s1", "s2", "s3", "s4"], Engine::Voter),
+            _ => (&["s0", "s1", "s2"], Engine::Memory),
         };
         // Stores whose tokens are far apart need an offset.
         let max_offset = match plan.step {
@@ -111,6 +112,7 @@ impl Fleet {
             wrapper,
             instances: RefCell::default(),
         });
+        check::set_servers(fleet.servers.clone());
         for slot in 0..fleet.plan.processes {
             fleet.boot(slot, Duration::ZERO);
         }
@@ -122,6 +124,11 @@ impl Fleet {
         let process = Process::with_drift(drift(&self.plan, 3600 * SECOND, 9000));
         let (fleet, settings) = (self.clone(), self.slots.borrow()[slot].next);
         self.slots.borrow_mut()[slot].current = settings;
+        let servers = match self.plan.topology {
+            Topology::Majority => (0..self.servers.len()).collect(),
+            _ => [settings.url].into_iter().chain(settings.also).collect(),
+        };
+        check::uses_servers(process, servers);
         process.spawn(async move {
             sleep(delay).await;
             let builder = LockClient::builder((fleet.wrapper)(fleet.open(settings).await));
@@ -137,6 +144,11 @@ impl Fleet {
             fleet.instances.borrow_mut().insert(slot, instance.clone());
             workload::start(&fleet, &instance);
         });
+    }
+
+    /// Returns the keys of the workload and of the election.
+    pub(crate) fn keys(&self) -> Vec<LockKey> {
+        [self.plan.keys.clone(), vec![workload::leader_key()]].concat()
     }
 
     pub(crate) fn settings_of(&self, slot: usize) -> Settings {

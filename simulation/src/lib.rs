@@ -22,6 +22,7 @@ mod workload;
 use std::time::Duration;
 
 pub use batch::Batch;
+pub use check::exemptions::{EXEMPTIONS, Exemption, Limit};
 pub use executor::{Sleep, now, run, simulate, sleep, sleep_until, timeout};
 
 pub use plan::Topology;

@@ -7,6 +7,7 @@ use lock_core::LockKey;
 
 use crate::{
     MS, SECOND,
+    check::exemptions::RECOVERY,
     faults::Disturbance,
     random::{below, between, chance, fraction, pick},
     workload::Kind,
@@ -64,6 +65,8 @@ pub(crate) struct Plan {
     /// Each fault picks one of these.
     pub(crate) disturbances: Vec<Disturbance>,
     pub(crate) max_fault_gap: Duration,
+    /// Whether one voter stops for good during the faults.
+    pub(crate) loses_voter: bool,
     pub(crate) fault_period: Range<Duration>,
     /// From here on, all effects of the faults must be over.
     pub(crate) recovered_at: Duration,
@@ -97,7 +100,7 @@ impl Plan {
         let fault_period =
             faults_from..faults_from + between(5 * SECOND, 30 * SECOND + 2 * ttl) * stretch;
         // A late request, the longest lease that it can start, and the client's longest backoffs.
-        let recovered_at = fault_period.end + 4 * ttl + 25 * SECOND;
+        let recovered_at = fault_period.end + RECOVERY.duration(2 * ttl);
         let end = recovered_at + 5 * SECOND + ttl;
         let (processes, workers) = (2 + below(4), 1 + below(3));
         let keys = &["a", "A", "ab", "a/b"][..1 + below(4)];
@@ -129,9 +132,32 @@ impl Plan {
             max_pause: end * (processes * workers) as u32 / (60 * stretch),
             disturbances: mix(Disturbance::ALL),
             max_fault_gap: between(SECOND / 2, 8 * SECOND) * stretch,
+            loses_voter: topology == Topology::Majority && chance(0.3),
             fault_period,
             recovered_at,
             end,
+        }
+    }
+
+    /// Chooses a short plan in which all kinds of jobs and faults meet, so that a seeded bug shows within few seeds.
+    pub(crate) fn choose_dense(topology: Topology) -> Self {
+        let mut plan = Self::choose(topology);
+        while plan.ttl != SECOND
+            || plan.keys.len() < 2
+            || plan.step.is_some_and(|it| it != Move::Switching)
+        {
+            plan = Self::choose(topology);
+        }
+        Self {
+            jobs: [Kind::ALL, &[Kind::Operator; 5], &[Kind::Set; 2]].concat(),
+            shared_share: 0.4,
+            dropped_share: 0.1,
+            large_burst_share: 0.0,
+            long_share: 0.3,
+            max_pause: SECOND,
+            disturbances: Disturbance::ALL.to_vec(),
+            max_fault_gap: 2 * SECOND,
+            ..plan
         }
     }
 

@@ -53,7 +53,7 @@ impl Drift {
     }
 
     /// Returns the true time in which the clock advances by at least `duration`.
-    fn true_duration(self, duration: Duration) -> Duration {
+    pub(crate) fn true_duration(self, duration: Duration) -> Duration {
         let nanos = (duration.as_nanos() * 1_000_000).div_ceil(self.rate());
         Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
     }
@@ -126,6 +126,11 @@ impl Process {
     pub(crate) fn elapsed_since(self, time: Duration) -> Duration {
         let drift = self.state().drift;
         Duration::from_nanos(drift.reading_at(now()) - drift.reading_at(time))
+    }
+
+    /// Returns the true time in which this process's clock advances by `duration`.
+    pub(crate) fn true_duration(self, duration: Duration) -> Duration {
+        self.state().drift.true_duration(duration)
     }
 
     fn state(self) -> State {

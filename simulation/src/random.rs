@@ -37,6 +37,13 @@ pub fn pick<T: Clone>(items: &[T]) -> T {
     items[below(items.len())].clone()
 }
 
+/// Puts `items` in a random order.
+pub fn shuffle<T>(items: &mut [T]) {
+    for last in (1..items.len()).rev() {
+        items.swap(last, below(last + 1));
+    }
+}
+
 /// Returns a duration up to `max`.
 pub fn up_to(max: Duration) -> Duration {
     max.mul_f64(fraction())

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use lock_core::DistributedLock;
+use lock_core::{DistributedLock, backend::CLAIM_WINDOW};
 
 use crate::{
     MS, Process, Record, SECOND, Topology,
@@ -18,7 +18,7 @@ use crate::{
     plan::{Move, Plan},
     random::{chance, pick, up_to},
     record::{self, trace},
-    simulate, sleep, sleep_until, workload,
+    simulate, sleep, sleep_until,
 };
 
 /// Wraps the store of each client, for example to seed a bug.
@@ -35,14 +35,7 @@ pub struct Scenario {
 impl Scenario {
     /// Runs the scenario. The error describes the first violation, and how to replay it.
     pub fn run(self, is_traced: bool) -> (Result<(), String>, Record) {
-        self.run_with(is_traced, Rc::new(|store| store))
-    }
-
-    /// Like [`run`](Self::run), with a wrapper around every client's store.
-    pub fn run_with(self, is_traced: bool, wrapper: Wrapper) -> (Result<(), String>, Record) {
-        let main = main(self.topology, wrapper);
-        let run = catch_unwind(AssertUnwindSafe(|| simulate(self.seed, is_traced, main)));
-        let (result, record) = run.unwrap_or_else(|_| (Err("a panic".into()), record::finish()));
+        let (result, record) = self.run_plan(is_traced, Plan::choose, Rc::new(|store| store));
         let (seed, topology) = (self.seed, format!("{:?}", self.topology).to_lowercase());
         let replay = format!("make simulate TOPOLOGY={topology} FIRST={seed} SEEDS=1 TRACE=1");
         (
@@ -50,24 +43,36 @@ impl Scenario {
             record,
         )
     }
+
+    /// Runs a short, dense variant of the scenario, with a wrapper around every client's store.
+    pub fn run_dense(self, wrapper: Wrapper) -> Result<(), String> {
+        self.run_plan(false, Plan::choose_dense, wrapper).0
+    }
+
+    fn run_plan(
+        self,
+        is_traced: bool,
+        choose: fn(Topology) -> Plan,
+        wrapper: Wrapper,
+    ) -> (Result<(), String>, Record) {
+        let main = async move { main(choose(self.topology), wrapper).await };
+        let run = catch_unwind(AssertUnwindSafe(|| simulate(self.seed, is_traced, main)));
+        run.unwrap_or_else(|_| (Err("a panic".into()), record::finish()))
+    }
 }
 
-async fn main(topology: Topology, wrapper: Wrapper) {
-    let plan = Plan::choose(topology);
+async fn main(plan: Plan, wrapper: Wrapper) {
     trace!("{plan:?}");
     check::start(Rules {
         calm: vec![
             Duration::ZERO..plan.fault_period.start,
             plan.recovered_at..Duration::MAX,
         ],
-        has_one_queue: !matches!(plan.step, Some(Move::Beginning | Move::Whole)),
-        regroups_readers: matches!(topology, Topology::Majority | Topology::Both),
-        has_voters: topology == Topology::Majority,
-        max_disagreement: plan.max_ttl() * u32::from(topology == Topology::Majority),
+        has_voters: plan.topology == Topology::Majority,
+        max_ttl: plan.max_ttl(),
     });
-    let keys = [plan.keys.clone(), vec![workload::leader_key()]].concat();
     let (fleet, here) = (Fleet::start(plan, wrapper), Process::current());
-    let plan = &fleet.plan;
+    let (plan, keys) = (&fleet.plan, fleet.keys());
     here.spawn(check::watch_servers(fleet.servers.clone(), keys.clone()));
     here.spawn(faults::disturb(fleet.clone()));
     match plan.step {
@@ -93,7 +98,7 @@ async fn main(topology: Topology, wrapper: Wrapper) {
         }
         sleep(100 * MS).await;
     }
-    sleep(plan.max_ttl() + SECOND).await;
+    sleep(plan.max_ttl().max(CLAIM_WINDOW) + SECOND).await;
     check::check_empty(&fleet.servers, &keys);
     for instance in fleet.instances() {
         let report = instance.process.spawn(instance.client.drain(SECOND)).await;

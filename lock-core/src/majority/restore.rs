@@ -31,6 +31,10 @@ pub(super) async fn restore(voters: Voters, claim: Claim, mode: Mode, missing: V
     }
     let tickets = read_tickets().await;
     if tickets.leaves_no_majority(tickets.given().filter(|it| it.is_none()).count()) {
+        // A concurrent downgrade also makes an exclusive renewal fail, but the holder may count the restored votes.
+        if mode.is_exclusive() && may_be_reader(&voters, &claim).await {
+            return;
+        }
         for index in missing {
             let release = dispatch::release(&*voters[index].store, &claim, mode);
             release.await.ok();
@@ -43,6 +47,21 @@ pub(super) async fn restore(voters: Voters, claim: Claim, mode: Mode, missing: V
             }
         }
     }
+}
+
+async fn may_be_reader(voters: &Voters, claim: &Claim) -> bool {
+    let is_reader = voters.ask_patiently(|_, store| async move {
+        let holder = store
+            .inspect(&claim.key)
+            .await?
+            .and_then(|info| info.holder);
+        if holder.is_none_or(|holder| holder.owner != OwnerId::GROUP) {
+            return Ok(false);
+        }
+        let members = store.inspect_group(&claim.key).await?.members;
+        Ok(members.iter().any(|member| member.owner == claim.owner))
+    });
+    is_reader.await.any().unwrap_or(true)
 }
 
 /// The ticket on which a majority agrees, or else the largest. `None` unless a majority has the hold without the

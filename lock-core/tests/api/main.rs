@@ -7,7 +7,6 @@ mod common;
 mod decorator;
 mod election;
 mod metrics;
-mod migration;
 mod once;
 mod records;
 mod sharing;

@@ -5,5 +5,4 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod lifecycle;
-mod majority;
 mod threads;

@@ -2,9 +2,14 @@
 
 use std::time::Duration;
 
-use lock_core::{Asker, Error, HoldId, LockGuard, LockKey, Mode, Wait};
+use lock_core::{Asker, Claim, Error, HoldId, LockGuard, LockKey, Mode, Wait};
 
-use super::{History, Hold, Job, stores::UNDONE_WITHIN, violated, with};
+use super::{
+    History, Hold, Job,
+    exemptions::{CHANGED_QUEUE, PAUSED_CALL, RECOVERY, UNEQUAL_SETTINGS},
+    stores::UNDONE_WITHIN,
+    violated, with,
+};
 use crate::{
     Process, now,
     record::{count, trace},
@@ -21,8 +26,8 @@ const ROUNDING: Duration = Duration::from_micros(1);
 pub(crate) enum Order {
     /// It neither overtakes nor is overtaken.
     Fifo,
-    /// It overtakes no waiter, but may leave the queue and return.
-    Yielding,
+    /// It overtakes no waiter. Its requests have the label of an earlier call, so its position is unknown.
+    Upgrade,
     /// Its owner holds the lock already, so it keeps the token and passes the queue.
     Reentrant,
 }
@@ -33,19 +38,47 @@ pub(super) struct CallState {
     locks: Vec<(LockKey, Mode)>,
     wait: Wait,
     order: Order,
-    started: Duration,
-    /// When a server first refused it, which also puts a waiter in the queue.
-    refused_at: Option<Duration>,
-    /// The hold of that request, and whether a later one had another.
-    refused_hold: Option<HoldId>,
-    has_started_over: bool,
+    pub(super) started: Duration,
+    was_refused: bool,
+    /// Where it has joined a queue last.
+    queued: Option<Queued>,
     has_returned: bool,
 }
 
+struct Queued {
+    key: LockKey,
+    since: Duration,
+    /// The hold of the first request, and whether a later one had another.
+    hold: HoldId,
+    has_started_over: bool,
+}
+
 impl CallState {
-    pub(super) fn refused(&mut self, hold: HoldId) {
-        self.refused_at.get_or_insert(now());
-        self.has_started_over |= *self.refused_hold.get_or_insert(hold) != hold;
+    pub(super) fn refused(&mut self, claim: &Claim) {
+        self.was_refused = true;
+        match &mut self.queued {
+            _ if !claim.queue => {}
+            Some(queued) if queued.key == claim.key => {
+                queued.has_started_over |= queued.hold != claim.hold;
+            }
+            _ => {
+                self.queued = Some(Queued {
+                    key: claim.key.clone(),
+                    since: now(),
+                    hold: claim.hold,
+                    has_started_over: false,
+                });
+            }
+        }
+    }
+
+    pub(super) fn is_upgrade(&self) -> bool {
+        self.order == Order::Upgrade
+    }
+
+    fn mode_at(&self, key: &LockKey) -> Option<Mode> {
+        let lock = self.locks.iter().find(|(other, _)| other == key)?;
+        Some(lock.1)
     }
 
     /// The longest time that clause 13 allows.
@@ -85,10 +118,9 @@ impl Job {
                 self.id()
             );
             for (key, mode) in &locks {
-                let may_regroup = history.rules.regroups_readers && !mode.is_exclusive();
                 let key = history.key(key);
                 key.users.push((self.id(), *mode));
-                if order == Order::Fifo && wait != Wait::No && !may_regroup {
+                if order == Order::Fifo && wait != Wait::No {
                     key.waiting.insert(id);
                 }
             }
@@ -99,9 +131,8 @@ impl Job {
                 wait,
                 order,
                 started: now(),
-                refused_at: None,
-                refused_hold: None,
-                has_started_over: false,
+                was_refused: false,
+                queued: None,
                 has_returned: false,
             });
             let job = self.clone();
@@ -128,9 +159,23 @@ impl Call {
         let order = with(|history| {
             history.check_return(self.id);
             history.check_order(self.id, guard);
+            if history.calls[self.id].mode_at(key) != Some(guard.mode()) {
+                violated(
+                    "mode",
+                    format_args!("c{} got {key} as {:?}", self.id, guard.mode()),
+                );
+            }
             history.calls[self.id].order
         });
         Hold::register(&self.job, self.id, guard, order == Order::Reentrant)
+    }
+
+    /// Returns whether an error means that the lock was busy for this call. If its own attempt got no reply, another
+    /// call's refusal can stand in for that (clause 13).
+    pub(crate) fn is_refusal(&self, error: &Error) -> bool {
+        let was_refused = with(|history| history.calls[self.id].was_refused);
+        matches!(error, Error::Busy { .. } | Error::Timeout { .. })
+            && !RECOVERY.covers(!was_refused && !self.job.is_calm())
     }
 
     /// Checks the result of the call, or of the work that it led to.
@@ -181,7 +226,9 @@ impl History {
         }
         let call = &self.calls[id];
         let took = call.process.elapsed_since(call.started);
-        if took > call.limit().saturating_add(ROUNDING) && !self.was_delayed(call) {
+        if took > call.limit().saturating_add(ROUNDING)
+            && !PAUSED_CALL.covers(self.was_delayed(call))
+        {
             let wait = call.wait;
             violated(
                 "clause 13",
@@ -192,32 +239,41 @@ impl History {
 
     fn check_order(&self, id: usize, guard: &LockGuard) {
         let (call, key) = (&self.calls[id], guard.key());
-        if call.order == Order::Reentrant || !self.rules.has_one_queue {
+        if call.order == Order::Reentrant {
             return;
         }
         for other in &self.keys[key].waiting {
             let waiter = &self.calls[*other];
-            let conflicts = guard.mode().is_exclusive() || waiter.locks[0].1.is_exclusive();
-            let was_ahead = waiter.refused_at.is_some_and(|at| at < call.started);
-            // A forced release can leave the voter with the queue in disagreement for a whole lease.
-            let since = waiter.started.saturating_sub(self.rules.max_disagreement);
-            // After a fault, waiters can be split between the queues of two voters, until the second is empty.
-            let has_changed_queue = self.rules.has_voters
-                && waiter.has_started_over
-                && !self.is_calm_since(Duration::ZERO);
-            if conflicts
-                && was_ahead
-                && !has_changed_queue
-                && waiter.has_time_left()
-                && self.is_calm_since(waiter.started)
-                && !self.is_excused_since(key, since)
-            {
+            let Some(queued) = waiter.queued.as_ref().filter(|it| it.key == *key) else {
+                continue;
+            };
+            let is_writer = waiter.mode_at(key) == Some(Mode::Exclusive);
+            let conflicts = guard.mode().is_exclusive() || is_writer;
+            if !conflicts || queued.since >= call.started || !waiter.has_time_left() {
+                continue;
+            }
+            let has_voters = self.rules.has_voters;
+            let is_moving = self.servers_of[&waiter.process] != self.servers_of[&call.process];
+            // The waiter's reply may have been on its way when its grant ended.
+            let is_exempt = RECOVERY.covers(!self.is_calm_since(waiter.started))
+                || UNEQUAL_SETTINGS.covers(is_moving)
+                || self.may_lose(waiter.job, key)
+                || self.may_disagree_on(key)
+                || CHANGED_QUEUE
+                    .covers(has_voters && queued.has_started_over && self.may_have_two_queues(key));
+            if !is_exempt {
                 violated(
                     "clause 8",
                     format_args!("c{id} has overtaken c{other} at {key}"),
                 );
             }
         }
+    }
+
+    /// After a fault or a forced release, waiters can be split between the queues of two voters, until the second is
+    /// empty.
+    fn may_have_two_queues(&self, key: &LockKey) -> bool {
+        !self.is_calm_since(Duration::ZERO) || self.keys[key].force_released_at.is_some()
     }
 
     fn check_refusal(&self, id: usize, error: &Error) {
@@ -236,7 +292,7 @@ impl History {
             Error::Busy { key, .. } => key,
             _ => return,
         };
-        if call.wait == Wait::No && call.order != Order::Reentrant && call.refused_at.is_none() {
+        if call.wait == Wait::No && call.order != Order::Reentrant && !call.was_refused {
             violated(
                 "clause 13",
                 format_args!("c{id} got `Busy`, but no server refused it"),

@@ -1,4 +1,4 @@
-//! Checks of holds: exclusion (clauses 1, 5 and 6), tokens (3 and 4) and fenced writes.
+//! Checks of holds: exclusion (clauses 1, 5 and 6), fenced writes, and the effects of their options.
 //!
 //! A new hold *challenges* the holds that it conflicts with. If their guards still say that they are held, the two
 //! overlap: a loss is final, so they also said so at the time of the grant.
@@ -14,46 +14,60 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use lock_core::{FenceGate, FencingToken, LockGuard, LockKey, LostReason, Mode, OwnerId};
+use lock_core::{FenceGate, LockGuard, LockKey, LostReason, Mode, OwnerId};
 use tokio::sync::Notify;
 
-use super::{History, Job, violated, with};
-use crate::{Process, now, record::count, timeout};
+use super::{History, Job, exemptions::OVERLAP, violated, with};
+use crate::{MS, Process, now, record::count, timeout};
+
+/// The time for the round trips of a renewal.
+const ROUND_TRIPS: Duration = Duration::from_millis(500);
 
 /// The holds of one key, and the data that it protects.
 #[derive(Default)]
 pub(super) struct Holds {
-    by_call: BTreeMap<usize, HoldState>,
-    newest: Option<Granted>,
-    newest_exclusive: Option<Granted>,
-    /// The newest exclusive grant that was downgraded.
-    downgraded: Option<Granted>,
+    pub(super) by_call: BTreeMap<usize, HoldState>,
     fence: FenceGate,
     writes: u64,
 }
 
-#[derive(Clone, Copy)]
-struct Granted {
-    token: FencingToken,
-    owner: OwnerId,
-    job_started: Duration,
-}
-
-struct HoldState {
-    holder: Holder,
+pub(super) struct HoldState {
+    pub(super) holder: Holder,
     since: Duration,
     /// Until when its guard last promised the lock.
-    valid_until: Duration,
+    pub(super) valid_until: Duration,
+    /// The deadline that its options do not allow it to pass.
+    latest_deadline: Duration,
+    /// When the servers were seen without the leases for `valid_until`.
+    pub(super) unbacked_at: Option<Duration>,
+    /// Since when each voter has been seen without any holder.
+    pub(super) missing_votes: BTreeMap<usize, Duration>,
+    /// Since when a fence has rejected its ticket.
+    rejected_since: Option<Duration>,
+    release_requested_at: Option<Duration>,
     challenges: Vec<Challenge>,
-    challenged: Arc<Notify>,
+    pub(super) challenged: Arc<Notify>,
 }
 
 #[derive(Clone, Copy)]
-struct Holder {
-    call: usize,
-    owner: OwnerId,
-    mode: Mode,
-    job_started: Duration,
+pub(super) struct Holder {
+    pub(super) call: usize,
+    pub(super) job: usize,
+    pub(super) process: Process,
+    pub(super) owner: OwnerId,
+    pub(super) mode: Mode,
+    pub(super) job_started: Duration,
+}
+
+/// Records that the store has confirmed a release request that was sent at `sent`.
+pub(crate) fn release_requested(key: &LockKey, sent: Duration) {
+    with(|history| {
+        for hold in history.key(key).holds.by_call.values_mut() {
+            if hold.since < sent {
+                hold.release_requested_at.get_or_insert(now());
+            }
+        }
+    });
 }
 
 /// A new holder, followed by the earlier ones that have confirmed their holds since.
@@ -88,9 +102,9 @@ pub(crate) enum Supervision {
 
 /// A lock that a job relies on, until this is dropped.
 pub(crate) struct Hold {
-    job: Job,
-    key: LockKey,
-    call: usize,
+    pub(super) job: Job,
+    pub(super) key: LockKey,
+    pub(super) call: usize,
     challenged: Arc<Notify>,
 }
 
@@ -106,6 +120,8 @@ impl Hold {
             with(|history| {
                 let holder = Holder {
                     call,
+                    job: job.id(),
+                    process: Process::current(),
                     owner: guard.owner(),
                     mode: guard.mode(),
                     job_started: history.jobs[job.id()].started,
@@ -122,10 +138,20 @@ impl Hold {
     /// Records that the holder relies only on `mode` from now on.
     pub(crate) fn downgrade(&self, mode: Mode) {
         with(|history| {
-            let holds = &mut history.key(&self.key).holds;
-            if let Some(hold) = holds.by_call.get_mut(&self.call) {
+            let key = history.key(&self.key);
+            if let Some(hold) = key.holds.by_call.get_mut(&self.call) {
                 hold.holder.mode = mode;
-                holds.downgraded = holds.newest_exclusive;
+                key.tokens.downgrade();
+            }
+        });
+    }
+
+    /// Records that the guard must be lost within `time` on its own clock, however it is renewed.
+    pub(crate) fn expect_end_within(&self, time: Duration) {
+        let end = now() + Process::current().true_duration(time) + MS;
+        with(|history| {
+            if let Some(hold) = history.key(&self.key).holds.by_call.get_mut(&self.call) {
+                hold.latest_deadline = end;
             }
         });
     }
@@ -191,8 +217,9 @@ impl Hold {
                 return false;
             };
             match loss {
-                // The guard's clock may be fast.
-                None => hold.valid_until = now() + guard.valid_for().mul_f64(0.99),
+                None => {
+                    hold.valid_until = now() + Process::current().true_duration(guard.valid_for());
+                }
                 Some(LostReason::Closed)
                     if supervision == Supervision::None && now() < hold.valid_until => {}
                 Some(LostReason::Expired | LostReason::Unreachable) => {
@@ -205,14 +232,14 @@ impl Hold {
                 }
                 Some(_) => return false,
             }
-            let (holder, since) = (hold.holder, hold.since);
+            let holder = hold.holder;
             for challenge in std::mem::take(&mut hold.challenges) {
                 let mut holders = challenge.borrow_mut();
                 holders.push(holder);
                 history.check_overlap(&self.key, &holders);
             }
             if loss.is_none() {
-                history.check_force_release(guard, holder, since);
+                history.check_held(guard, holder);
             }
             true
         })
@@ -239,6 +266,11 @@ impl Holds {
             holder,
             since: now(),
             valid_until: now(),
+            latest_deadline: Duration::MAX,
+            unbacked_at: None,
+            missing_votes: BTreeMap::new(),
+            rejected_since: None,
+            release_requested_at: None,
             challenges: Vec::new(),
             challenged,
         };
@@ -251,11 +283,9 @@ impl History {
         if !conflicts(holders) {
             return;
         }
-        if holders
-            .iter()
-            .any(|it| self.is_excused_since(key, it.job_started))
-        {
-            return count("documented overlaps");
+        let ended = holders.iter().map(|it| self.grant_ended_at(it.job, key));
+        if self.is_exempt(OVERLAP, ended.max().flatten()) {
+            return;
         }
         let calls: Vec<_> = holders.iter().map(|it| format!("c{}", it.call)).collect();
         violated(
@@ -264,14 +294,45 @@ impl History {
         );
     }
 
+    /// Checks a guard that says that it is held.
+    fn check_held(&mut self, guard: &LockGuard, holder: Holder) {
+        let (key, call) = (guard.key(), holder.call);
+        // After an upgrade, the guard belongs to the next hold.
+        if guard.mode().is_exclusive() && !holder.mode.is_exclusive() {
+            return;
+        }
+        let is_accepted = self.show_ticket(guard, holder);
+        let Some(hold) = self.key(key).holds.by_call.get_mut(&call) else {
+            return;
+        };
+        if hold.valid_until > hold.latest_deadline {
+            violated(
+                "options",
+                format_args!("c{call} outlasts its `max_hold` or its manual lease"),
+            );
+        }
+        if is_accepted {
+            hold.rejected_since = None;
+        } else {
+            hold.rejected_since.get_or_insert(now());
+        }
+        let unbacked_at = hold.unbacked_at.take();
+        let hold = &self.keys[key].holds.by_call[&call];
+        self.check_backing(key, holder, hold.valid_until, unbacked_at);
+        if let Some(since) = hold.rejected_since {
+            self.check_rejection(guard, holder, since);
+        }
+        self.check_overrides(guard, hold);
+        self.check_votes(guard, holder);
+    }
+
     /// The watchdog needs no more than the second half of a lease to renew it.
     fn check_renewals(&self, hold: &Hold, since: Duration) {
-        let (job, call, process) = (self.jobs[hold.job.id()], hold.call, Process::current());
-        let was_disturbed =
-            self.disturbed_until.get(&process) >= Some(&since) || process.was_paused_since(since);
-        let is_excused = self.is_excused_since(&hold.key, job.started)
-            || self.votes_lost_at >= Some(job.started);
-        if !was_disturbed && !is_excused && !job.may_expire {
+        let (job, call) = (hold.job.id(), hold.call);
+        if self.is_undisturbed_since(Process::current(), since)
+            && !self.jobs[job].may_expire
+            && !self.may_lose(job, &hold.key)
+        {
             violated(
                 "renewal",
                 format_args!("c{call} was not renewed, although its store was reachable"),
@@ -279,70 +340,29 @@ impl History {
         }
     }
 
-    /// A holder learns of a forced release with its next renewal, which is due within 11/30 of the TTL.
-    fn check_force_release(&self, guard: &LockGuard, holder: Holder, since: Duration) {
-        let round_trips = Duration::from_millis(250);
-        let forced = self.keys[guard.key()].force_released_at;
-        let is_overdue = |at| at > since && now() > at + guard.ttl() * 11 / 30 + round_trips;
-        let is_renewed = !self.jobs[self.calls[holder.call].job].may_expire;
-        if forced.is_some_and(is_overdue) && is_renewed && self.is_calm_since(holder.job_started) {
+    /// A holder learns of a forced release or a release request with its next renewal, which is due within 11/30 of
+    /// the TTL.
+    fn check_overrides(&self, guard: &LockGuard, hold: &HoldState) {
+        let Holder { call, job, .. } = hold.holder;
+        if self.jobs[job].may_expire || !self.is_calm_since(hold.holder.job_started) {
+            return;
+        }
+        let is_overdue = |at| at > hold.since && now() > at + guard.ttl() * 11 / 30 + ROUND_TRIPS;
+        if self
+            .grant_ended_at(job, guard.key())
+            .is_some_and(is_overdue)
+        {
             violated(
                 "loss",
-                format_args!("c{} has not noticed its forced release", holder.call),
+                format_args!("c{call} has not noticed its forced release"),
             );
         }
-    }
-
-    fn check_token(&mut self, guard: &LockGuard, holder: Holder, is_reentrant: bool) {
-        let (key, token) = (guard.key(), guard.token());
-        let holds = &self.keys[key].holds;
-        let is_exclusive = holder.mode.is_exclusive();
-        let earlier = if is_exclusive || !self.rules.regroups_readers {
-            holds.newest
-        } else {
-            holds.newest_exclusive
-        };
-        if let Some(earlier) = earlier {
-            // After a fault, the owner's last release may not have reached the store.
-            let continues = is_reentrant || !self.is_calm_since(earlier.job_started);
-            let may_repeat = !is_exclusive || earlier.owner == holder.owner && continues;
-            let since = earlier.job_started.min(holder.job_started);
-            // The manual excepts those who join a lock that was held across a token switch and then downgraded.
-            let spans_switch = |it: Granted| {
-                it.token == earlier.token && Some(it.job_started) < self.switch_confirmed_at
-            };
-            let joins_downgraded = !is_exclusive && holds.downgraded.is_some_and(spans_switch);
-            // A voter that has lost the earlier token accepts the one of a request that was in flight by then.
-            // A later reader can get it from a group that another voter has kept. See "Fencing" in the Redlock manual.
-            let is_forgotten = self.votes_lost_at >= Some(earlier.job_started)
-                && (!is_exclusive || self.votes_lost_at >= Some(holder.job_started));
-            if (token < earlier.token || token == earlier.token && !may_repeat)
-                && !self.is_excused_since(key, since)
-                && !is_forgotten
-                && self.tokens_disagree_until < Some(since)
-                && !joins_downgraded
-            {
-                let (call, earlier) = (holder.call, earlier.token);
-                violated(
-                    "clause 4",
-                    format_args!("c{call} got token {token} for {key} after {earlier}"),
-                );
-            }
-        }
-        let granted = Granted {
-            token,
-            owner: holder.owner,
-            job_started: holder.job_started,
-        };
-        let holds = &mut self.key(key).holds;
-        let raise = |newest: &mut Option<Granted>| {
-            if newest.is_none_or(|it| it.token <= token) {
-                *newest = Some(granted);
-            }
-        };
-        raise(&mut holds.newest);
-        if is_exclusive {
-            raise(&mut holds.newest_exclusive);
+        if hold.release_requested_at.is_some_and(is_overdue) && guard.release_requested().is_none()
+        {
+            violated(
+                "release request",
+                format_args!("c{call} has not noticed it"),
+            );
         }
     }
 }

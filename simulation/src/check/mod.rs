@@ -1,29 +1,41 @@
 //! Checks of docs/guarantees.md. The workload reports its calls and holds, and a violation ends the run.
 //!
 //! Safety is checked at all times. Liveness and order are checked for jobs that lie within one *calm* period, in
-//! which no fault has happened for long enough that all its effects must be over.
+//! which no fault has happened for long enough that all its effects must be over. Every exception is an entry of
+//! [`exemptions`].
 
 mod calls;
+mod events;
+pub(crate) mod exemptions;
 mod holds;
+mod leases;
 mod stores;
+mod tokens;
 
 use std::{
     cell::RefCell,
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     ops::Range,
     sync::Arc,
     time::Duration,
 };
 
-use lock_core::{Claim, Error, LockKey, LostReason, Mode};
+use lock_core::{
+    Error, FencingToken, HoldId, LockKey, LostReason, Mode, OwnerId, backend::CLAIM_WINDOW,
+};
 
 pub(crate) use calls::{Call, Order};
-pub(crate) use holds::{Hold, Supervision};
+pub(crate) use events::*;
+pub(crate) use holds::{Hold, Supervision, release_requested};
+pub(crate) use leases::leases_changed;
 pub(crate) use stores::{check_empty, watch_servers};
 
 use crate::{
-    Process, now,
+    Process, Server, now,
     record::{self, count},
+};
+use exemptions::{
+    BARE_MAJORITY, DISAGREEMENT, ENDED_GRANT, LOST_SWITCH, RECOVERY, REFUSED_REENTRY, SPLIT_TICKET,
 };
 
 thread_local! {
@@ -34,26 +46,23 @@ thread_local! {
 #[derive(Debug, Default)]
 pub(crate) struct Rules {
     pub(crate) calm: Vec<Range<Duration>>,
-    /// Whether all clients wait in one queue.
-    pub(crate) has_one_queue: bool,
-    /// Whether readers are excepted from the order of the queue and of each other's tokens, as on Redlock.
-    pub(crate) regroups_readers: bool,
     pub(crate) has_voters: bool,
-    pub(crate) max_disagreement: Duration,
+    pub(crate) max_ttl: Duration,
 }
 
 #[derive(Default)]
 struct History {
     rules: Rules,
+    servers: Vec<Server>,
+    /// The indexes of the servers that each process uses.
+    servers_of: BTreeMap<Process, Vec<usize>>,
     jobs: Vec<JobState>,
     calls: Vec<calls::CallState>,
     keys: BTreeMap<LockKey, KeyState>,
-    /// When a failover last lost changes, which can cause two holders.
-    data_lost_at: Option<Duration>,
     /// Until when processes may disagree on tokens, because a failover has lost the record of a token switch.
     tokens_disagree_until: Option<Duration>,
     switch_confirmed_at: Option<Duration>,
-    /// When a voter last lost its data, which can only cost a holder its lock.
+    /// When a voter last lost its data.
     votes_lost_at: Option<Duration>,
     /// When the last fault of each process's requests ends.
     disturbed_until: BTreeMap<Process, Duration>,
@@ -62,11 +71,23 @@ struct History {
 #[derive(Default)]
 struct KeyState {
     holds: holds::Holds,
+    tokens: tokens::Tokens,
     /// The pending calls that no later call may overtake.
     waiting: BTreeSet<usize>,
     /// The jobs that have asked for the lock, and in which mode.
     users: Vec<(usize, Mode)>,
+    has_operator: bool,
     force_released_at: Option<Duration>,
+    /// When a failover last changed the holders.
+    failed_over_at: Option<Duration>,
+    /// The jobs whose grant a forced release or a failover has changed, and when.
+    ended_grants: BTreeMap<usize, Duration>,
+    /// The jobs that have lost a vote of a bare majority.
+    lost_majorities: BTreeSet<usize>,
+    /// The ticket of each hold's first vote.
+    first_votes: HashMap<HoldId, (FencingToken, OwnerId)>,
+    /// When a hold last got a vote with another ticket.
+    split_at: Option<Duration>,
 }
 
 #[derive(Clone, Copy)]
@@ -99,39 +120,62 @@ impl History {
         periods.any(|calm| calm.contains(&time) && calm.contains(&now()))
     }
 
-    /// Whether the store has ended a grant behind its holder's back, which the manual names as an exception.
-    fn is_excused_since(&self, key: &LockKey, time: Duration) -> bool {
-        let forced = self.keys.get(key).and_then(|key| key.force_released_at);
-        forced.max(self.data_lost_at) >= Some(time)
+    /// When a forced release or a failover last changed the job's grant.
+    fn grant_ended_at(&self, job: usize, key: &LockKey) -> Option<Duration> {
+        self.keys.get(key)?.ended_grants.get(&job).copied()
+    }
+
+    /// Whether the job's grant has ended early, in a way that the manual names.
+    fn may_lose(&self, job: usize, key: &LockKey) -> bool {
+        ENDED_GRANT.covers(self.grant_ended_at(job, key).is_some())
+            || BARE_MAJORITY.covers(
+                self.keys
+                    .get(key)
+                    .is_some_and(|it| it.lost_majorities.contains(&job)),
+            )
     }
 
     /// Whether one voter may still have a grant that a forced release has missed. Its holder renews it once more.
     fn may_disagree_on(&self, key: &LockKey) -> bool {
-        let since = now().saturating_sub(2 * self.rules.max_disagreement);
-        self.rules.has_voters && self.is_excused_since(key, since)
+        self.rules.has_voters
+            && self.is_exempt(
+                DISAGREEMENT,
+                self.keys.get(key).and_then(|it| it.force_released_at),
+            )
+    }
+
+    /// Whether a fault or a forced release has left the voters with different tickets for a grant since `time`.
+    fn may_be_split(&self, key: &LockKey, time: Duration) -> bool {
+        let key = &self.keys[key];
+        let has_cause = !self.is_calm_since(Duration::ZERO) || key.force_released_at.is_some();
+        SPLIT_TICKET.covers(has_cause && key.split_at >= Some(time))
+    }
+
+    /// Whether no fault has affected a process since `time`.
+    fn is_undisturbed_since(&self, process: Process, time: Duration) -> bool {
+        self.disturbed_until.get(&process) < Some(&time) && !process.was_paused_since(time)
     }
 
     fn check_loss(&self, job: usize, key: &LockKey, reason: LostReason) {
-        let job = self.jobs[job];
-        let is_excused = self.is_excused_since(key, job.started);
+        let state = self.jobs[job];
         match reason {
             LostReason::Closed => {}
-            _ if is_excused || job.may_expire => {}
-            LostReason::TakenOver | LostReason::ForceReleased
-                if self.votes_lost_at < Some(job.started) =>
-            {
-                violated(
-                    "clause 7",
-                    format_args!("{key} was taken from its holder: {reason}"),
-                );
+            // The guard's deadline had not passed.
+            LostReason::TakenOver | LostReason::ForceReleased => {
+                if !self.may_lose(job, key) {
+                    violated(
+                        "clause 7",
+                        format_args!("{key} was taken from job {job}: {reason}"),
+                    );
+                }
             }
-            _ if self.is_calm_since(job.started) => {
-                violated(
-                    "liveness",
-                    format_args!("{key} was lost without a fault: {reason}"),
-                );
-            }
-            _ => {}
+            _ if state.may_expire => {}
+            _ if RECOVERY.covers(!self.is_calm_since(state.started)) => {}
+            _ if self.may_lose(job, key) => {}
+            _ => violated(
+                "liveness",
+                format_args!("{key} was lost without a fault: {reason}"),
+            ),
         }
     }
 }
@@ -144,48 +188,8 @@ pub(crate) fn start(rules: Rules) {
     });
 }
 
-/// Records that a server has found the lock busy for a request.
-pub(crate) fn refused(claim: &Claim) {
-    if let Some(call) = calls::id_of(&claim.asker) {
-        with(|history| history.calls.get_mut(call).map(|it| it.refused(claim.hold)));
-    }
-}
-
-/// Returns whether the job that has sent a request has ended.
-pub(crate) fn has_ended(claim: &Claim) -> bool {
-    let is_over = |call: usize| with(|history| history.jobs[history.calls.get(call)?.job].ended);
-    calls::id_of(&claim.asker).and_then(is_over).is_some()
-}
-
-pub(crate) fn force_released(key: &LockKey) {
-    with(|history| history.key(key).force_released_at = Some(now()));
-}
-
-pub(crate) fn disturbed(process: Process, until: Duration) {
-    with(|history| {
-        let known = history.disturbed_until.entry(process).or_default();
-        *known = until.max(*known);
-    });
-}
-
-pub(crate) fn data_lost() {
-    with(|history| history.data_lost_at = Some(now()));
-}
-
-/// Suspends the checks of tokens until the operator has repeated the switch, as the manual demands.
-pub(crate) fn switch_lost() {
-    with(|history| history.tokens_disagree_until = Some(Duration::MAX));
-}
-
-pub(crate) fn switch_confirmed() {
-    with(|history| {
-        history.switch_confirmed_at = Some(now());
-        history.tokens_disagree_until = history.tokens_disagree_until.map(|it| it.min(now()))
-    });
-}
-
-pub(crate) fn votes_lost() {
-    with(|history| history.votes_lost_at = Some(now()));
+pub(crate) fn set_servers(servers: Vec<Server>) {
+    with(|history| history.servers = servers);
 }
 
 pub(crate) fn is_calm() -> bool {
@@ -232,7 +236,12 @@ impl Job {
 
     /// Allows the job's lock to stay in the store for `time` after the job has ended.
     pub(crate) fn set_lingering(&self, time: Duration) {
-        with(|history| history.jobs[self.id()].lingers = time);
+        with(|history| {
+            // A voter's handover starts a lease of one claim window, which a shorter TTL does not shorten.
+            let has_handover = history.rules.has_voters && !time.is_zero();
+            let shortest = if has_handover { CLAIM_WINDOW } else { time };
+            history.jobs[self.id()].lingers = time.max(shortest);
+        });
     }
 
     /// Allows the job's lease to run out.
@@ -245,16 +254,35 @@ impl Job {
         with(|history| history.jobs[self.id()].was_parked = true);
     }
 
-    /// Fails the run unless `is_true`, or the store has ended a grant of `key` during the job.
+    /// Fails the run unless `is_true`, or the job's grant of `key` has ended early.
     pub(crate) fn expect(&self, key: &LockKey, is_true: bool, clause: &str, what: &str) {
-        let is_excused = with(|history| {
+        let is_exempt = |history: &mut History| {
             let started = history.jobs[self.id()].started;
-            history.is_excused_since(key, started)
-                || history.votes_lost_at.max(history.tokens_disagree_until) >= Some(started)
-        });
-        if !is_true && !is_excused {
-            violated(clause, format_args!("{key}: {what}"));
+            history.may_lose(self.id(), key)
+                || LOST_SWITCH.covers(history.tokens_disagree_until >= Some(started))
+        };
+        if !is_true && !with(is_exempt) {
+            violated(clause, format_args!("job {} at {key}: {what}", self.id()));
         }
+    }
+
+    /// Like [`expect`](Self::expect), for what relies on the grant having one token.
+    pub(crate) fn expect_one_token(&self, key: &LockKey, is_true: bool, clause: &str, what: &str) {
+        let is_split = |history: &mut History| {
+            let started = history.jobs[self.id()].started;
+            history.may_be_split(key, started)
+        };
+        self.expect(key, is_true || with(is_split), clause, what);
+    }
+
+    /// Checks that a reentrant call was refused, although its owner held the lock.
+    pub(crate) fn refused_reentry(&self, key: &LockKey) {
+        let is_exempt = with(|history| {
+            let is_calm = history.is_calm_since(history.jobs[self.id()].started);
+            REFUSED_REENTRY.covers(history.rules.has_voters && !is_calm)
+                || history.may_disagree_on(key)
+        });
+        self.expect(key, is_exempt, "clause 3", "its owner was refused");
     }
 
     /// Returns whether no fault can have affected the job.
@@ -271,12 +299,9 @@ impl Job {
                 count("lost locks");
                 with(|history| history.check_loss(self.id(), key, *reason));
             }
-            Err(error) if error.is_retryable() && !self.is_calm() => count("store errors"),
+            Err(error) if error.is_retryable() && RECOVERY.covers(!self.is_calm()) => {}
             Err(error @ Error::Store { key: Some(key), .. })
-                if error.is_retryable() && with(|history| history.may_disagree_on(key)) =>
-            {
-                count("store errors")
-            }
+                if error.is_retryable() && with(|history| history.may_disagree_on(key)) => {}
             Err(error) => violated(
                 "liveness",
                 format_args!("a call failed without a fault: {error}"),

@@ -1,10 +1,11 @@
-//! Checks of what the servers hold: nothing outlives its job (clauses 2 and 12), and no waiter sleeps beside a free lock.
+//! Checks of what the servers hold: nothing outlives its job (clauses 2 and 12), no waiter sleeps beside a free lock,
+//! and sets cannot deadlock.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use lock_core::{GroupInfo, LockKey};
 
-use super::{History, calls::id_of, is_calm, violated, with};
+use super::{History, calls::id_of, exemptions::VOTER_LEFTOVER, is_calm, violated, with};
 use crate::{Server, now, sleep};
 
 /// The bound of clause 12.
@@ -23,6 +24,7 @@ pub(crate) async fn watch_servers(servers: Vec<Server>, keys: Vec<LockKey>) {
         sleep(INTERVAL).await;
         let before = std::mem::take(&mut next);
         for (index, server) in servers.iter().enumerate().filter(|_| is_calm()) {
+            check_lock_order(server, &keys);
             for key in &keys {
                 let lock = server.view(key);
                 check_leftovers(server, key, &lock);
@@ -32,13 +34,14 @@ pub(crate) async fn watch_servers(servers: Vec<Server>, keys: Vec<LockKey>) {
                 };
                 // A waiter that has moved to another voter during a fault is a dead waiter here.
                 let started = with(|history| history.jobs[history.calls[call].job].started);
-                if with(|history| history.rules.has_voters && !history.is_calm_since(started)) {
-                    continue;
-                }
+                let has_moved = |history: &mut History| {
+                    VOTER_LEFTOVER
+                        .covers(history.rules.has_voters && !history.is_calm_since(started))
+                };
                 let id = (index, key, call);
                 let since = before.get(&id).copied().unwrap_or(now());
                 next.insert(id, since);
-                if now() >= since + HANDOVER {
+                if now() >= since + HANDOVER && !with(has_moved) {
                     violated(
                         "liveness",
                         format_args!("c{call} sleeps, but {key} is free in {server}"),
@@ -54,26 +57,48 @@ fn check_leftovers(server: &Server, key: &LockKey, lock: &GroupInfo) {
     let askers = members.chain(lock.waiters.iter().map(|it| &it.waiter.asker));
     for call in askers.filter_map(|asker| id_of(asker)) {
         let job = with(|history| history.jobs[history.calls[call].job]);
-        // A forced release can miss a voter, and a job that outlasts a fault can leave it a dead waiter.
-        let is_excused = |history: &mut History| {
-            let ended_in_calm = job.ended.is_some_and(|at| history.is_calm_since(at));
-            let outlasted_fault = ended_in_calm && !history.is_calm_since(job.started);
-            history.rules.has_voters
-                && (outlasted_fault || history.is_excused_since(key, job.started))
-        };
-        if with(is_excused) {
-            continue;
-        }
-        if let Some(ended) = job
+        let Some(ended) = job
             .ended
             .filter(|at| *at + job.lingers + UNDONE_WITHIN < now())
-        {
+        else {
+            continue;
+        };
+        // A forced release can miss a voter, and a job that outlasts a fault can leave it a dead waiter.
+        let is_exempt = |history: &mut History| {
+            let outlasted_fault =
+                history.is_calm_since(ended) && !history.is_calm_since(job.started);
+            let was_forced = history.keys[key].force_released_at >= Some(job.started);
+            VOTER_LEFTOVER.covers(history.rules.has_voters && (outlasted_fault || was_forced))
+        };
+        if !with(is_exempt) {
             let ago = now() - ended;
             violated(
                 "clause 12",
                 format_args!("{server} still has c{call} at {key}, {ago:?} after its job"),
             );
         }
+    }
+}
+
+/// No call waits for a lock while it holds a later one.
+fn check_lock_order(server: &Server, keys: &[LockKey]) {
+    let locks = BTreeMap::from_iter(keys.iter().map(|key| (key, server.view(key))));
+    let mut awaited = BTreeMap::new();
+    for (key, lock) in locks {
+        for call in lock.members.iter().filter_map(|it| id_of(&it.asker)) {
+            let is_calm =
+                |history: &mut History| history.is_calm_since(history.calls[call].started);
+            if let Some(earlier) = awaited.get(&call)
+                && with(is_calm)
+            {
+                violated(
+                    "lock order",
+                    format_args!("c{call} waits for {earlier} in {server}, but holds {key}"),
+                );
+            }
+        }
+        let waiters = lock.waiters.iter().filter_map(|it| id_of(&it.waiter.asker));
+        awaited.extend(waiters.map(|call| (call, key)));
     }
 }
 

@@ -132,7 +132,10 @@ impl Connection {
         let fault = self.server.fault_of(Request { process, operation });
         if let Some(fault) = fault {
             count(fault.name());
-            check::disturbed(process, now() + fault.delay());
+            // The loss of one voter excuses nothing.
+            if !self.server.is_stopped() {
+                check::disturbed(process, now() + fault.delay());
+            }
             trace!("{process} -> {}: {operation:?} {fault:?}", self.server);
         }
         let statement = Arc::new(statement);

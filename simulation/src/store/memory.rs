@@ -1,6 +1,6 @@
 //! A store whose server is a `MemoryLock`, so that each operation is one atomic request.
 
-use std::{fmt::Debug, num::NonZeroU32, sync::Arc};
+use std::{fmt::Debug, num::NonZeroU32, slice, sync::Arc};
 
 use async_trait::async_trait;
 use futures_util::FutureExt;
@@ -28,21 +28,40 @@ pub(super) fn name(claim: &Claim) -> String {
 struct Acquire(Claim, Mode, Option<FencingToken>);
 
 impl Statement for Acquire {
-    type Output = SharedAttempt;
+    /// An error if the server has no vote yet.
+    type Output = Result<SharedAttempt, StoreError>;
 
     fn operation(&self) -> Operation {
         Operation::Acquire
     }
 
-    fn execute(&self, Data { locks, .. }: &Data) -> SharedAttempt {
+    fn execute(&self, data: &Data) -> Self::Output {
         let Self(claim, mode, above) = self;
-        match above {
+        let has_vote = now() >= data.votes_from;
+        let no_vote = || StoreError::transient("the server has just started");
+        if !has_vote && above.is_none() {
+            return Err(no_vote());
+        }
+        if let Some(voter) = data.voter.as_ref().filter(|_| claim.queue) {
+            voter.remember_waiter(claim);
+        }
+        let attempt = data.change(&claim.key, |locks| match above {
             Some(token) => immediately(locks.try_acquire_above(claim, *mode, *token)),
             None => immediately(locks.try_acquire_shared(claim, *mode)),
+        });
+        if let SharedAttempt::Admitted(vote) = &attempt
+            && data.voter.is_some()
+        {
+            check::voted(claim, vote);
+            if !has_vote {
+                return Err(no_vote());
+            }
         }
+        Ok(attempt)
     }
 
-    fn executed(&self, server: &Server, process: Process, attempt: &SharedAttempt) {
+    fn executed(&self, server: &Server, process: Process, attempt: &Self::Output) {
+        let Ok(attempt) = attempt else { return };
         let is_busy = matches!(attempt, SharedAttempt::Busy(_));
         if is_busy {
             check::refused(&self.0);
@@ -57,16 +76,18 @@ impl Statement for Acquire {
         }
     }
 
-    fn describe(&self, attempt: &SharedAttempt) -> String {
+    fn describe(&self, attempt: &Self::Output) -> String {
         let operation = if self.1.is_exclusive() {
             "lock"
         } else {
             "share"
         };
         let result = match attempt {
-            SharedAttempt::Admitted(it) => format!("token {}, {} holds", it.token, it.holds),
-            SharedAttempt::Busy(it) => format!("busy, position {:?} of {}", it.position, it.queued),
-            other => format!("{other:?}"),
+            Ok(SharedAttempt::Admitted(it)) => format!("token {}, {} holds", it.token, it.holds),
+            Ok(SharedAttempt::Busy(it)) => {
+                format!("busy, position {:?} of {}", it.position, it.queued)
+            }
+            _ => "no vote".to_owned(),
         };
         format!("{operation} {} = {result}", name(&self.0))
     }
@@ -82,8 +103,12 @@ impl Statement for Renew {
     }
 
     fn execute(&self, data: &Data) -> Self::Output {
-        let renewals = data.locks.renew_shared(&self.0).now_or_never();
-        renewals.expect("the store never waits")
+        let renew = |hold: &(Claim, Mode)| {
+            let locks = data.locks(&hold.0.key);
+            let renewals = locks.renew_shared(slice::from_ref(hold)).now_or_never();
+            renewals.expect("the store never waits")
+        };
+        self.0.iter().flat_map(renew).collect()
     }
 
     fn describe(&self, renewals: &Self::Output) -> String {
@@ -106,12 +131,15 @@ impl Statement for Leave {
     }
 
     fn execute(&self, data: &Data) -> Release {
-        immediately(DistributedLock::release(&data.locks, &self.0))
+        data.change(&self.0.key, |locks| {
+            immediately(DistributedLock::release(locks, &self.0))
+        })
     }
 
     fn executed(&self, server: &Server, process: Process, _: &Release) {
         server.set_waiting(process, &self.0, false);
         server.set_released(&self.0);
+        check::leases_changed(&self.0.key);
     }
 
     fn describe(&self, release: &Release) -> String {
@@ -119,7 +147,41 @@ impl Statement for Leave {
     }
 }
 
-/// An operator's request, or one that only reads.
+struct ForceRelease(LockKey, Option<FencingToken>);
+
+impl Statement for ForceRelease {
+    /// The holders whose grant has ended.
+    type Output = Vec<Arc<Asker>>;
+
+    fn operation(&self) -> Operation {
+        Operation::Override
+    }
+
+    fn execute(&self, data: &Data) -> Self::Output {
+        let Self(key, token) = self;
+        data.change(key, |locks| {
+            let members = immediately(locks.inspect_group(key)).members;
+            if !immediately(locks.force_release(key, *token)) {
+                return Vec::new();
+            }
+            members.into_iter().map(|member| member.asker).collect()
+        })
+    }
+
+    fn executed(&self, _: &Server, _: Process, holders: &Self::Output) {
+        check::leases_changed(&self.0);
+        if !holders.is_empty() && check::is_operator_at(&self.0) {
+            check::force_released(&self.0, holders);
+        }
+    }
+
+    fn describe(&self, holders: &Self::Output) -> String {
+        let labels: Vec<_> = holders.iter().filter_map(|it| it.label()).collect();
+        format!("force-release {} = {labels:?}", self.0)
+    }
+}
+
+/// Another request of an operator, or one that changes no lease.
 struct Other<F>(Operation, &'static str, LockKey, F);
 
 impl<T: Send + 'static, F> Statement for Other<F>
@@ -133,7 +195,7 @@ where
     }
 
     fn execute(&self, data: &Data) -> T {
-        self.3(&data.locks, &self.2)
+        self.3(&data.locks(&self.2), &self.2)
     }
 
     fn describe(&self, _: &T) -> String {
@@ -155,7 +217,7 @@ impl MemoryStore {
 
 impl Operations for MemoryStore {
     async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        Ok(self.0.send(Acquire(claim.clone(), mode, None)).await?.value)
+        self.0.send(Acquire(claim.clone(), mode, None)).await?.value
     }
 
     async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
@@ -181,7 +243,7 @@ impl DistributedLock for MemoryStore {
     lock_core::adapt_operations!();
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = self.0.server.data().locks.capabilities();
+        let mut capabilities = MemoryLock::new().capabilities();
         capabilities.in_order = true;
         capabilities
     }
@@ -193,12 +255,24 @@ impl DistributedLock for MemoryStore {
         token: FencingToken,
     ) -> Result<SharedAttempt, StoreError> {
         let statement = Acquire(claim.clone(), mode, Some(token));
-        Ok(self.0.send(statement).await?.value)
+        self.0.send(statement).await?.value
+    }
+
+    async fn replace_ticket(
+        &self,
+        current: FencingToken,
+        ticket: &Ticket,
+    ) -> Result<(), StoreError> {
+        let own = ticket.clone();
+        let replace =
+            move |locks: &MemoryLock, _: &_| immediately(locks.replace_ticket(current, &own));
+        self.other((Operation::Acquire, "replace ticket"), &ticket.key, replace)
+            .await
     }
 
     async fn wait(&self, claim: &Claim, busy: &Busy) {
-        let data = self.0.server.data();
-        self.0.notification(data.locks.wait(claim, busy)).await;
+        let locks = self.0.server.data().locks(&claim.key);
+        self.0.notification(locks.wait(claim, busy)).await;
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
@@ -214,6 +288,7 @@ impl DistributedLock for MemoryStore {
     }
 
     async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
+        assert!(self.0.server.data().voter.is_none(), "voters do not list");
         let (prefix, all) = (prefix.to_owned(), LockKey::new("*").expect("a valid key"));
         let list = move |locks: &MemoryLock, _: &_| immediately(locks.list(&prefix, page.clone()));
         self.other((Operation::Inspect, "list"), &all, list).await
@@ -224,16 +299,8 @@ impl DistributedLock for MemoryStore {
         key: &LockKey,
         token: Option<FencingToken>,
     ) -> Result<bool, StoreError> {
-        let end = move |locks: &MemoryLock, key: &_| {
-            let was_held = immediately(locks.force_release(key, token));
-            // The operator names the grant. A seeded bug does not.
-            if was_held && token.is_some() {
-                check::force_released(key);
-            }
-            was_held
-        };
-        self.other((Operation::Override, "force-release"), key, end)
-            .await
+        let reply = self.0.send(ForceRelease(key.clone(), token)).await?;
+        Ok(!reply.value.is_empty())
     }
 
     async fn request_release(

@@ -5,6 +5,7 @@ mod memory;
 mod rows;
 mod server;
 mod table;
+mod voter;
 
 pub use connection::Fault;
 pub use server::{Engine, Operation, Request, Server};

@@ -20,7 +20,7 @@ use super::{
     server::Data,
     table::Table,
 };
-use crate::{check, sleep};
+use crate::{Process, Server, check, sleep};
 
 /// With `QUEUES`, the engine also decides who joins and leaves the queue.
 #[derive(Debug)]
@@ -37,6 +37,8 @@ struct Seen {
     queue: Queue,
     /// The grants that an operator ends in this batch, of which the checks must know.
     forced: Vec<FencingToken>,
+    /// Who asks for the lock in this batch, and may lose it in the same one.
+    entering: Vec<Arc<Asker>>,
 }
 
 struct Load(LockKey);
@@ -57,13 +59,13 @@ impl Statement for Load {
             lease: CLAIM_WINDOW,
             refresh_at: CLAIM_WINDOW * 3 / 4,
         };
-        let forced = Vec::new();
         (
             state,
             Seen {
                 version,
                 queue,
-                forced,
+                forced: Vec::new(),
+                entering: Vec::new(),
             },
         )
     }
@@ -85,6 +87,10 @@ impl Statement for AtOnce {
 
     fn execute(&self, Data { table, .. }: &Data) -> Self::Output {
         table.change_at_once(&self.0.key, &self.1, self.2)
+    }
+
+    fn executed(&self, _: &Server, _: Process, _: &Self::Output) {
+        check::leases_changed(&self.0.key);
     }
 
     fn describe(&self, outcome: &Self::Output) -> String {
@@ -153,7 +159,8 @@ struct Swap {
     group: Option<Group>,
     entered: Vec<HoldId>,
     queue: QueueUpdate,
-    is_forced: bool,
+    /// The holders whose grant an operator ends.
+    forced: Vec<Arc<Asker>>,
 }
 
 impl Statement for Swap {
@@ -166,10 +173,14 @@ impl Statement for Swap {
     fn execute(&self, Data { table, .. }: &Data) -> bool {
         let is_written = table.swap(&self.key, self.versions, &self.group, &self.entered);
         store_queue(table, &self.key, &self.queue, is_written);
-        if is_written && self.is_forced {
-            check::force_released(&self.key);
-        }
         is_written
+    }
+
+    fn executed(&self, _: &Server, _: Process, is_written: &bool) {
+        check::leases_changed(&self.key);
+        if *is_written && !self.forced.is_empty() {
+            check::force_released(&self.key, &self.forced);
+        }
     }
 
     fn describe(&self, is_written: &bool) -> String {
@@ -265,11 +276,13 @@ impl<const QUEUES: bool> Rows for Session<QUEUES> {
         changes: &[Change],
     ) -> Result<Sent<(LockState, Seen)>, StoreError> {
         let (state, mut seen) = self.load(key, None).await?;
-        seen.forced
-            .extend(changes.iter().filter_map(|change| match change {
-                Change::ForceRelease(token) => *token,
-                _ => None,
-            }));
+        for change in changes {
+            match change {
+                Change::ForceRelease(token) => seen.forced.extend(*token),
+                Change::Enter(claim, ..) => seen.entering.push(claim.asker.clone()),
+                _ => {}
+            }
+        }
         Ok(Sent::once((state, seen)))
     }
 
@@ -299,14 +312,19 @@ impl<const QUEUES: bool> Rows for Session<QUEUES> {
             let has_token = |group: Option<&Group>| group.is_some_and(|it| it.token == token);
             has_token(update.before) && !has_token(update.state.group.as_ref())
         };
-        let is_forced = seen.forced.iter().copied().any(ended);
+        let mut forced = Vec::new();
+        if seen.forced.iter().copied().any(ended) {
+            let members = update.before.iter().flat_map(|group| &group.members);
+            forced.extend(members.map(|member| member.asker.clone()));
+            forced.extend(seen.entering);
+        }
         let swap = Swap {
             key: key.clone(),
             versions: (seen.version, HoldId::random().as_u128()),
             group: update.state.group.clone(),
             entered: if QUEUES { Vec::new() } else { update.entered },
             queue: update.queue,
-            is_forced,
+            forced,
         };
         let reply = self.0.send(swap).await?;
         let written = if reply.value {

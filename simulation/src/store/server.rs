@@ -8,7 +8,9 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::BoxFuture};
-use lock_core::{Claim, Clock, DistributedLock, GroupInfo, LockKey, MemoryLock, Moment};
+use lock_core::{
+    Claim, Clock, DistributedLock, GroupInfo, LockKey, MemoryLock, Mode, Moment, OwnerId,
+};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -18,6 +20,7 @@ use super::{
     memory::{MemoryStore, name},
     rows::RowStore,
     table::Table,
+    voter::Voter,
 };
 use crate::{Drift, Process, executor::at, now, random, record::trace};
 
@@ -26,6 +29,8 @@ use crate::{Drift, Process, executor::at, now, random, record::trace};
 pub enum Engine {
     /// Each operation is atomic in the server, as in Redis.
     Memory,
+    /// The same, with the rules of Redis as a server of a Redlock.
+    Voter,
     /// Clients load a row, decide, and compare-and-swap, as in Postgres and SQLite.
     Rows,
     /// They also decide who joins and leaves the queue, and try a single statement first, as in MySQL.
@@ -78,6 +83,8 @@ struct State {
     busy_until: Duration,
     /// Until then, the server applies no request.
     down_until: Duration,
+    /// The fault of every request, once the server has stopped for good.
+    stopped: Option<Fault>,
     script: Option<Script>,
     lost_notifications: f64,
     spurious_notifications: f64,
@@ -90,18 +97,39 @@ struct State {
     released: BTreeSet<u128>,
 }
 
-/// What a server stores. Each engine uses one of the two.
+/// What a server stores. Each engine uses one of the three.
 pub(super) struct Data {
-    pub(super) locks: MemoryLock,
+    locks: Arc<MemoryLock>,
+    pub(super) voter: Option<Voter>,
     pub(super) table: Table,
+    /// Until then, the server's grants do not count.
+    pub(super) votes_from: Duration,
 }
 
 impl Data {
-    fn new(clock: &Arc<ServerClock>) -> Arc<Self> {
+    fn new(engine: Engine, clock: &Arc<ServerClock>, votes_from: Duration) -> Arc<Self> {
         Arc::new(Self {
-            locks: MemoryLock::with_clock(clock.clone()),
+            locks: Arc::new(MemoryLock::with_clock(clock.clone())),
+            voter: (engine == Engine::Voter).then(|| Voter::new(clock.clone())),
             table: Table::new(clock.clone()),
+            votes_from,
         })
+    }
+
+    /// Returns the store that has a lock.
+    pub(super) fn locks(&self, key: &LockKey) -> Arc<MemoryLock> {
+        match &self.voter {
+            Some(voter) => voter.lock(key),
+            None => self.locks.clone(),
+        }
+    }
+
+    /// Applies a request that can change who holds a lock.
+    pub(super) fn change<T>(&self, key: &LockKey, request: impl FnOnce(&MemoryLock) -> T) -> T {
+        match &self.voter {
+            Some(voter) => voter.change(key, request),
+            None => request(&self.locks),
+        }
     }
 }
 
@@ -122,12 +150,13 @@ impl Server {
         let replayed = Mutex::new(None);
         let clock = Arc::new(ServerClock { drift, replayed });
         let state = State {
-            data: Data::new(&clock),
+            data: Data::new(engine, &clock, Duration::ZERO),
             log: Vec::new(),
             latency: Duration::from_millis(1),
             cost: Duration::ZERO,
             busy_until: Duration::ZERO,
             down_until: Duration::ZERO,
+            stopped: None,
             script: None,
             lost_notifications: 0.0,
             spurious_notifications: 0.0,
@@ -151,7 +180,7 @@ impl Server {
         self.0.state.lock().connections += 1;
         let connection = Connection::new(self.clone());
         match self.0.engine {
-            Engine::Memory => Arc::new(MemoryStore(connection)),
+            Engine::Memory | Engine::Voter => Arc::new(MemoryStore(connection)),
             Engine::Rows => Arc::new(RowStore::<false>::new(connection)),
             Engine::RowsAndQueue => Arc::new(RowStore::<true>::new(connection)),
         }
@@ -193,7 +222,7 @@ impl Server {
     pub fn view(&self, key: &LockKey) -> GroupInfo {
         let data = self.data();
         match self.0.engine {
-            Engine::Memory => immediately(data.locks.inspect_group(key)),
+            Engine::Memory | Engine::Voter => immediately(data.locks(key).inspect_group(key)),
             Engine::Rows | Engine::RowsAndQueue => data.table.load(key).0.info(),
         }
     }
@@ -203,7 +232,7 @@ impl Server {
         let mut state = self.0.state.lock();
         let kept = (state.log).partition_point(|(time, _)| time.saturating_add(lag) < now());
         let lost = state.log.drain(kept..).count();
-        state.data = Data::new(&self.0.clock);
+        state.data = Data::new(self.0.engine, &self.0.clock, Duration::ZERO);
         for (time, change) in &state.log {
             *self.0.clock.replayed.lock() = Some(*time);
             change(&state.data);
@@ -219,10 +248,48 @@ impl Server {
         lost
     }
 
-    /// Restarts the server without its data. It applies no request for `downtime`.
-    pub fn wipe(&self, downtime: Duration) -> usize {
-        self.0.state.lock().down_until = now() + downtime;
-        self.fail_over(Duration::MAX)
+    /// Restarts the server without its data. It applies no request for `downtime`, and has no vote for `max_ttl`.
+    /// Returns how many changes are lost.
+    pub fn wipe(&self, downtime: Duration, max_ttl: Duration) -> usize {
+        let mut state = self.0.state.lock();
+        state.down_until = state.down_until.max(now().saturating_add(downtime));
+        let votes_from = state.down_until.max(now() + max_ttl);
+        state.data = Data::new(self.0.engine, &self.0.clock, votes_from);
+        let lost = std::mem::take(&mut state.log).len();
+        drop(state);
+        self.0.failed_over.notify_waiters();
+        lost
+    }
+
+    /// Stops the server for good. Every later request has this fault.
+    pub fn stop(&self, fault: Fault) {
+        self.0.state.lock().stopped = Some(fault);
+        self.wipe(Duration::MAX, Duration::ZERO);
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.0.state.lock().stopped.is_some()
+    }
+
+    /// Returns the true time until which the server grants no rival what an owner holds in `mode`.
+    pub(crate) fn lease_end(&self, key: &LockKey, owner: OwnerId, mode: Mode) -> Duration {
+        let members = self.view(key).members;
+        let member = members.iter().find(|it| it.owner == owner);
+        let end = match member {
+            Some(member) if member.mode.is_exclusive() || !mode.is_exclusive() => {
+                now() + self.0.clock.drift.true_duration(member.remaining)
+            }
+            _ => Duration::ZERO,
+        };
+        end.max(self.data().votes_from)
+    }
+
+    /// For a running voter at which a lock is free: returns when it last got a request that could change that.
+    pub(crate) fn unused_since(&self, key: &LockKey) -> Option<Duration> {
+        if self.is_stopped() || self.view(key) != GroupInfo::default() {
+            return None;
+        }
+        Some(self.data().voter.as_ref()?.changed_at(key))
     }
 
     /// Removes all waiters of a dead process at once, as real stores do when its connection or heartbeat ends.
@@ -248,7 +315,9 @@ impl Server {
 
     fn drop_waiter(&self, claim: Claim) {
         trace!("{self} drops the waiter {}", name(&claim));
-        let release = move |data: &Data| _ = immediately(data.locks.release(&claim));
+        let release = move |data: &Data| {
+            _ = data.change(&claim.key, |locks| immediately(locks.release(&claim)));
+        };
         release(&self.data());
         self.log(Arc::new(release));
     }
@@ -292,7 +361,7 @@ impl Server {
         let mut state = self.0.state.lock();
         state.requests.push(request.operation);
         if now() < state.down_until {
-            return Some(Fault::Refused);
+            return Some(state.stopped.unwrap_or(Fault::Refused));
         }
         state.script.as_mut()?(request)
     }

@@ -10,10 +10,11 @@ use lock_core::{Acquire, Error, LockGuard, LockKey, LostReason, Mode, Outcome, O
 
 use super::Worker;
 use crate::{
-    MS, SECOND, Topology,
-    check::{Call, Hold, Job, Order, Supervision},
+    MS, Process, SECOND, Topology,
+    check::{self, Call, Hold, Job, Order, Supervision},
     now,
-    random::{below, between, chance, pick, up_to},
+    plan::Move,
+    random::{below, between, chance, pick, shuffle, up_to},
     record::count,
     sleep,
 };
@@ -51,6 +52,15 @@ impl Kind {
         Self::Burst,
         Self::Operator,
     ];
+}
+
+/// How the lock of a [`Kind::Lease`] job is renewed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Renewal {
+    Automatic,
+    Manual,
+    /// Automatically, up to this `max_hold`.
+    AtMost(Duration),
 }
 
 fn bounded_wait() -> Wait {
@@ -175,8 +185,7 @@ impl Worker {
     }
 
     async fn spawned(&self, job: &Job, key: LockKey) -> Option<()> {
-        let (call, acquire) =
-            self.request(job, (&key, self.any_mode()), any_wait(), Order::Yielding);
+        let (call, acquire) = self.request(job, (&key, self.any_mode()), any_wait(), Order::Fifo);
         let (call, time, process) = (Arc::new(call), self.hold_time(), self.instance.process);
         let in_task = call.clone();
         let done = acquire.with_spawned(move |guard| async move {
@@ -197,7 +206,11 @@ impl Worker {
         // After an exit, the lock stays for its lease.
         job.set_lingering(plan.max_ttl());
         let (min_hold, time) = (between(10 * MS, plan.max_ttl()), self.hold_time());
-        let run = async |it: &LockGuard| work(call.granted(it), it, time, Supervision::Run).await;
+        let run = async |it: &LockGuard| {
+            let hold = call.granted(it);
+            hold.expect_min_hold(min_hold);
+            work(hold, it, time, Supervision::Run).await;
+        };
         call.check(match acquire.min_hold(min_hold).run_once(run).await {
             Ok(Outcome::Done(())) => Ok(()),
             Ok(Outcome::Skipped(busy)) => Err(Error::Busy { key, busy }),
@@ -210,15 +223,40 @@ impl Worker {
         job.allow_expiry();
         // A drain does not wait long for a guard whose lock is lost, and the process then exits.
         job.set_lingering(plan.max_ttl());
-        let configure = |acquire: Acquire| match below(3) {
-            0 => acquire.manual_renewal(),
-            1 => acquire.max_hold(between(100 * MS, plan.max_ttl())),
-            _ => acquire,
+        let renewal = match below(3) {
+            0 => Renewal::Manual,
+            1 => Renewal::AtMost(between(100 * MS, plan.max_ttl())),
+            _ => Renewal::Automatic,
+        };
+        let configure = |acquire: Acquire| match renewal {
+            Renewal::Manual => acquire.manual_renewal(),
+            Renewal::AtMost(max_hold) => acquire.max_hold(max_hold),
+            Renewal::Automatic => acquire,
         };
         let (guard, hold) = self.acquire(job, &key, configure).await?;
+        match renewal {
+            Renewal::Manual => hold.expect_end_within(guard.valid_for()),
+            Renewal::AtMost(max_hold) => hold.expect_end_within(max_hold),
+            Renewal::Automatic => {}
+        }
         for _ in 0..below(3) {
             hold.work(&guard, self.hold_time(), Supervision::None).await;
-            job.check(guard.renew(between(plan.ttl, plan.max_ttl())).await);
+            let (sent, ttl) = (now(), between(plan.ttl, plan.max_ttl()));
+            let is_renewed = job.check(guard.renew(ttl).await).is_some();
+            if renewal == Renewal::Manual {
+                // A renewal that has failed may still be confirmed.
+                hold.expect_end_within(guard.valid_for().max(ttl));
+            }
+            if is_renewed && guard.is_held() && !matches!(renewal, Renewal::AtMost(_)) {
+                let lease = Process::current().elapsed_since(sent) + guard.valid_for();
+                let is_longer = lease >= ttl.mul_f64(0.98);
+                job.expect(
+                    &key,
+                    is_longer,
+                    "options",
+                    "`renew` gives too short a lease",
+                );
+            }
         }
         work(hold, &guard, self.hold_time(), Supervision::None).await;
         give_up(job, guard).await;
@@ -244,10 +282,10 @@ impl Worker {
         } else {
             outer.mode()
         };
-        let peer = Worker {
-            fleet: self.fleet.clone(),
-            instance: self.fleet.peer_of(self.instance.slot)?,
-        };
+        let mut peer = self.clone();
+        if chance(0.7) {
+            peer.instance = self.fleet.peer_of(self.instance.slot)?;
+        }
         let (inner_job, inner_key) = (job.clone(), key.clone());
         let inner = peer.instance.process.spawn(async move {
             let (job, lock) = (inner_job, (&inner_key, mode));
@@ -255,7 +293,7 @@ impl Worker {
             let guard = match acquire.owner(owner).await {
                 Ok(guard) => guard,
                 Err(error) => {
-                    let is_refused = matches!(error, Error::Busy { .. } | Error::Timeout { .. });
+                    let is_refused = call.is_refusal(&error);
                     call.check::<()>(Err(error));
                     return Err(is_refused);
                 }
@@ -271,14 +309,14 @@ impl Worker {
             inner = inner => inner?,
             () = hold.work(&outer, Duration::MAX, Supervision::None) => return None,
         };
-        if outer.is_held() && job.is_calm() {
-            let is_reentrant = inner == Ok(outer.token()) || inner == Err(false);
-            job.expect(
-                &key,
-                is_reentrant,
-                "clause 3",
-                "its owner was refused, or got another token",
-            );
+        match inner {
+            _ if !outer.is_held() => {}
+            Ok(token) => {
+                let what = "its owner got another token";
+                job.expect_one_token(&key, token == outer.token(), "clause 3", what);
+            }
+            Err(true) => job.refused_reentry(&key),
+            Err(false) => {}
         }
         work(hold, &outer, self.hold_time(), Supervision::None).await;
         give_up(job, outer).await;
@@ -292,7 +330,7 @@ impl Worker {
         let mut hold = call.granted(&guard);
         hold.work(&guard, self.hold_time(), Supervision::None).await;
         // Its requests keep the label of the first call, and it also renews and releases the shared hold.
-        let call = job.call(vec![(key, Mode::Exclusive)], Wait::Forever, Order::Yielding);
+        let call = job.call(vec![(key, Mode::Exclusive)], Wait::Forever, Order::Upgrade);
         let upgraded = guard.upgrade().await;
         hold.verify(&guard, Supervision::Run);
         if job.check(upgraded).is_some() {
@@ -301,7 +339,9 @@ impl Worker {
             hold.update(&guard, self.hold_time(), Supervision::None)
                 .await;
             hold.downgrade(mode);
-            job.check(guard.downgrade().await);
+            if job.check(guard.downgrade().await).is_some() {
+                hold.check_downgraded(&guard);
+            }
         }
         hold.work(&guard, self.hold_time(), Supervision::None).await;
         drop(hold);
@@ -319,13 +359,22 @@ impl Worker {
             }
         };
         let keys = plan.keys.iter().filter(|_| chance(0.7));
-        let locks: Vec<_> = keys.map(|key| (key.clone(), mode())).collect();
+        let mut locks: Vec<_> = keys.map(|key| (key.clone(), mode())).collect();
+        shuffle(&mut locks);
         let (writes, reads): (Vec<_>, Vec<_>) = locks.iter().partition(|it| it.1.is_exclusive());
         let set = self.instance.client.lock_all(writes.iter().map(|it| &it.0));
         let set = reads.iter().fold(set, |set, (key, _)| set.read(key));
         let (wait, time) = (bounded_wait(), self.hold_time());
-        let call = job.call(locks.clone(), wait, Order::Yielding);
+        let call = job.call(locks.clone(), wait, Order::Fifo);
         let done = set.wait(wait).label(call.label()).with(async |guards| {
+            for (key, _) in &locks {
+                job.expect(
+                    key,
+                    guards.get(key.as_str()).is_some(),
+                    "set",
+                    "it lacks this lock",
+                );
+            }
             join_all(
                 guards
                     .iter()
@@ -384,12 +433,18 @@ impl Worker {
         let (plan, client) = (&self.fleet.plan, &self.instance.client);
         let holder = job.check(client.observe(&key).next().await)??;
         // Beside a client of only one store, a forced release would end half of a grant.
-        let may_force = plan.topology != Topology::Both;
+        let may_force = matches!(plan.step, None | Some(Move::Switching));
         if may_force && chance(0.2) {
             count("forced releases");
+            check::operator_arrives(&key);
             job.check(client.force_release(&key, Some(holder.token)).await);
         } else {
-            job.check(client.request_release(&key, "maintenance").await);
+            let sent = now();
+            let is_recorded = job.check(client.request_release(&key, "maintenance").await)?;
+            if is_recorded && job.is_calm() {
+                count("release requests");
+                check::release_requested(&key, sent);
+            }
         }
         None
     }

@@ -86,7 +86,7 @@ impl Worker {
         while self.pause().await {
             let job = Job::start();
             let locks = vec![(leader_key(), Mode::Exclusive)];
-            let call = job.call(locks, Wait::Forever, Order::Yielding);
+            let call = job.call(locks, Wait::Forever, Order::Fifo);
             let candidate = self.instance.client.lock(leader_key()).label(call.label());
             let led = candidate.lead(async |term| {
                 count("terms");

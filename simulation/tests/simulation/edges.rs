@@ -187,3 +187,68 @@ fn an_observer_that_is_interrupted_all_the_time_needs_one_round_trip() {
         assert_eq!(server.requests(Operation::Inspect), 1);
     });
 }
+
+#[test]
+fn an_upgrade_does_not_outlast_max_hold() {
+    run(async || {
+        let request = client(&server()).read("k").max_hold(5 * SECOND);
+        let mut guard = request.await.unwrap();
+        guard.upgrade().await.unwrap();
+        sleep(5 * SECOND).await;
+        assert!(!guard.is_held());
+    });
+}
+
+#[test]
+fn a_set_fails_if_it_has_lost_one_lock_while_it_waited_for_the_next() {
+    run(async || {
+        let server = server();
+        let rival = client(&server).acquire("b").await.unwrap();
+        let set = client(&server).lock_all(["a", "b"]).max_hold(SECOND);
+        let set = Process::current().spawn(set.acquire());
+        sleep(2 * SECOND).await;
+        rival.release().await.unwrap();
+        assert!(matches!(set.await.unwrap(), Err(Error::Lost { .. })));
+    });
+}
+
+#[test]
+fn a_set_keeps_its_locks_for_min_hold() {
+    run(async || {
+        let server = server();
+        let locks = client(&server);
+        let set = locks.lock_all(["j", "k"]).min_hold(5 * SECOND);
+        set.with(async |_| ()).await.unwrap();
+        sleep(4 * SECOND).await;
+        assert_eq!(server.view(&key()).members.len(), 1);
+    });
+}
+
+#[test]
+fn work_fails_if_only_its_release_shows_that_the_lock_was_taken() {
+    run(async || {
+        let locks = client(&server());
+        let work = locks.with_lock("k", async |_| locks.force_release("k", None).await);
+        assert!(matches!(work.await, Err(Error::Lost { .. })));
+    });
+}
+
+/// Like `spawn_blocking`, the task continues when the work is canceled.
+#[test]
+fn a_shutdown_keeps_the_lock_of_a_task_that_spawned_work_has_left_behind() {
+    run(async || {
+        let server = server();
+        let (locks, process) = (client(&server), Process::current());
+        process.spawn(locks.lock("k").with_spawned(move |guard| async move {
+            let task = async move {
+                sleep(10 * SECOND).await;
+                drop(guard);
+            };
+            process.spawn(task).await;
+        }));
+        sleep(SECOND).await;
+        locks.drain(SECOND).await;
+        sleep(SECOND).await;
+        assert_eq!(server.view(&key()).members.len(), 1);
+    });
+}

@@ -11,7 +11,7 @@ fn key() -> LockKey {
 }
 
 fn voters() -> [Server; 3] {
-    ["s0", "s1", "s2"].map(|name| Server::new(name, Engine::Memory))
+    ["s0", "s1", "s2"].map(|name| Server::new(name, Engine::Voter))
 }
 
 fn majority(servers: &[Server]) -> LockClient {
@@ -70,28 +70,6 @@ fn a_waiter_that_has_returned_its_votes_survives_late_releases() {
         );
         assert!(guard.is_held());
     });
-}
-
-#[test]
-fn an_owner_lets_the_vote_of_its_late_request_expire() {
-    for is_shared in [false, true] {
-        run(|| async move {
-            let (servers, ttl) = (voters(), 30 * SECOND);
-            let owner = majority(&servers).owner();
-            servers[2].set_faults(|_| Some(Fault::Refused));
-            servers[1].set_faults(|request| {
-                let is_late = request.operation == Operation::Acquire && now() < SECOND;
-                is_late.then_some(Fault::LateCopy(SECOND))
-            });
-            drop(owner.lock("k").ttl(ttl).await.unwrap());
-            sleep(2 * SECOND).await;
-            // The next request reenters that hold, and so gets another token there than from the first server.
-            assert_eq!(servers[1].view(&key()).members.len(), 1);
-            let request = owner.lock("k").ttl(ttl).wait(5 * ttl);
-            let request = if is_shared { request.shared() } else { request };
-            assert!(request.await.unwrap().is_held());
-        });
-    }
 }
 
 #[test]
@@ -216,7 +194,7 @@ fn an_attached_reader_does_not_get_the_token_of_a_voters_earlier_group() {
             .with_lock("k", async |_| ())
             .await
             .unwrap();
-        let _later = majority(&servers).read("k").await.unwrap();
+        let later = majority(&servers).read("k").await.unwrap();
         servers[0].set_faults(|_| None);
         let handoff = majority(&servers)
             .read("k")
@@ -226,6 +204,6 @@ fn an_attached_reader_does_not_get_the_token_of_a_voters_earlier_group() {
             .unwrap();
         servers[2].set_faults(|_| Some(Fault::Refused));
         let guard = majority(&servers).attach(&handoff, None).await.unwrap();
-        assert_eq!(guard.token(), handoff.token());
+        assert_eq!(guard.ticket(), later.ticket());
     });
 }

@@ -4,10 +4,12 @@
 
 mod acquire;
 mod admission;
+mod both;
 mod deadline;
 mod drain;
 mod edges;
 mod late_requests;
+mod majority;
 mod migration;
 mod own_release;
 mod release;
@@ -17,4 +19,5 @@ mod scenarios;
 mod seeded_bugs;
 mod support;
 mod usage;
+mod voters;
 mod watchdog;

@@ -11,7 +11,7 @@ use simulation::{
     Engine, Fault, MS, Operation, Process, SECOND, Server, now, run, simulate, sleep,
 };
 
-use crate::support::{spawn, within};
+use crate::support::{spawn, with_short_leases, within};
 
 const LONG: Duration = Duration::from_secs(600);
 /// A day, in tokens.
@@ -447,5 +447,99 @@ fn a_handoff_to_other_stores_succeeds_or_keeps_the_lock() {
         members.retain(|name, _| ["claim", "token"].contains(&name.as_str()));
         let handoff = serde_json::from_value(released).unwrap();
         let _guard = locks.attach(&handoff, None).await.unwrap();
+    });
+}
+
+#[test]
+fn a_guard_trusts_the_shorter_lease_of_the_two_stores() {
+    run(async || {
+        let [new, old] = servers();
+        let both = pair_of(new.connect(), with_short_leases(old.connect())).await;
+        let guard = client(&both).acquire("k").await.unwrap();
+        assert!(guard.valid_for() < SECOND);
+        guard.renew(LONG).await.unwrap();
+        assert!(guard.valid_for() < SECOND);
+    });
+}
+
+#[test]
+fn one_store_confirms_neither_a_renewal_nor_a_release() {
+    for index in 0..2 {
+        run(|| async move {
+            let servers = servers();
+            let both = pair(&servers[0], &servers[1]).await;
+            let guard = client(&both).acquire("k").await.unwrap();
+            servers[index].set_faults(|_| Some(Fault::Refused));
+            assert!(guard.renew(LONG).await.unwrap_err().is_retryable());
+            servers[index].set_faults(|_| None);
+            servers[index]
+                .connect()
+                .force_release(&key(), None)
+                .await
+                .unwrap();
+            let released = guard.release().await;
+            assert!(matches!(released, Err(Error::Lost { .. })), "{released:?}");
+        });
+    }
+}
+
+/// The downgrade overtakes the watchdog's exclusive renewal on the way to the old store.
+#[test]
+fn a_renewal_that_meets_a_downgrade_releases_nothing() {
+    run(async || {
+        let [new, old] = servers();
+        let mut guard = client(&pair(&new, &old).await).acquire("k").await.unwrap();
+        let mut delay = Some(Fault::Delayed(SECOND));
+        old.set_faults(move |it| delay.take_if(|_| it.operation == Operation::Renew));
+        let is_renewing = async || old.requests(Operation::Renew) > 0;
+        within(LONG, "a renewal", is_renewing).await;
+        sleep(100 * MS).await;
+        guard.downgrade().await.unwrap();
+        sleep(2 * SECOND).await;
+        assert!(guard.is_held());
+        assert_eq!(new.view(&key()).members.len(), 1);
+    });
+}
+
+/// The clocks of the old store's servers may differ by that much.
+#[test]
+fn the_switch_waits_until_the_old_stores_tokens_have_advanced_by_a_second() {
+    run(async || {
+        let [new, old] = servers();
+        let both = pair_of(shifted(&new, DAY), old.connect()).await;
+        let (report, written_at) = std::sync::mpsc::channel();
+        new.set_faults(move |request| {
+            if request.operation == Operation::Override {
+                report.send(now()).unwrap();
+            }
+            None
+        });
+        both.switch_tokens().await.unwrap();
+        assert!(now() > written_at.try_recv().unwrap() + 900 * MS);
+    });
+}
+
+#[test]
+fn a_switch_needs_the_lock_on_its_record_until_it_commits() {
+    run(async || {
+        let [new, old] = servers();
+        let both = pair(&new, &old).await;
+        let other = LockClient::new(new.connect())
+            .acquire("distlock/moved/m")
+            .await;
+        let refused = both.switch_tokens().await.unwrap_err();
+        assert!(refused.to_string().contains("another process"), "{refused}");
+        other.unwrap().release().await.unwrap();
+
+        let mut pause = Some(LONG);
+        new.set_faults(move |request| {
+            if let Some(pause) = pause.take_if(|_| request.operation == Operation::Override) {
+                request.process.pause(pause);
+            }
+            None
+        });
+        let refused = both.switch_tokens().await.unwrap_err();
+        assert!(refused.to_string().contains("took too long"), "{refused}");
+        assert!(!both.is_switched().await.unwrap());
     });
 }

@@ -1,8 +1,8 @@
 //! Fixed seeds, so that a failure can always be replayed. `make simulate` tries others.
 
-use std::process::Command;
+use std::{fs, process::Command};
 
-use simulation::{Batch, Topology};
+use simulation::{Batch, EXEMPTIONS, Topology};
 
 fn assert_passes(topology: Topology) {
     let batch = Batch::run(topology, 0..6);
@@ -35,6 +35,16 @@ fn two_stores_keep_the_guarantees() {
 fn every_kind_of_fault_takes_effect() {
     let batch = Batch::run(Topology::Single, 6..46);
     assert!(batch.failures.is_empty(), "{batch}");
+}
+
+#[test]
+fn the_manual_states_every_exemption() {
+    for exemption in EXEMPTIONS {
+        let path = format!("{}/../docs/{}", env!("CARGO_MANIFEST_DIR"), exemption.page);
+        let page = fs::read_to_string(path).unwrap();
+        let page = Vec::from_iter(page.split_whitespace()).join(" ");
+        assert!(page.contains(exemption.sentence), "{exemption:?}");
+    }
 }
 
 #[test]

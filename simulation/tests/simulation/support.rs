@@ -6,7 +6,11 @@ mod faulty;
 
 use std::{sync::Arc, time::Duration};
 
-use lock_core::{DistributedLock, Error, LockClient, MemoryLock, StoreError};
+use lock_core::{
+    Attempt, Claim, DistributedLock, Error, FencingToken, LockClient, MemoryLock, Mode, Renewal,
+    SharedAttempt, StoreError, Ttl,
+    store::{Decorated, Decorator, async_trait},
+};
 use simulation::{Join, MS, Process, now, sleep, sleep_until};
 
 pub(crate) use faulty::{Fault, Faulty, is_free};
@@ -69,5 +73,53 @@ pub(crate) async fn within(limit: Duration, what: &str, condition: impl AsyncFn(
         }
         assert!(now() <= end, "not true within {limit:?}: {what}");
         sleep_until(end.min(now() + MS)).await;
+    }
+}
+
+/// Returns a store that grants and renews exclusive locks for a second only.
+pub(crate) fn with_short_leases(store: Arc<dyn DistributedLock>) -> Arc<dyn DistributedLock> {
+    Arc::new(Decorated::new(store, ShortLeases))
+}
+
+#[derive(Debug)]
+struct ShortLeases;
+
+fn shortened(claim: &Claim) -> Claim {
+    Claim {
+        ttl: Ttl::from_millis(1000).unwrap(),
+        ..claim.clone()
+    }
+}
+
+#[async_trait]
+impl Decorator for ShortLeases {
+    async fn try_acquire(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Attempt, StoreError> {
+        store.try_acquire(&shortened(claim)).await
+    }
+
+    async fn try_acquire_above(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+        mode: Mode,
+        token: FencingToken,
+    ) -> Result<SharedAttempt, StoreError> {
+        store
+            .try_acquire_above(&shortened(claim), mode, token)
+            .await
+    }
+
+    async fn renew_all(
+        &self,
+        store: &dyn DistributedLock,
+        claims: &[Claim],
+    ) -> Vec<Result<Renewal, StoreError>> {
+        store
+            .renew_all(&Vec::from_iter(claims.iter().map(shortened)))
+            .await
     }
 }

@@ -1,0 +1,113 @@
+//! What the servers, the faults and the operator report to the checks.
+
+use std::{sync::Arc, time::Duration};
+
+use lock_core::{Asker, Claim, LockKey, Membership};
+
+use super::{History, calls::id_of, with};
+use crate::{Process, now};
+
+impl History {
+    /// Returns the job that has made a request.
+    fn job_of(&self, asker: &Asker) -> Option<usize> {
+        Some(self.calls.get(id_of(asker)?)?.job)
+    }
+
+    fn end_grants(&mut self, key: &LockKey, holders: &[Arc<Asker>]) {
+        for asker in holders {
+            if let Some(job) = self.job_of(asker) {
+                self.key(key).ended_grants.insert(job, now());
+            }
+        }
+    }
+}
+
+/// Records which servers a process uses, by their indexes.
+pub(crate) fn uses_servers(process: Process, servers: Vec<usize>) {
+    with(|history| history.servers_of.insert(process, servers));
+}
+
+/// Records that a server has found the lock busy for a request.
+pub(crate) fn refused(claim: &Claim) {
+    if let Some(call) = id_of(&claim.asker) {
+        with(|history| history.calls.get_mut(call).map(|it| it.refused(claim)));
+    }
+}
+
+/// Records the ticket with which a voter has granted a request.
+pub(crate) fn voted(claim: &Claim, vote: &Membership) {
+    let ticket = (vote.token, vote.founder);
+    with(|history| {
+        let key = history.key(&claim.key);
+        if *key.first_votes.entry(claim.hold).or_insert(ticket) != ticket {
+            key.split_at = Some(now());
+        }
+    });
+}
+
+/// Returns whether the job that has sent a request has ended.
+pub(crate) fn has_ended(claim: &Claim) -> bool {
+    with(|history| {
+        let job = history.job_of(&claim.asker);
+        job.is_some_and(|job| history.jobs[job].ended.is_some())
+    })
+}
+
+/// Records that an operator is about to force-release a lock.
+pub(crate) fn operator_arrives(key: &LockKey) {
+    with(|history| history.key(key).has_operator = true);
+}
+
+/// Returns whether a forced release can be an operator's. Otherwise a seeded bug has sent it.
+pub(crate) fn is_operator_at(key: &LockKey) -> bool {
+    with(|history| history.key(key).has_operator)
+}
+
+/// Records that an operator has ended the grant of these holders in one server.
+pub(crate) fn force_released(key: &LockKey, holders: &[Arc<Asker>]) {
+    with(|history| {
+        history.key(key).force_released_at = Some(now());
+        history.end_grants(key, holders);
+    });
+}
+
+/// Records that a failover has ended, shortened or revived the grants of these holders.
+pub(crate) fn failed_over(key: &LockKey, holders: &[Arc<Asker>]) {
+    with(|history| {
+        history.key(key).failed_over_at = Some(now());
+        history.end_grants(key, holders);
+    });
+}
+
+/// Records that a voter has lost its data.
+pub(crate) fn votes_lost() {
+    with(|history| history.votes_lost_at = Some(now()));
+}
+
+/// Records that a voter has failed whose vote this holder needed for its majority.
+pub(crate) fn majority_lost(key: &LockKey, holder: &Asker) {
+    with(|history| {
+        if let Some(job) = history.job_of(holder) {
+            history.key(key).lost_majorities.insert(job);
+        }
+    });
+}
+
+pub(crate) fn disturbed(process: Process, until: Duration) {
+    with(|history| {
+        let known = history.disturbed_until.entry(process).or_default();
+        *known = until.max(*known);
+    });
+}
+
+/// Suspends the checks of tokens until the operator has repeated the switch, as the manual demands.
+pub(crate) fn switch_lost() {
+    with(|history| history.tokens_disagree_until = Some(Duration::MAX));
+}
+
+pub(crate) fn switch_confirmed() {
+    with(|history| {
+        history.switch_confirmed_at = Some(now());
+        history.tokens_disagree_until = history.tokens_disagree_until.map(|it| it.min(now()))
+    });
+}

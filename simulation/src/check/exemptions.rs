@@ -1,0 +1,120 @@
+//! Every exception that the checks make, with the sentence of the manual that allows it.
+
+use std::time::Duration;
+
+use super::History;
+use crate::{SECOND, now, record::count};
+
+/// A case in which a check accepts what would otherwise be a violation.
+#[derive(Clone, Copy, Debug)]
+pub struct Exemption {
+    /// The counter of its uses.
+    pub name: &'static str,
+    /// The page of the manual, in `docs/`.
+    pub page: &'static str,
+    /// What that page says.
+    pub sentence: &'static str,
+    /// How long it applies after its cause.
+    pub limit: Limit,
+}
+
+/// How long an exemption applies.
+#[derive(Clone, Copy, Debug)]
+pub enum Limit {
+    /// So many of the longest leases, and a fixed time.
+    Leases(u32, Duration),
+    /// Until this event, which the check that uses the exemption looks for.
+    Until(&'static str),
+}
+
+macro_rules! exemptions {
+    ($($constant:ident: $name:literal, $limit:expr, $page:ident, $sentence:literal;)*) => {
+        $(pub(crate) const $constant: Exemption = Exemption {
+            name: concat!("exempt: ", $name),
+            page: $page,
+            sentence: $sentence,
+            limit: $limit,
+        };)*
+
+        /// All exemptions.
+        pub const EXEMPTIONS: &[Exemption] = &[$($constant),*];
+    };
+}
+
+use Limit::{Leases, Until};
+
+const GUARANTEES: &str = "guarantees.md";
+const REDLOCK: &str = "stores/redlock.md";
+const RELIABILITY: &str = "reliability.md";
+const SWITCHING: &str = "switching-stores.md";
+
+const ONE_LEASE: Limit = Leases(1, Duration::ZERO);
+
+exemptions! {
+    OVERLAP: "two holders after an ended grant", ONE_LEASE, GUARANTEES,
+        "they normally overlap only until the first one's next renewal, within a third of the TTL, and never beyond its \
+         lease.";
+    UNNOTICED_END: "a guard has not noticed its ended grant", ONE_LEASE, GUARANTEES,
+        "a holder whose lock is force-released finds out only at its next renewal.";
+    ENDED_GRANT: "a job loses its ended grant", Until("that job ends"), GUARANTEES,
+        "A forced release ends a grant early, and so does a failover that loses it.";
+    REVIVED_GRANT: "the token of a revived grant", Until("the next writer of another owner"), GUARANTEES,
+        "A failover that loses a release revives that grant, and whoever joins it gets its old token.";
+    REPEATED_TOKEN: "an owner gets its token again", Until("another owner is granted"), GUARANTEES,
+        "If a release has not reached the store, the owner's next acquisition is reentrant and gets the same token.";
+    OWN_UPGRADE: "a reader's ticket after its own upgrade", ONE_LEASE, GUARANTEES,
+        "After an owner's upgrade, even a canceled one, its read guards get the new ticket with their next renewal.";
+    PAUSED_CALL: "a paused call misses its deadline", Until("that call returns"), GUARANTEES,
+        "Time limits apply while the process runs and polls the future.";
+    RECOVERY: "errors, losses and order under faults", Leases(2, SECOND.saturating_mul(25)), RELIABILITY,
+        "FIFO order and liveness are checked before the faults, and from 25 s plus two TTLs after them.";
+    BARE_MAJORITY: "a bare majority loses a vote", Until("that job ends"), REDLOCK,
+        "A holder that has only a bare majority loses its lock if one of those servers fails.";
+    SPLIT_TICKET: "the servers have different tickets", Until("the next writer of another owner"), REDLOCK,
+        "If the servers have different tickets for one grant, the next reader or reentrant acquisition can get another \
+         ticket than the earlier ones.";
+    FORGOTTEN_TOKEN: "a token after a voter's data loss", Until("the requests in flight have ended"), REDLOCK,
+        "After a data loss, that relies on the servers' clocks, and a request that was in flight can get too small a \
+         token.";
+    DISAGREEMENT: "errors and order after a forced release", Leases(2, Duration::ZERO), REDLOCK,
+        "For up to two TTLs, calls can fail with a transient error or be overtaken.";
+    REFUSED_REENTRY: "a voter refuses a reentrant call", Until("the faults are over"), REDLOCK,
+        "A reentrant call from another process can find the lock busy.";
+    CHANGED_QUEUE: "a waiter that changed queues is overtaken", Until("that call returns"), REDLOCK,
+        "Waiters move to the end of the second server's queue until that is empty.";
+    VOTER_LEFTOVER: "a voter keeps a former request", Until("its turn or its lease ends"), REDLOCK,
+        "A server can keep a former request until its lease or its turn has passed.";
+    UNEQUAL_SETTINGS: "order during a move", Until("that call returns"), SWITCHING,
+        "FIFO order holds only among processes with equal settings.";
+    LOST_SWITCH: "tokens after a lost switch", Until("the switch is repeated"), SWITCHING,
+        "processes disagree on the tokens until you run `move` again.";
+    DOWNGRADE_ACROSS_SWITCH: "a downgrade across the switch", Until("the next writer"), SWITCHING,
+        "If a lock stays held across the switch and is then downgraded, a step 4 process that joins it can get a \
+         smaller token.";
+}
+
+impl Exemption {
+    /// Returns `applies`, and counts the use.
+    pub(super) fn covers(self, applies: bool) -> bool {
+        if applies {
+            count(self.name);
+        }
+        applies
+    }
+
+    /// Returns how long it applies after its cause, if the longest lease is `max_ttl`.
+    pub(crate) fn duration(self, max_ttl: Duration) -> Duration {
+        match self.limit {
+            Leases(leases, fixed) => max_ttl * leases + fixed,
+            Until(_) => Duration::MAX,
+        }
+    }
+}
+
+impl History {
+    /// Returns whether the exemption has a cause within its time limit, and counts the use.
+    pub(super) fn is_exempt(&self, exemption: Exemption, cause: Option<Duration>) -> bool {
+        let limit = exemption.duration(self.rules.max_ttl);
+        exemption.covers(cause.is_some_and(|cause| now() <= cause.saturating_add(limit)))
+    }
+}

@@ -1,0 +1,137 @@
+//! Checks of tokens: they increase (clauses 3 and 4), and a fence accepts every valid holder.
+
+use std::time::Duration;
+
+use lock_core::{LockGuard, Mode, Ticket};
+
+use super::{
+    History,
+    exemptions::{
+        DOWNGRADE_ACROSS_SWITCH, ENDED_GRANT, FORGOTTEN_TOKEN, LOST_SWITCH, OWN_UPGRADE,
+        REPEATED_TOKEN, REVIVED_GRANT, UNNOTICED_END,
+    },
+    holds::Holder,
+    violated,
+};
+
+/// The tickets that the holders of one key have shown.
+#[derive(Default)]
+pub(super) struct Tokens {
+    /// The ticket that a fence has accepted last.
+    newest: Option<Shown>,
+    /// The newest exclusive grant that was downgraded.
+    downgraded: Option<Shown>,
+}
+
+#[derive(Clone)]
+struct Shown {
+    ticket: Ticket,
+    holder: Holder,
+}
+
+impl Tokens {
+    pub(super) fn downgrade(&mut self) {
+        self.downgraded.clone_from(&self.newest);
+    }
+}
+
+impl History {
+    /// Checks the token of a new grant against the earlier ones.
+    pub(super) fn check_token(&self, guard: &LockGuard, holder: Holder, is_reentrant: bool) {
+        let (key, token) = (guard.key(), guard.token());
+        let Some(earlier) = &self.keys[key].tokens.newest else {
+            return;
+        };
+        let is_same_owner = earlier.holder.owner == holder.owner;
+        if token > earlier.ticket.token {
+            return;
+        }
+        if token == earlier.ticket.token {
+            if !holder.mode.is_exclusive() || is_same_owner && is_reentrant {
+                return;
+            }
+            // An upgrade never keeps the token.
+            let may_repeat = is_same_owner && !self.is_calm_since(holder.job_started);
+            if REPEATED_TOKEN.covers(may_repeat && !self.calls[holder.call].is_upgrade()) {
+                return;
+            }
+        }
+        // The store may have granted the lock again before the reply to an ended grant arrived.
+        if ENDED_GRANT.covers(self.grant_ended_at(holder.job, key).is_some())
+            || self.may_be_behind(guard, holder, earlier)
+        {
+            return;
+        }
+        let (call, earlier) = (holder.call, earlier.ticket.token);
+        violated(
+            "clause 4",
+            format_args!("c{call} got token {token} for {key} after {earlier}"),
+        );
+    }
+
+    /// Shows the ticket of a guard that is held to a fence, which has seen all earlier ones. Returns whether the
+    /// fence accepts it.
+    pub(super) fn show_ticket(&mut self, guard: &LockGuard, holder: Holder) -> bool {
+        let ticket = guard.ticket();
+        let newest = &mut self.key(guard.key()).tokens.newest;
+        if let Some(Shown { ticket: newest, .. }) = newest
+            && ticket.check(newest.token, newest.owner).is_err()
+        {
+            return false;
+        }
+        *newest = Some(Shown { ticket, holder });
+        true
+    }
+
+    /// Checks that the fence has been rejecting a guard that is held since the time `since`.
+    pub(super) fn check_rejection(&self, guard: &LockGuard, holder: Holder, since: Duration) {
+        let (key, call) = (guard.key(), holder.call);
+        let state = &self.keys[key];
+        let Some(newest) = &state.tokens.newest else {
+            return;
+        };
+        let may_have_upgraded =
+            !holder.mode.is_exclusive() && state.users.contains(&(holder.job, Mode::Exclusive));
+        if self.is_exempt(UNNOTICED_END, self.grant_ended_at(holder.job, key))
+            || may_have_upgraded && self.is_exempt(OWN_UPGRADE, Some(since))
+            || self.may_be_behind(guard, holder, newest)
+        {
+            return;
+        }
+        let (own, other) = (guard.token(), newest.holder.call);
+        violated(
+            "fencing",
+            format_args!(
+                "c{call} holds {key} with {own}, but is rejected after c{other} with {}",
+                newest.ticket.token
+            ),
+        );
+    }
+
+    /// Whether the manual allows a valid holder's ticket to be behind one that was shown earlier.
+    fn may_be_behind(&self, guard: &LockGuard, holder: Holder, earlier: &Shown) -> bool {
+        let key = &self.keys[guard.key()];
+        let since = Some(earlier.holder.job_started.min(holder.job_started));
+        let is_reader = !holder.mode.is_exclusive();
+        let is_same_grant = earlier.holder.owner == holder.owner
+            || is_reader && !earlier.holder.mode.is_exclusive()
+            || is_reader && earlier.ticket.token == guard.token();
+        let joins_revived = is_reader || key.ended_grants.contains_key(&holder.job);
+        let spans_switch = |it: &Shown| {
+            it.ticket.token == earlier.ticket.token
+                && Some(it.holder.job_started) < self.switch_confirmed_at
+        };
+        let joins_downgraded =
+            is_reader && key.tokens.downgraded.as_ref().is_some_and(spans_switch);
+        let was_in_flight = self.votes_lost_at >= Some(self.calls[holder.call].started);
+        is_same_grant
+            && self.may_be_split(
+                guard.key(),
+                earlier.holder.job_started.min(holder.job_started),
+            )
+            || REVIVED_GRANT.covers(joins_revived && key.failed_over_at >= since)
+            || LOST_SWITCH.covers(self.tokens_disagree_until >= since)
+            || DOWNGRADE_ACROSS_SWITCH.covers(joins_downgraded)
+            || FORGOTTEN_TOKEN.covers(was_in_flight)
+    }
+}

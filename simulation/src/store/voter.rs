@@ -1,0 +1,95 @@
+//! The locks of a Redlock's server. Redis differs from `MemoryLock` in three rules that matter to a majority.
+//!
+//! * Each key has its own last token.
+//! * A free lock is granted to its first waiter for a claim window, instead of being reserved (`hand_over` in
+//!   lock-redis's `lua/lib/queue.lua`).
+//! * A server that has lost its data makes no grant of its own for a while, and reports an error for the others' grants,
+//!   but records them (`Node::try_acquire_above`).
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use lock_core::{
+    Attempt, Claim, Clock, DistributedLock, LockKey, MemoryLock, OwnerId, Ttl,
+    backend::CLAIM_WINDOW,
+};
+use parking_lot::Mutex;
+
+use super::server::immediately;
+use crate::now;
+
+pub(super) struct Voter {
+    clock: Arc<dyn Clock>,
+    keys: Mutex<BTreeMap<LockKey, Key>>,
+}
+
+struct Key {
+    lock: Arc<MemoryLock>,
+    /// The requests that have ever queued.
+    requests: BTreeMap<OwnerId, Vec<Claim>>,
+    changed_at: Duration,
+}
+
+impl Voter {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+        let keys = Mutex::default();
+        Self { clock, keys }
+    }
+
+    /// Returns the store that has only this key.
+    pub(super) fn lock(&self, key: &LockKey) -> Arc<MemoryLock> {
+        self.with_key(key, |state| state.lock.clone())
+    }
+
+    /// Applies a request that can change who holds the lock.
+    pub(super) fn change<T>(&self, key: &LockKey, request: impl FnOnce(&MemoryLock) -> T) -> T {
+        self.with_key(key, |state| {
+            state.changed_at = now();
+            state.hand_over(key);
+            let reply = request(&state.lock);
+            state.hand_over(key);
+            reply
+        })
+    }
+
+    pub(super) fn changed_at(&self, key: &LockKey) -> Duration {
+        self.with_key(key, |state| state.changed_at)
+    }
+
+    pub(super) fn remember_waiter(&self, claim: &Claim) {
+        self.with_key(&claim.key, |state| {
+            let requests = state.requests.entry(claim.owner).or_default();
+            if requests.iter().all(|it| it.hold != claim.hold) {
+                requests.push(claim.clone());
+            }
+        });
+    }
+
+    fn with_key<T>(&self, key: &LockKey, job: impl FnOnce(&mut Key) -> T) -> T {
+        let mut keys = self.keys.lock();
+        job(keys.entry(key.clone()).or_insert_with(|| Key {
+            lock: Arc::new(MemoryLock::with_clock(self.clock.clone())),
+            requests: BTreeMap::new(),
+            changed_at: now(),
+        }))
+    }
+}
+
+impl Key {
+    fn hand_over(&self, key: &LockKey) {
+        let Some(free) = immediately(self.lock.inspect(key)).filter(|it| it.holder.is_none())
+        else {
+            return;
+        };
+        // Of the owner's requests, the lock admits only the one that is first in the queue.
+        for request in &self.requests[&free.waiters[0].owner] {
+            let claim = Claim {
+                ttl: Ttl::new(CLAIM_WINDOW).expect("a valid TTL"),
+                queue: false,
+                ..request.clone()
+            };
+            if let Attempt::Granted(_) = immediately(self.lock.try_acquire(&claim)) {
+                return;
+            }
+        }
+    }
+}

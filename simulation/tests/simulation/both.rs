@@ -1,0 +1,477 @@
+//! Holding locks in two stores, and switching the tokens from one to the other.
+
+use std::{sync::Arc, time::Duration};
+
+use lock_core::{
+    Both, Capabilities, Clock, DistributedLock, Error, FencingToken, LockClient, LockGuard,
+    LockKey, LostReason, Majority, ManualClock, MemoryLock, Moment, Page, Severity, StoreErrorKind,
+    SwitchError, TokenOffset, TokenSource, Wait,
+    store::{Decorated, Decorator},
+};
+
+use simulation::{MS, SECOND, run, sleep, timeout};
+
+use crate::support::{Fault, Faulty, is_free, spawn, within};
+
+const KEY: &str = "stock";
+const LONG: Duration = Duration::from_secs(3600);
+
+/// Two stores whose clocks only the test moves, with faults between them and the pair.
+struct Pair {
+    clocks: [ManualClock; 2],
+    new: MemoryLock,
+    old: MemoryLock,
+    to_new: Faulty,
+    to_old: Faulty,
+}
+
+impl Pair {
+    /// The old store's tokens are ahead by `lead`.
+    fn new(lead: Duration) -> Self {
+        let clocks = [(); 2].map(|()| ManualClock::new());
+        clocks[1].advance(lead);
+        let [new, old] = clocks
+            .clone()
+            .map(|clock| MemoryLock::with_clock(Arc::new(clock)));
+        Self {
+            clocks,
+            to_new: Faulty::new(&new),
+            to_old: Faulty::new(&old),
+            new,
+            old,
+        }
+    }
+
+    async fn both(&self) -> Both {
+        let both = Both::open(self.to_new.store(), self.to_old.store()).await;
+        both.unwrap().with_move("test").unwrap()
+    }
+
+    async fn client(&self) -> LockClient {
+        client(self.both().await)
+    }
+
+    fn advance(&self, by: Duration) {
+        self.clocks.iter().for_each(|clock| clock.advance(by));
+    }
+
+    async fn is_free(&self) -> bool {
+        is_free(&self.new, KEY).await && is_free(&self.old, KEY).await
+    }
+
+    /// Switches the tokens while the clocks run.
+    async fn switch(&self, both: &Both) -> Result<(), SwitchError> {
+        tokio::select! {
+            biased;
+            switched = both.switch_tokens() => switched,
+            () = self.run_clocks() => unreachable!(),
+        }
+    }
+
+    async fn run_clocks(&self) {
+        loop {
+            sleep(10 * MS).await;
+            self.advance(100 * MS);
+        }
+    }
+}
+
+fn client(store: impl DistributedLock) -> LockClient {
+    let builder = LockClient::builder(Arc::new(store))
+        .ttl(LONG)
+        .wait(Wait::Forever);
+    builder.operation_timeout(60 * SECOND).build().unwrap()
+}
+
+async fn cycle(locks: &LockClient) -> FencingToken {
+    locks.run(KEY, async |guard| guard.token()).await.unwrap()
+}
+
+async fn waiters(store: &MemoryLock) -> usize {
+    let lock = store.inspect(&LockKey::new(KEY).unwrap()).await.unwrap();
+    lock.map_or(0, |lock| lock.waiters.len())
+}
+
+async fn shown_token(locks: &LockClient) -> FencingToken {
+    locks
+        .inspect(KEY)
+        .await
+        .unwrap()
+        .unwrap()
+        .holder
+        .unwrap()
+        .token
+}
+
+#[test]
+fn the_pair_excludes_and_is_excluded_by_either_store() {
+    run(async || {
+        let pair = Pair::new(Duration::ZERO);
+        let both = pair.client().await;
+        for single in [&pair.new, &pair.old].map(|store| client(store.handle())) {
+            let guard = both.acquire(KEY).await.unwrap();
+            assert!(matches!(
+                single.try_acquire(KEY).await,
+                Err(Error::Busy { .. })
+            ));
+            guard.release().await.unwrap();
+
+            let guard = single.read(KEY).await.unwrap();
+            assert!(matches!(
+                both.try_acquire(KEY).await,
+                Err(Error::Busy { .. })
+            ));
+            both.read(KEY).await.unwrap().release().await.unwrap();
+            guard.release().await.unwrap();
+            assert!(pair.is_free().await);
+        }
+    });
+}
+
+#[test]
+fn a_waiter_queues_in_the_old_store_and_is_not_shown_as_the_holder() {
+    run(async || {
+        let pair = Pair::new(Duration::ZERO);
+        let (both, old) = (pair.client().await, client(pair.old.handle()));
+        let holder = old.acquire(KEY).await.unwrap();
+        let elsewhere = old.acquire("elsewhere").await.unwrap();
+        let waiter = spawn(both.lock(KEY).acquire());
+        within(5 * SECOND, "it queues", async || {
+            waiters(&pair.old).await == 1
+        })
+        .await;
+
+        let lock = both.inspect(KEY).await.unwrap().unwrap();
+        assert_eq!(
+            (lock.holder.unwrap().owner, lock.waiters.len()),
+            (holder.owner(), 1)
+        );
+        let Err(Error::Busy { busy, .. }) = both.try_acquire(KEY).await else {
+            panic!("the lock is held");
+        };
+        assert_eq!(busy.holder.unwrap().owner, holder.owner());
+        let listed = both.list("", Page::default()).await.unwrap().locks;
+        let holders = listed
+            .iter()
+            .map(|lock| (lock.key.as_str(), lock.holder.as_ref().unwrap().token));
+        assert_eq!(
+            holders.collect::<Vec<_>>(),
+            [(KEY, holder.token()), ("elsewhere", elsewhere.token())]
+        );
+
+        assert!(both.force_release(KEY, Some(holder.token())).await.unwrap());
+        waiter.await.unwrap().unwrap().release().await.unwrap();
+        assert!(pair.is_free().await);
+    });
+}
+
+#[test]
+fn a_waiter_renews_its_grant_in_the_new_store() {
+    run(async || {
+        let pair = Pair::new(Duration::ZERO);
+        let _holder = client(pair.old.handle()).acquire(KEY).await.unwrap();
+        let before = pair.to_new.faults.acquire.calls();
+        let waiting = pair.client().await.lock(KEY).ttl(300 * MS).acquire();
+        assert!(timeout(SECOND, waiting).await.is_none());
+        assert!(pair.to_new.faults.acquire.calls() - before >= 6);
+    });
+}
+
+#[test]
+fn a_waiter_that_loses_the_new_store_leaves_the_old_queue() {
+    run(async || {
+        let pair = Pair::new(Duration::ZERO);
+        let new = client(pair.new.handle());
+        let _holder = client(pair.old.handle()).acquire(KEY).await.unwrap();
+        spawn(pair.client().await.lock(KEY).ttl(300 * MS).acquire());
+        within(5 * SECOND, "it queues", async || {
+            waiters(&pair.old).await == 1
+        })
+        .await;
+        assert!(new.force_release(KEY, None).await.unwrap());
+        let _rival = new.try_acquire(KEY).await.unwrap();
+        let has_moved = async || (waiters(&pair.new).await, waiters(&pair.old).await) == (1, 0);
+        within(5 * SECOND, "it waits for the new store only", has_moved).await;
+    });
+}
+
+#[test]
+fn losing_either_half_loses_the_guard_and_frees_the_other_half() {
+    run(async || {
+        let pair = Pair::new(Duration::ZERO);
+        let both = pair.client().await;
+        for store in [&pair.new, &pair.old] {
+            for request in [both.write(KEY), both.read(KEY)] {
+                let guard = request.await.unwrap();
+                assert!(store.force_release(guard.key(), None).await.unwrap());
+                guard.renew(LONG).await.unwrap_err();
+                assert_eq!(guard.lost().await, LostReason::ForceReleased);
+                assert!(pair.is_free().await);
+            }
+        }
+    });
+}
+
+#[test]
+fn a_failing_store_is_named_and_nothing_stays_in_the_other() {
+    run(async || {
+        let pair = Pair::new(Duration::ZERO);
+        let both = pair.client().await;
+        for (link, name) in [
+            (&pair.to_new, "the new store"),
+            (&pair.to_old, "the old store"),
+        ] {
+            for (fault, wait, kind) in [
+                (Fault::Forbid, Wait::Forever, StoreErrorKind::Permanent),
+                (Fault::Refuse, Wait::No, StoreErrorKind::Transient),
+                (
+                    Fault::Refuse,
+                    Wait::AtMost(50 * MS),
+                    StoreErrorKind::Transient,
+                ),
+            ] {
+                link.faults.acquire.set(fault);
+                // Its own key: the client keeps canceling the failed request for a while.
+                let key = format!("{name} {fault:?} {wait:?}");
+                let error = both.lock(key.as_str()).wait(wait).await.unwrap_err();
+                let error = error.store_error().unwrap();
+                assert!(
+                    error.kind() == kind && error.to_string().contains(name),
+                    "{error}"
+                );
+                let is_clean =
+                    async || is_free(&pair.new, &key).await && is_free(&pair.old, &key).await;
+                within(5 * SECOND, "nothing is left", is_clean).await;
+            }
+            link.faults.acquire.set(Fault::None);
+        }
+    });
+}
+
+#[test]
+fn an_unresponsive_old_store_does_not_keep_the_new_one_locked() {
+    run(async || {
+        let pair = Pair::new(Duration::ZERO);
+        let guard = pair.client().await.acquire(KEY).await.unwrap();
+        pair.to_old.faults.release.set_for(1, Fault::Hang);
+        let mut release = spawn(guard.release());
+        within(5 * SECOND, "the new store is free", async || {
+            is_free(&pair.new, KEY).await
+        })
+        .await;
+        assert!(futures_util::poll!(&mut release).is_pending());
+    });
+}
+
+/// The release that failed could still arrive, and would undo a grant of the same hold.
+#[test]
+fn a_hold_is_not_reused_after_an_unconfirmed_release() {
+    run(async || {
+        let pair = Pair::new(Duration::ZERO);
+        let (both, new) = (pair.client().await, client(pair.new.handle()));
+        let holder = client(pair.old.handle()).acquire(KEY).await.unwrap();
+        let owner = both.owner().id();
+        let waiter = spawn(both.lock(KEY).owner(owner).ttl(300 * MS).acquire());
+        within(5 * SECOND, "it queues", async || {
+            waiters(&pair.old).await == 1
+        })
+        .await;
+
+        pair.to_old.faults.release.set_for(1, Fault::Refuse);
+        assert!(new.force_release(KEY, None).await.unwrap());
+        let rival = new.try_acquire(KEY).await.unwrap();
+        // The pair never repeats the release; the client does when it abandons the hold.
+        let has_moved = async || (waiters(&pair.new).await, waiters(&pair.old).await) == (1, 0);
+        within(5 * SECOND, "the hold is canceled", has_moved).await;
+        rival.release().await.unwrap();
+        holder.release().await.unwrap();
+        assert_eq!(waiter.await.unwrap().unwrap().owner(), owner);
+    });
+}
+
+#[test]
+fn the_same_store_twice_is_refused_and_nothing_is_left() {
+    run(async || {
+        let store = MemoryLock::new();
+        let opened = Both::open(Arc::new(store.handle()), Arc::new(store.handle())).await;
+        assert!(matches!(opened, Err(Error::InvalidConfig { what }) if what.contains("the same")));
+        assert_eq!(store.list("", Page::default()).await.unwrap().locks, []);
+    });
+}
+
+#[test]
+fn a_move_that_cannot_work_is_refused() {
+    run(async || {
+        let memory = || Arc::new(MemoryLock::new()) as Arc<dyn DistributedLock>;
+        let unnamed = Both::open(memory(), memory()).await.unwrap();
+        let warnings = unnamed.capabilities().findings();
+        assert_eq!(
+            (warnings[0].subject, warnings[0].severity),
+            ("move", Severity::Warning)
+        );
+        assert!(matches!(
+            unnamed.switch_tokens().await,
+            Err(SwitchError::Unnamed)
+        ));
+        for name in ["", "a/b", &"x".repeat(65)] {
+            assert!(unnamed.clone().with_move(name).is_err(), "{name}");
+        }
+        let majority = Majority::new([memory(), memory(), memory()]).unwrap();
+        let without_limits = Both::open(Arc::new(majority), memory()).await.unwrap();
+        assert!(without_limits.with_move("m").is_err());
+        assert!(TokenOffset::new(TokenOffset::MAX + 1).is_err());
+    });
+}
+
+/// Makes a store report that it counts its tokens, as etcd does.
+#[derive(Debug)]
+struct Counting;
+
+impl Decorator for Counting {
+    fn capabilities(&self, store: &dyn DistributedLock) -> Capabilities {
+        let mut capabilities = store.capabilities();
+        capabilities.tokens = TokenSource::Revision;
+        capabilities
+    }
+}
+
+#[test]
+fn an_unrecorded_offset_that_is_left_from_the_previous_move_is_refused() {
+    run(async || {
+        let offset = TokenOffset::new(1_800_000_000_000_000).unwrap();
+        let new = offset.apply(Arc::new(MemoryLock::new()));
+        let old = Arc::new(Decorated::new(Arc::new(MemoryLock::new()), Counting));
+        let both = Both::open(new.clone(), old.clone()).await.unwrap();
+        let refused = both.with_move("second").unwrap_err();
+        assert!(refused.to_string().contains("`also` URL"), "{refused}");
+        let both = Both::open(new, offset.apply(old)).await.unwrap();
+        both.with_move("second").unwrap();
+    });
+}
+
+#[test]
+fn the_switch_is_refused_while_a_lock_is_held_only_in_the_old_store() {
+    run(async || {
+        let pair = Pair::new(Duration::ZERO);
+        let (both, old) = (pair.both().await, client(pair.old.handle()));
+        let member = client(both.clone()).read(KEY).await.unwrap();
+        for request in [old.read(KEY), old.write("other")] {
+            let straggler = request.await.unwrap();
+            let refused = both.switch_tokens().await.unwrap_err();
+            assert!(
+                matches!(&refused, SwitchError::HeldOnlyInOldStore { key, .. } if key == straggler.key())
+            );
+            assert!(!both.is_switched().await.unwrap());
+            straggler.release().await.unwrap();
+        }
+        member.release().await.unwrap();
+        pair.switch(&both).await.unwrap();
+        assert!(both.is_switched().await.unwrap());
+    });
+}
+
+#[test]
+fn tokens_that_are_far_behind_need_the_proposed_offset() {
+    run(async || {
+        let pair = Pair::new(3 * SECOND);
+        let before = cycle(&pair.client().await).await;
+        let Err(SwitchError::TokensBehind {
+            raise_offset_by, ..
+        }) = pair.both().await.switch_tokens().await
+        else {
+            panic!("the switch is unsafe");
+        };
+        let new = TokenOffset::new(raise_offset_by)
+            .unwrap()
+            .apply(pair.to_new.store());
+        let both = Both::open(new.clone(), pair.to_old.store()).await.unwrap();
+        pair.switch(&both.with_move("test").unwrap()).await.unwrap();
+        assert!(cycle(&LockClient::new(new)).await > before);
+    });
+}
+
+#[test]
+fn tokens_increase_through_a_switch_to_a_store_that_lags() {
+    run(async || {
+        let pair = Pair::new(1500 * MS);
+        let (old, new) = (client(pair.old.handle()), client(pair.new.handle()));
+        let (both, locks) = (pair.both().await, pair.client().await);
+        let mut tokens = vec![cycle(&old).await, cycle(&locks).await, cycle(&old).await];
+        let load = async {
+            loop {
+                tokens.push(cycle(&locks).await);
+                sleep(5 * MS).await;
+            }
+        };
+        tokio::select! {
+            switched = pair.switch(&both) => switched.unwrap(),
+            () = load => {}
+        }
+        for locks in [&new, &locks, &new, &pair.client().await] {
+            tokens.push(cycle(locks).await);
+        }
+        assert!(
+            tokens.len() > 10 && tokens.is_sorted_by(|a, b| a < b),
+            "{tokens:?}"
+        );
+        both.switch_tokens().await.unwrap();
+    });
+}
+
+#[test]
+fn a_grant_keeps_its_token_across_the_switch() {
+    run(async || {
+        let pair = Pair::new(Duration::ZERO);
+        pair.clocks[0].advance(LONG);
+        let locks = pair.client().await;
+        let owner = locks.owner();
+        let (outer, reader) = (
+            owner.lock(KEY).await.unwrap(),
+            locks.read("prices").await.unwrap(),
+        );
+        let old_token = |guard: &LockGuard| {
+            Moment::from_nanos(1000 * guard.token().as_u64()) < pair.clocks[0].now() - LONG / 2
+        };
+        assert!(old_token(&outer) && old_token(&reader));
+        let withheld = pair.switch(&pair.both().await).await.unwrap_err();
+        assert!(
+            matches!(&withheld, SwitchError::SharedAcrossSwitch { locks, .. } if locks.len() == 1),
+            "{withheld}"
+        );
+
+        let other = pair.client().await;
+        let inner = other.owner_from(owner.id()).lock(KEY).await.unwrap();
+        assert_eq!(
+            [inner.token(), shown_token(&other).await],
+            [outer.token(); 2]
+        );
+        reader.renew(LONG).await.unwrap();
+        assert!(old_token(&reader));
+        assert_eq!(
+            other.read("prices").await.unwrap().ticket(),
+            reader.ticket()
+        );
+
+        inner.release().await.unwrap();
+        outer.release().await.unwrap();
+        let next = locks.acquire(KEY).await.unwrap();
+        assert!(!old_token(&next));
+        assert_eq!(shown_token(&other).await, next.token());
+    });
+}
+
+#[test]
+fn an_abandoned_switch_delays_grants_and_changes_nothing() {
+    run(async || {
+        let pair = Pair::new(SECOND);
+        let locks = pair.client().await;
+        let mark = client(pair.new.handle()).lock("distlock/moved/test");
+        let _abandoned = mark.manual_renewal().await.unwrap();
+        assert!(timeout(10 * SECOND, cycle(&locks)).await.is_none());
+
+        pair.advance(LONG);
+        let token = cycle(&locks).await;
+        assert!(token.as_u64() >= pair.clocks[1].now().as_nanos() / 1000);
+        assert!(!pair.both().await.is_switched().await.unwrap());
+    });
+}

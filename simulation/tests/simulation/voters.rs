@@ -1,0 +1,428 @@
+//! A majority whose voters behave like Redis: its tokens converge, and no minority decides.
+
+use std::{num::NonZeroU32, sync::Arc, time::Duration};
+
+use lock_core::{
+    Asker, Both, Claim, DistributedLock, Error, FencingToken, Handoff, HoldId, LockClient, LockKey,
+    Majority, Mode, OwnerId, SharedAttempt, TokenOffset, Ttl,
+};
+use simulation::{Engine, Fault, MS, Operation, SECOND, Server, now, run, sleep, timeout};
+
+use crate::support::{spawn, with_short_leases};
+
+const TTL: Duration = Duration::from_secs(30);
+
+fn key() -> LockKey {
+    LockKey::new("k").unwrap()
+}
+
+fn voters() -> [Server; 3] {
+    ["s0", "s1", "s2"].map(|name| Server::new(name, Engine::Voter))
+}
+
+fn store(servers: &[Server]) -> Arc<dyn DistributedLock> {
+    Arc::new(Majority::new(servers.iter().map(Server::connect)).unwrap())
+}
+
+/// A client that shares no state with any other.
+fn client(servers: &[Server]) -> LockClient {
+    LockClient::new(store(servers))
+}
+
+fn claim() -> Claim {
+    Claim {
+        key: key(),
+        owner: OwnerId::random(),
+        hold: HoldId::random(),
+        ttl: Ttl::new(TTL).unwrap(),
+        queue: false,
+        asker: Arc::new(Asker::this_process(None).unwrap()),
+    }
+}
+
+fn set_down(server: &Server, is_down: bool) {
+    server.set_faults(move |_| is_down.then_some(Fault::Refused));
+}
+
+async fn token_in(server: &Server) -> Option<FencingToken> {
+    let lock = server.connect().inspect(&key()).await.unwrap();
+    Some(lock?.holder?.token)
+}
+
+/// Grants a request in one server, with at least this token.
+async fn vote(server: &Server, claim: &Claim, mode: Mode, token: u64) {
+    let (store, token) = (server.connect(), FencingToken::new(token).unwrap());
+    let attempt = store.try_acquire_above(claim, mode, token).await.unwrap();
+    assert!(matches!(attempt, SharedAttempt::Admitted(_)));
+}
+
+/// Takes the lock from its holder in one server, where a rival then gets a larger token and leaves.
+async fn take_vote(server: &Server) {
+    let rival = LockClient::new(server.connect());
+    rival.force_release("k", None).await.unwrap();
+    rival.with_lock("k", async |_| ()).await.unwrap();
+}
+
+#[test]
+fn a_renewal_that_only_a_minority_confirms_extends_nothing() {
+    run(async || {
+        let servers = voters();
+        let guard = client(&servers).acquire("k").await.unwrap();
+        set_down(&servers[1], true);
+        set_down(&servers[2], true);
+        assert!(guard.renew(TTL).await.unwrap_err().is_retryable());
+        sleep(TTL).await;
+        assert!(!guard.is_held());
+    });
+}
+
+#[test]
+fn a_long_reader_keeps_no_reader_out_during_a_rolling_restart() {
+    run(async || {
+        let servers = voters();
+        let long = client(&servers).read("k").await.unwrap();
+        for server in &servers {
+            server.wipe(SECOND, TTL);
+            let end = now() + TTL + SECOND;
+            while now() < end {
+                let reader = client(&servers).read("k").try_acquire().await.unwrap();
+                reader.release().await.unwrap();
+                sleep(SECOND).await;
+            }
+        }
+        let reader = client(&servers).read("k").await.unwrap();
+        assert_eq!(reader.ticket(), long.ticket());
+    });
+}
+
+#[test]
+fn a_grant_keeps_its_ticket_while_each_vote_is_lost_and_restored() {
+    for is_shared in [false, true] {
+        run(|| async move {
+            let servers = voters();
+            let locks = client(&servers);
+            let guard = if is_shared {
+                let _founder = locks.read("k").await.unwrap();
+                locks.read("k").await.unwrap()
+            } else {
+                locks.acquire("k").await.unwrap()
+            };
+            let ticket = guard.ticket();
+            for server in &servers {
+                take_vote(server).await;
+                sleep(TTL / 2).await;
+                assert_eq!(token_in(server).await, Some(ticket.token));
+            }
+            guard.renew(TTL).await.unwrap();
+            assert_eq!(guard.ticket(), ticket);
+        });
+    }
+}
+
+/// One server has missed the last round of the grant, and so has a smaller token.
+#[test]
+fn a_restored_vote_gets_the_larger_of_two_tokens() {
+    run(async || {
+        let (servers, holder) = (voters(), claim());
+        vote(&servers[0], &holder, Mode::Exclusive, 10).await;
+        vote(&servers[1], &holder, Mode::Exclusive, 20).await;
+        LockClient::new(servers[2].connect())
+            .with_lock("k", async |_| ())
+            .await
+            .unwrap();
+        store(&servers).renew(&holder).await.unwrap();
+        sleep(SECOND).await;
+        assert_eq!(token_in(&servers[2]).await, FencingToken::new(20));
+    });
+}
+
+/// The first server has missed the release, so the late vote makes a majority for the former grant.
+#[test]
+fn a_vote_that_is_restored_after_a_later_grant_has_no_earlier_token() {
+    run(async || {
+        let (servers, holder) = (voters(), claim());
+        for server in [&servers[0], &servers[2]] {
+            vote(server, &holder, Mode::Exclusive, 10).await;
+        }
+        let mut delay = Some(Fault::Delayed(SECOND));
+        servers[1].set_faults(move |it| delay.take_if(|_| it.operation == Operation::Acquire));
+        store(&servers).renew(&holder).await.unwrap();
+        sleep(100 * MS).await;
+        servers[2].connect().release(&holder).await.unwrap();
+        set_down(&servers[0], true);
+        let between = client(&servers).run("k", async |it| it.token()).await;
+        set_down(&servers[0], false);
+        sleep(2 * SECOND).await;
+        let again = client(&servers).lock("k").owner(holder.owner).await;
+        assert!(again.unwrap().token() > between.unwrap());
+    });
+}
+
+#[test]
+fn a_vote_that_is_restored_after_the_release_is_returned() {
+    run(async || {
+        let servers = voters();
+        let guard = client(&servers).acquire("k").await.unwrap();
+        take_vote(&servers[2]).await;
+        let delay = |operation| (operation == Operation::Acquire).then_some(Fault::Delayed(SECOND));
+        servers[2].set_faults(move |it| delay(it.operation));
+        guard.renew(TTL).await.unwrap();
+        sleep(100 * MS).await;
+        for server in &servers[..2] {
+            server.connect().force_release(&key(), None).await.unwrap();
+        }
+        sleep(2 * SECOND).await;
+        assert_eq!(token_in(&servers[2]).await, None);
+    });
+}
+
+#[test]
+fn a_vote_that_is_restored_during_a_downgrade_stays() {
+    run(async || {
+        let (servers, holder) = (voters(), claim());
+        for server in &servers[..2] {
+            vote(server, &holder, Mode::Exclusive, 10).await;
+        }
+        let mut delay = Some(Fault::ReplyDelayed(SECOND));
+        servers[2].set_faults(move |it| delay.take_if(|_| it.operation == Operation::Acquire));
+        store(&servers).renew(&holder).await.unwrap();
+        sleep(100 * MS).await;
+        let downgrade = [(holder, Mode::READ)];
+        store(&servers)
+            .renew_shared(&downgrade)
+            .await
+            .remove(0)
+            .unwrap();
+        sleep(2 * SECOND).await;
+        assert_eq!(servers[2].view(&key()).members.len(), 1);
+    });
+}
+
+/// One server has missed the owner's release, and another one is down.
+#[test]
+fn an_owner_in_a_new_process_passes_its_own_leftover() {
+    for mode in [Mode::Exclusive, Mode::READ] {
+        run(|| async move {
+            let (servers, leftover) = (voters(), claim());
+            vote(&servers[1], &leftover, mode, 10).await;
+            set_down(&servers[2], true);
+            let request = client(&servers).lock("k").owner(leftover.owner);
+            let request = if mode.is_exclusive() {
+                request
+            } else {
+                request.shared()
+            };
+            let token = request.try_acquire().await.unwrap().token();
+            assert!(token.as_u64() > 10);
+            assert_eq!(token_in(&servers[1]).await, Some(token));
+        });
+    }
+}
+
+/// The second server's token is ahead of the first server's clock.
+#[test]
+fn a_writer_leaves_its_token_in_every_server_that_answers() {
+    run(async || {
+        let (servers, earlier) = (voters(), claim());
+        for server in &servers[1..] {
+            vote(server, &earlier, Mode::Exclusive, 1 << 50).await;
+            server.connect().release(&earlier).await.unwrap();
+        }
+        let guard = client(&servers).acquire("k").await.unwrap();
+        assert!(guard.token().as_u64() > 1 << 50);
+        assert_eq!(token_in(&servers[0]).await, Some(guard.token()));
+    });
+}
+
+/// Each server has a group with another token and another founder.
+#[test]
+fn readers_get_one_ticket_whichever_servers_answer() {
+    run(async || {
+        let servers = voters();
+        let mut founder = None;
+        for (server, token) in servers.iter().zip([10, 20, 30]) {
+            let reader = claim();
+            vote(server, &reader, Mode::READ, token).await;
+            founder = Some(reader.owner);
+        }
+        let first = client(&servers).read("k").await.unwrap().ticket();
+        assert_eq!((first.token.as_u64(), Some(first.owner)), (30, founder));
+        for server in &servers {
+            set_down(server, true);
+            assert_eq!(client(&servers).read("k").await.unwrap().ticket(), first);
+            set_down(server, false);
+        }
+    });
+}
+
+#[test]
+fn a_reader_takes_no_token_from_a_minority() {
+    run(async || {
+        let (servers, reader) = (voters(), claim());
+        vote(&servers[0], &reader, Mode::READ, 20).await;
+        vote(&servers[1], &reader, Mode::READ, 10).await;
+        set_down(&servers[2], true);
+        let renewals = store(&servers).renew_shared(&[(reader, Mode::READ)]).await;
+        let Ok(lock_core::SharedRenewal::Renewed(membership)) = &renewals[0] else {
+            panic!("{renewals:?}");
+        };
+        assert_eq!(membership.token.as_u64(), 10);
+    });
+}
+
+#[test]
+fn attach_accepts_the_token_of_any_voter_but_no_other() {
+    for (offset, has_old_store) in [(0, false), (1000, false), (0, true)] {
+        run(|| async move {
+            let (servers, old) = (voters(), Server::new("old", Engine::Memory));
+            let client = async || {
+                let new = TokenOffset::new(offset).unwrap().apply(store(&servers));
+                if !has_old_store {
+                    return LockClient::new(new);
+                }
+                LockClient::new(Arc::new(Both::open(new, old.connect()).await.unwrap()))
+            };
+            let earlier = claim();
+            vote(&servers[1], &earlier, Mode::Exclusive, 1 << 50).await;
+            servers[1].connect().release(&earlier).await.unwrap();
+            let handoff = client().await.acquire("k").await.unwrap().detach().unwrap();
+            set_down(&servers[2], true);
+
+            let mut forged = serde_json::to_value(&handoff).unwrap();
+            forged["token"] = serde_json::to_value(FencingToken::new(5000)).unwrap();
+            let forged: Handoff = serde_json::from_value(forged).unwrap();
+            let refused = client().await.attach(&forged, None).await;
+            assert!(matches!(refused, Err(Error::Lost { .. })), "{refused:?}");
+            let guard = client().await.attach(&handoff, None).await.unwrap();
+            assert_eq!(guard.token(), handoff.token());
+        });
+    }
+}
+
+/// The watchdog's release overtakes the attempt, which is stuck in another connection.
+#[test]
+fn an_attempt_that_reaches_a_voter_after_its_release_is_undone() {
+    run(async || {
+        let (servers, delay) = (voters(), 10 * SECOND);
+        servers[2].set_faults(move |it| {
+            (it.operation == Operation::Acquire).then_some(Fault::Delayed(delay))
+        });
+        let locks = client(&servers);
+        drop(locks.acquire("k").await.unwrap());
+        sleep(delay + 3 * SECOND).await;
+        assert_eq!(token_in(&servers[2]).await, None);
+    });
+}
+
+#[test]
+fn a_release_is_repeated_at_a_voter_that_missed_it() {
+    run(async || {
+        let servers = voters();
+        let locks = client(&servers);
+        let guard = locks.acquire("k").await.unwrap();
+        set_down(&servers[0], true);
+        guard.release().await.unwrap();
+        set_down(&servers[0], false);
+        sleep(SECOND).await;
+        assert_eq!(token_in(&servers[0]).await, None);
+    });
+}
+
+/// The forced release reaches the last server after the next grant.
+#[test]
+fn a_late_forced_release_spares_the_next_grant() {
+    run(async || {
+        let servers = voters();
+        let guard = client(&servers).acquire("k").await.unwrap();
+        servers[2].set_faults(|it| {
+            (it.operation == Operation::Override).then_some(Fault::Delayed(SECOND))
+        });
+        let operator = client(&servers);
+        let forced = spawn(async move { operator.force_release("k", None).await });
+        sleep(100 * MS).await;
+        guard.release().await.ok();
+        let next = client(&servers).acquire("k").await.unwrap();
+        forced.await.unwrap().unwrap();
+        assert_eq!(token_in(&servers[2]).await, Some(next.token()));
+    });
+}
+
+#[test]
+fn a_renewal_reports_a_lock_that_a_majority_has_lost() {
+    run(async || {
+        let servers = voters();
+        let guard = client(&servers).acquire("k").await.unwrap();
+        take_vote(&servers[0]).await;
+        take_vote(&servers[1]).await;
+        let renewed = guard.renew(TTL).await;
+        assert!(matches!(renewed, Err(Error::Lost { .. })), "{renewed:?}");
+    });
+}
+
+#[test]
+fn a_guard_trusts_the_shortest_lease_of_its_voters() {
+    run(async || {
+        let mut stores = voters().each_ref().map(Server::connect);
+        stores[1] = with_short_leases(stores[1].clone());
+        let locks = LockClient::new(Arc::new(Majority::new(stores).unwrap()));
+        let guard = locks.acquire("k").await.unwrap();
+        assert!(guard.valid_for() < SECOND);
+        guard.renew(TTL).await.unwrap();
+        assert!(guard.valid_for() < SECOND);
+    });
+}
+
+#[test]
+fn a_refused_attempt_that_does_not_queue_keeps_no_vote() {
+    run(async || {
+        let (servers, holder) = (voters(), claim());
+        for server in &servers[1..] {
+            vote(server, &holder, Mode::Exclusive, 10).await;
+        }
+        client(&servers).try_acquire("k").await.unwrap_err();
+        assert_eq!(token_in(&servers[0]).await, None);
+    });
+}
+
+/// The release that it has sent would undo a later vote for the same hold.
+#[test]
+fn a_hold_whose_attempt_was_dropped_while_returning_its_votes_is_not_granted() {
+    run(async || {
+        let (servers, holder) = (voters(), claim());
+        for server in &servers[1..] {
+            vote(server, &holder, Mode::Exclusive, 10).await;
+        }
+        let waiter = Claim {
+            queue: true,
+            ..claim()
+        };
+        let majority = store(&servers);
+        majority.try_acquire(&waiter).await.unwrap();
+        sleep(2 * SECOND).await;
+        for server in &servers {
+            server
+                .set_faults(|it| (it.operation == Operation::Release).then_some(Fault::ReplyLost));
+        }
+        assert!(
+            timeout(SECOND, majority.try_acquire(&waiter))
+                .await
+                .is_none()
+        );
+        servers.iter().for_each(|server| set_down(server, false));
+        majority.release(&holder).await.unwrap();
+        assert!(majority.try_acquire(&waiter).await.is_err());
+    });
+}
+
+#[test]
+fn a_majority_grants_no_permits() {
+    run(async || {
+        let mode = Mode::shared(NonZeroU32::MIN, NonZeroU32::new(2).unwrap());
+        assert!(
+            store(&voters())
+                .try_acquire_shared(&claim(), mode)
+                .await
+                .is_err()
+        );
+    });
+}
