@@ -240,6 +240,7 @@ pub struct StoreError {
     message: String,
     source: Option<Arc<dyn StdError + Send + Sync>>,
     requires_new_hold: bool,
+    is_timeout: bool,
 }
 
 /// The category of a [`StoreError`], which determines whether to retry.
@@ -266,6 +267,7 @@ impl StoreError {
             message: message.into(),
             source: None,
             requires_new_hold: false,
+            is_timeout: false,
         }
     }
 
@@ -289,6 +291,19 @@ impl StoreError {
     pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         self.source = Some(Arc::from(source.into()));
         self
+    }
+
+    /// Creates the transient error for a request that got no reply in time.
+    pub(crate) fn timeout(message: impl Into<String>) -> Self {
+        Self {
+            is_timeout: true,
+            ..Self::transient(message)
+        }
+    }
+
+    /// Whether this error should be reported in place of an `earlier` one. A timeout says less than any other.
+    pub(crate) fn replaces(&self, earlier: &Self) -> bool {
+        !self.is_timeout || earlier.is_timeout
     }
 
     /// Tells the client to cancel the lock request, and to retry with a new hold.

@@ -6,7 +6,15 @@
 
 #![allow(clippy::disallowed_methods)]
 
-use std::{io, pin::pin, sync::mpsc, task::Poll, thread, time::Duration};
+use std::{
+    io,
+    net::{SocketAddr, ToSocketAddrs},
+    pin::pin,
+    sync::mpsc,
+    task::Poll,
+    thread,
+    time::Duration,
+};
 
 use tokio::runtime;
 
@@ -151,6 +159,12 @@ pub(crate) fn spawn_thread(
     };
     thread::Builder::new().name(name.into()).spawn(run)?;
     started.recv().map_err(io::Error::other)?
+}
+
+/// Asks the system's resolver for the addresses of a host. Simulated stores have no host names.
+pub(crate) async fn look_up(name: String) -> io::Result<Vec<SocketAddr>> {
+    let lookup = move || Ok((name, 0).to_socket_addrs()?.collect());
+    tokio::task::spawn_blocking(lookup).await?
 }
 
 /// Lets the other ready tasks run. Outside a runtime, tokio wakes the task at once, which suits a simulation too.

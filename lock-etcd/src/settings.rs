@@ -9,7 +9,7 @@ pub(crate) const OPERATION_TIMEOUT: Setting<Duration> = Setting {
     min: Duration::from_millis(1),
     max: Duration::from_secs(366 * 24 * 60 * 60),
     default: Duration::from_secs(3),
-    about: "Request timeout, including connecting and retries on other members. Keep it below `operation_timeout`.",
+    about: "Request timeout, including connecting and retries on other members.",
 };
 
 pub(crate) const LEASE_POOL: Setting<usize> = Setting {

@@ -49,7 +49,7 @@ pub(crate) async fn of_server(connection: &Connection) -> Result<Vec<Finding>, S
     let statements = [VARIABLES, STATUS, REPLICAS, APPLIERS, SEES_THREADS]
         .map(String::from)
         .into();
-    let outputs = connection.execute(None, statements).await?.outputs;
+    let outputs = connection.read(statements).await?;
     let rows = outputs.iter().flat_map(|output| &output.rows);
     let facts = Facts(
         rows.map(|row| (row.text(0).to_lowercase(), row.text(1)))

@@ -67,7 +67,7 @@ pub(crate) async fn missing_tables(connection: &Connection) -> Result<Vec<String
     let prefix = &connection.connector.options.prefix;
     let names = TABLES.map(|(suffix, ..)| format!("{prefix}_{suffix}"));
     let statements = names.iter().flat_map(|name| describe(name)).collect();
-    let outputs = connection.execute(None, statements).await?.outputs;
+    let outputs = connection.read(statements).await?;
     let values = outputs
         .iter()
         .map(|it| it.rows.first().map(|row| row.text(0)).unwrap_or_default());

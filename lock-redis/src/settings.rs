@@ -9,7 +9,7 @@ pub(crate) const OPERATION_TIMEOUT: Setting<Duration> = Setting {
     min: Duration::from_millis(1),
     max: Duration::from_secs(366 * 24 * 60 * 60),
     default: Duration::from_secs(3),
-    about: "Command timeout, including connecting. Keep it below `operation_timeout`.",
+    about: "Command timeout, including connecting.",
 };
 
 pub(crate) const CLAIM_WINDOW: Setting<Duration> = Setting {

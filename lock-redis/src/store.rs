@@ -189,7 +189,10 @@ impl Operations for RedisLock {
     }
 
     async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
-        let release = |node: Arc<Node>| async move { node.release_in(claim, mode).await };
+        let release = |node: Arc<Node>| async move {
+            node.batcher.connection.check_before_release().await;
+            node.release_in(claim, mode).await
+        };
         match &self.0 {
             Deployment::Server(node) => Ok(release(node.clone()).await?),
             Deployment::Cluster(cluster) => Box::pin(cluster.release(claim, release)).await,

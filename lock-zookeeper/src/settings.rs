@@ -9,7 +9,7 @@ pub(crate) const OPERATION_TIMEOUT: Setting<Duration> = Setting {
     min: Duration::from_millis(1),
     max: Duration::from_secs(60 * 60),
     default: Duration::from_secs(3),
-    about: "Request timeout, including connecting. Keep it below `operation_timeout`.",
+    about: "Request timeout, including connecting.",
 };
 
 pub(crate) const PREFIX: NameRule = NameRule {

@@ -114,7 +114,7 @@ async fn within<T>(
     work: impl Future<Output = Result<T, StoreError>>,
 ) -> Result<T, StoreError> {
     timeout(limit, work).await.unwrap_or_else(|_| {
-        Err(StoreError::transient(format!(
+        Err(lock_core::backend::connection::timed_out(format!(
             "ZooKeeper did not answer within {limit:?}"
         )))
     })

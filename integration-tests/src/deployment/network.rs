@@ -1,8 +1,10 @@
 //! The network between a client and all servers of a deployment.
 
+use std::sync::Arc;
+
 use super::Servers;
 use crate::{
-    proxy::{Faults, Proxy},
+    proxy::{Connection, Faults, Proxy},
     servers::redis::RedisServer,
 };
 
@@ -44,6 +46,11 @@ impl Network {
         &self.url
     }
 
+    /// The ports of all proxies.
+    pub fn ports(&self) -> impl Iterator<Item = u16> {
+        self.proxies.iter().map(Proxy::port)
+    }
+
     /// The faults of all proxies.
     pub fn faults(&self) -> &Faults {
         self.proxies[0].faults()
@@ -57,6 +64,18 @@ impl Network {
         let before = turns.completed();
         let result = operation.await;
         (result, turns.completed() - before)
+    }
+
+    /// The open connections to all servers, the oldest first.
+    pub fn connections(&self) -> Vec<Arc<Connection>> {
+        let mut all = Vec::from_iter(self.proxies.iter().flat_map(Proxy::connections));
+        all.sort_by_key(|connection| connection.opened_at());
+        all
+    }
+
+    /// Returns the proxies. Those for [`Servers::addresses`] come first.
+    pub(crate) fn into_proxies(self) -> Vec<Proxy> {
+        self.proxies
     }
 
     /// As [`Proxy::reset_all`].

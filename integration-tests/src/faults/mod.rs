@@ -5,5 +5,6 @@ pub mod host;
 pub mod outages;
 pub(crate) mod preload;
 pub mod proxy;
+pub mod resolver;
 pub mod sabotage;
 pub mod turns;

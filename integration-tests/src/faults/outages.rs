@@ -34,7 +34,15 @@ pub async fn survive(servers: &Servers) {
 }
 
 /// Opens a store whose requests time out after `limit`.
-async fn open(url: &str, limit: Duration) -> Result<Arc<dyn DistributedLock>> {
+///
+/// # Errors
+///
+/// When the store cannot be reached.
+///
+/// # Panics
+///
+/// For a store without a server.
+pub async fn open(url: &str, limit: Duration) -> Result<Arc<dyn DistributedLock>> {
     Ok(match distlock::store_of(url) {
         Some("redis") => {
             RedisLock::builder(url)?

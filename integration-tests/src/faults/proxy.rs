@@ -38,7 +38,7 @@ use tokio::{
         TcpListener, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
-    sync::{mpsc, watch},
+    sync::{Notify, mpsc, watch},
     task::JoinHandle,
     time::Instant,
 };
@@ -61,7 +61,45 @@ struct Shared {
     /// Raised to end the connections that are open now.
     cut: watch::Sender<Cut>,
     opened: AtomicU64,
-    open: AtomicI64,
+    /// The open connections.
+    open: Mutex<Vec<Arc<Connection>>>,
+}
+
+/// One connection through a [`Proxy`].
+#[derive(Debug)]
+pub struct Connection {
+    opened_at: Instant,
+    forget: Notify,
+    has_swallowed: AtomicBool,
+    is_closed: AtomicBool,
+}
+
+impl Connection {
+    /// As [`Proxy::forget_all`], for this connection only.
+    pub fn forget(&self) {
+        self.forget.notify_one();
+    }
+
+    /// When the client connected.
+    pub fn opened_at(&self) -> Instant {
+        self.opened_at
+    }
+
+    /// Whether the client has sent something since [`forget`](Self::forget).
+    pub fn has_swallowed(&self) -> bool {
+        self.has_swallowed.load(Ordering::SeqCst)
+    }
+
+    /// Whether it has ended. After [`forget`](Self::forget), only the client can end it.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::SeqCst)
+    }
+
+    async fn swallow(&self, from_client: &mut OwnedReadHalf) {
+        while let Ok(1..) = from_client.read(&mut [0; 1024]).await {
+            self.has_swallowed.store(true, Ordering::SeqCst);
+        }
+    }
 }
 
 type RewriteFn = dyn Fn(&mut [u8]) + Send + Sync;
@@ -175,7 +213,7 @@ impl Proxy {
             rewrite: OnceLock::new(),
             cut: watch::Sender::default(),
             opened: AtomicU64::new(0),
-            open: AtomicI64::new(0),
+            open: Mutex::default(),
         });
         let accepting = tokio::spawn(accept(listener, shared.clone()));
         Ok(Self {
@@ -228,7 +266,12 @@ impl Proxy {
 
     /// How many connections are open now.
     pub fn open(&self) -> u64 {
-        self.shared.open.load(Ordering::SeqCst).max(0) as u64
+        self.shared.open.lock().len() as u64
+    }
+
+    /// The connections that are open now.
+    pub fn connections(&self) -> Vec<Arc<Connection>> {
+        self.shared.open.lock().clone()
     }
 
     fn end_all(&self, how: Ending) {
@@ -399,18 +442,28 @@ async fn serve(client: TcpStream, shared: Arc<Shared>) {
     let mut cut = shared.cut.subscribe();
     cut.mark_unchanged();
     shared.opened.fetch_add(1, Ordering::SeqCst);
-    shared.open.fetch_add(1, Ordering::SeqCst);
+    let connection = Arc::new(Connection {
+        opened_at: Instant::now(),
+        forget: Notify::new(),
+        has_swallowed: AtomicBool::new(false),
+        is_closed: AtomicBool::new(false),
+    });
+    shared.open.lock().push(connection.clone());
     let target = shared.target.lock().clone();
     if let Ok(server) = TcpStream::connect(target).await {
         let _ = client.set_nodelay(true);
         let _ = server.set_nodelay(true);
-        let (from_client, to_client) = client.into_split();
-        let (from_server, to_server) = server.into_split();
+        let (mut from_client, to_client) = client.into_split();
+        let (mut from_server, to_server) = server.into_split();
         let mut ending = tokio::select! {
             biased; // what is sent after a cut is not carried
             _ = cut.changed() => cut.borrow_and_update().how,
-            ending = carry(from_client, &to_server, Way::Request, &shared) => ending,
-            ending = carry(from_server, &to_client, Way::Reply, &shared) => ending,
+            () = connection.forget.notified() => {
+                connection.swallow(&mut from_client).await;
+                Ending::Close
+            }
+            ending = carry(&mut from_client, &to_server, Way::Request, &shared) => ending,
+            ending = carry(&mut from_server, &to_client, Way::Reply, &shared) => ending,
         };
         // The sockets stay open, and what fits into their buffers is accepted.
         while ending == Ending::Forgotten {
@@ -426,7 +479,9 @@ async fn serve(client: TcpStream, shared: Arc<Shared>) {
             }
         }
     }
-    shared.open.fetch_sub(1, Ordering::SeqCst);
+    connection.is_closed.store(true, Ordering::SeqCst);
+    let mut open = shared.open.lock();
+    open.retain(|other| !Arc::ptr_eq(other, &connection));
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -436,7 +491,7 @@ enum Way {
 }
 
 /// Carries one direction until it ends; reading goes on while earlier pieces are delayed.
-async fn carry(mut from: OwnedReadHalf, to: &OwnedWriteHalf, way: Way, shared: &Shared) -> Ending {
+async fn carry(from: &mut OwnedReadHalf, to: &OwnedWriteHalf, way: Way, shared: &Shared) -> Ending {
     let faults = &shared.faults;
     let (pieces, mut due) = mpsc::channel::<(Instant, u64, Vec<u8>)>(1024);
     // It owns the sender, so that its end is the end of `due`.

@@ -42,7 +42,8 @@ impl<'a> Acquisition<'a> {
             Event::Started
         };
         let mut pending = Pending::new(self.inner, self.claim(owner), self.mode, pass);
-        let (mut retry, mut now) = (Retry::new(self.deadlines, begin), begin);
+        let mut retry = Retry::new(self.deadlines, begin);
+        let mut now = begin;
         loop {
             let is_repeat = matches!(event, Event::ShortLease);
             event = match retry.step(event, now) {
@@ -63,7 +64,9 @@ impl<'a> Acquisition<'a> {
                     let last = retry
                         .last_refusal
                         .or_else(|| pending.pass()?.last_refusal());
-                    pending.take_pass().into_iter().for_each(Pass::timed_out);
+                    if let Some(pass) = pending.take_pass() {
+                        pass.timed_out();
+                    }
                     Box::pin(pending.give_up(limit)).await;
                     return Err(
                         self.refused(last.or_else(|| self.deadlines.presumed_refusal(begin)))
@@ -126,7 +129,9 @@ impl<'a> Acquisition<'a> {
     /// The error of a call that exceeds `max_waiters`.
     fn turned_away(&self, pass: Option<Pass<'_>>) -> Error {
         let last = pass.as_ref().and_then(Pass::last_refusal);
-        pass.into_iter().for_each(Pass::turned_away);
+        if let Some(pass) = pass {
+            pass.turned_away();
+        }
         Error::Busy {
             key: self.key.clone(),
             busy: Box::new(last.and_then(Result::ok).unwrap_or_default()),

@@ -117,7 +117,7 @@ pub(super) enum Action {
     Wait(Until),
     /// Fails with the last refusal, after a withdrawal that may take this long.
     GiveUp(Duration),
-    /// The same, but because of `max_waiters`.
+    /// Like `GiveUp`, for a call that exceeds `max_waiters`.
     TurnAway(Duration),
 }
 
@@ -260,8 +260,12 @@ impl Retry {
             Err(_) => pause(MIN_BACKOFF),
             Ok(busy) => Action::Wait(Until::Turn(Box::new(busy.clone()))),
         };
-        let is_restart = refusal.as_ref().is_err_and(StoreError::requires_new_hold);
-        if !is_restart || self.last_refusal.is_none() {
+        let says_more = match (&refusal, &self.last_refusal) {
+            (Err(error), Some(_)) if error.requires_new_hold() => false,
+            (Err(error), Some(Err(earlier))) => error.replaces(earlier),
+            _ => true,
+        };
+        if says_more {
             self.last_refusal = Some(refusal);
         }
         action

@@ -3,10 +3,9 @@
 use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
 
 use futures_util::poll;
-use parking_lot::Mutex;
 
 use crate::{
-    Asker, Claim, Clock, DistributedLock, Error, LockKey, Mode, Moment, Release, Renewal, Result,
+    Asker, Claim, Clock, DistributedLock, Error, LockKey, Mode, Release, Renewal, Result,
     StoreError, StoreErrorKind, Ttl,
     admission::Admission,
     backend::timeout,
@@ -24,10 +23,6 @@ use crate::{
         renewals,
     },
 };
-
-/// After so long without a request, a server or a proxy may have ended the connection. This is the shortest idle
-/// timeout of MySQL (`wait_timeout`) and Redis (`timeout`).
-const MAY_BE_IDLE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct Inner {
@@ -48,8 +43,6 @@ pub(crate) struct Inner {
     pub(crate) max_ttl: Ttl,
     pub(super) max_ttl_setting: Option<&'static str>,
     pub(crate) lifecycle: Lifecycle,
-    /// The lock whose release last tested its connection, and when.
-    pub(super) last_test: Mutex<Option<(LockKey, Moment)>>,
 }
 
 impl Inner {
@@ -135,7 +128,7 @@ impl Inner {
         sent();
         match Box::pin(timeout(limit, request)).await {
             Ok(answer) => answer,
-            Err(_) => Err(StoreError::transient(format!(
+            Err(_) => Err(StoreError::timeout(format!(
                 "no answer in time; the operation timeout is {:?}",
                 self.options.operation_timeout
             ))),
@@ -196,39 +189,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Sends a release whose reply tells the caller whether the lock was held to the end.
-    ///
-    /// A store resends a request if its connection turns out to be dead, and a resent release that finds nothing
-    /// cannot tell a loss from its own first copy. So after a long hold, a read tests the connection first.
-    pub(crate) async fn release_and_verify(&self, held: &Held) -> Result<Release, StoreError> {
-        let (begin, mut limit) = (self.clock.now(), self.options.operation_timeout);
-        if begin.since(held.acquired) >= MAY_BE_IDLE && self.begin_test(&held.claim.key, begin) {
-            let read = Box::pin(self.send(self.store.inspect(&held.claim.key)));
-            read.await.ok();
-            limit = limit.saturating_sub(self.clock.now().since(begin));
-        }
-        self.release(held, limit).await
-    }
-
-    /// Whether the connection for `key` has not just been tested. Each read of a large group returns all members, so
-    /// they must not all send one.
-    fn begin_test(&self, key: &LockKey, now: Moment) -> bool {
-        let mut tested = self.last_test.lock();
-        let is_fresh = tested
-            .as_ref()
-            .is_some_and(|(it, at)| it == key && now.since(*at) < MAY_BE_IDLE);
-        if !is_fresh {
-            *tested = Some((key.clone(), now));
-        }
-        !is_fresh
-    }
-
-    /// Sends the release of a lock, and waits for `limit` at most.
-    pub(crate) async fn release(
-        &self,
-        held: &Held,
-        limit: Duration,
-    ) -> Result<Release, StoreError> {
+    /// Sends the release of a lock.
+    pub(crate) async fn release(&self, held: &Held) -> Result<Release, StoreError> {
         let mode = held.mode();
         let release = dispatch::release(&*self.store, &held.claim, mode);
         let sent = || {
@@ -236,6 +198,7 @@ impl Inner {
                 self.admission.released(&held.claim.key);
             }
         };
+        let limit = self.options.operation_timeout;
         let answer = self.send_within(limit, release, sent).await;
         held.holding.metrics().released(&answer);
         answer

@@ -148,7 +148,6 @@ impl LockClient {
                 max_ttl: capabilities.max_ttl,
                 max_ttl_setting: capabilities.max_ttl_setting,
                 lifecycle: Lifecycle::default(),
-                last_test: Default::default(),
             }),
         }
     }

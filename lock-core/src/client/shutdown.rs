@@ -408,7 +408,7 @@ impl IdleLock {
             return Ok(());
         }
         let unconfirmed = Unconfirmed { inner, held };
-        let answer = inner.release(held, inner.options.operation_timeout).await;
+        let answer = inner.release(held).await;
         let answer = answer.map_err(|error| Error::store("release", key, error))?;
         mem::forget(unconfirmed);
         let now = inner.clock.now();

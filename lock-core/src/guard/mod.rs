@@ -614,7 +614,7 @@ impl PendingRelease<'_> {
             return Ok(Release::NotHeld);
         }
         let (inner, held) = (self.inner, self.held);
-        let answer = inner.release_and_verify(held).await;
+        let answer = inner.release(held).await;
         self.needs_release = answer.as_ref().is_err_and(StoreError::is_transient);
         if answer.is_err() && !self.needs_release {
             let now = inner.clock.now();

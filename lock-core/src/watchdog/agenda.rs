@@ -125,7 +125,7 @@ impl Withdrawal {
         }
     }
 
-    /// The same, but not before `at`.
+    /// Delays this withdrawal until `at`.
     pub(crate) fn not_before(self, at: Moment) -> Self {
         Self {
             at,
@@ -135,7 +135,7 @@ impl Withdrawal {
         }
     }
 
-    /// The same for a claim that may be in the queue.
+    /// Marks this as the withdrawal of a request that may be in the queue.
     pub(crate) fn of_waiter(self) -> Self {
         Self {
             queued_until: Some(self.at + MAX_OUTAGE),
@@ -143,7 +143,7 @@ impl Withdrawal {
         }
     }
 
-    /// The same for a claim that was made in this mode.
+    /// Sets the mode in which the lock was requested.
     pub(crate) fn in_mode(self, mode: Mode) -> Self {
         Self { mode, ..self }
     }
@@ -481,7 +481,7 @@ impl Agenda {
                 held.gone(taken_over, now);
             }
             Err(error) => {
-                *held.renewal_error.lock() = Some(Box::new(error.clone()));
+                held.renewal_failed(&error);
                 watched.failures += 1;
                 let left = held.lease.valid_for(now);
                 watched.renew_at = now + retry_delay(left, watched.failures);

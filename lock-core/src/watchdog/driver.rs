@@ -190,7 +190,7 @@ impl Handle {
             match timeout(limit, open).await {
                 Ok(Ok(opened)) => opened,
                 Ok(Err(_)) => Err(StoreError::transient("the store panicked")),
-                Err(_) => Err(StoreError::transient("no connection in time")),
+                Err(_) => Err(StoreError::timeout("no connection in time")),
             }
         };
         self.attempts.lock().push(opening.boxed().shared());
@@ -220,7 +220,7 @@ async fn renew(shared: &Shared, handle: &Handle, mut batch: Vec<Arc<Held>>) {
         Ok(store) => store,
         Err(_) => {
             handle.open(shared);
-            Err(StoreError::transient("no connection in time"))
+            Err(StoreError::timeout("no connection in time"))
         }
     };
     {
@@ -275,7 +275,7 @@ fn is_reply<T>(answer: &Result<T, StoreError>) -> bool {
 fn answered(shared: &Shared, batch: &[Arc<Held>], sent: Moment, mut answers: Answers) {
     // Answers may be missing, all of them after a timeout.
     answers.resize_with(batch.len(), || {
-        Err(StoreError::transient("no answer in time"))
+        Err(StoreError::timeout("no answer in time"))
     });
     let now = shared.clock.now();
     let mut agenda = shared.agenda.lock();
@@ -312,7 +312,7 @@ async fn send(store: &dyn DistributedLock, locks: &[Arc<Held>], limit: Duration)
         all.push(match timeout(limit, alone).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(StoreError::transient("the store panicked")),
-            Err(_) => Err(StoreError::transient("no answer in time")),
+            Err(_) => Err(StoreError::timeout("no answer in time")),
         });
     }
     all
@@ -341,7 +341,7 @@ where
             if let Some(store) = &used {
                 handle.discard(store);
             }
-            Err(StoreError::transient("no answer in time"))
+            Err(StoreError::timeout("no answer in time"))
         }
     };
     handle.record(route, is_reply(&answer));

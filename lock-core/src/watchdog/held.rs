@@ -47,8 +47,6 @@ pub(crate) struct Held {
     pub(crate) changed: Notify,
     /// The reason of a release request.
     pub(crate) release_request: OnceLock<Arc<str>>,
-    /// When the request for the grant was sent.
-    pub(crate) acquired: Moment,
     /// When `max_hold` is over: the lock is lost then.
     pub(crate) max_hold_end: Moment,
     /// When `min_hold` is over: the lock is not released before.
@@ -135,7 +133,6 @@ impl Held {
             release_taken: AtomicBool::new(false),
             changed: Notify::new(),
             release_request: OnceLock::new(),
-            acquired: granted.sent,
             max_hold_end,
             min_hold_end: terms.min_hold_end,
             max_hold: max_hold_end.since(granted.sent),
@@ -200,6 +197,14 @@ impl Held {
     /// Later renewals ask for `ttl`.
     pub(crate) fn set_ttl(&self, ttl: Ttl) {
         self.next_ttl.store(ttl.as_millis(), Ordering::Relaxed);
+    }
+
+    /// Records why a renewal has failed.
+    pub(crate) fn renewal_failed(&self, error: &StoreError) {
+        let mut last = self.renewal_error.lock();
+        if last.as_ref().is_none_or(|last| error.replaces(last)) {
+            *last = Some(Box::new(error.clone()));
+        }
     }
 
     /// The store has renewed the lock; `false` if the reply came after the local deadline.

@@ -65,8 +65,19 @@ impl Handle {
         lease_pool: usize,
     ) -> Result<Arc<Self>, StoreError> {
         let connection = Connection::new(Arc::new(cluster));
-        connection.check_members().await?;
-        let capabilities = health::examine(&connection).await?;
+        let examine = || async {
+            connection.check_members().await?;
+            health::examine(&connection).await
+        };
+        let capabilities = match examine().await {
+            // The attempts to connect have continued, and the driver's lookups are done by now.
+            Err(error)
+                if error.is_transient() && connection.cluster().has_slow_lookups().await? =>
+            {
+                examine().await?
+            }
+            examined => examined?,
+        };
         let shared = StoreState::new(prefix, lease_pool, capabilities);
         Ok(Self::assemble(connection, Arc::new(shared), None))
     }

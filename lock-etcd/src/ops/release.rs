@@ -1,6 +1,6 @@
 //! Releasing a lock, or canceling a queued request.
 
-use lock_core::{Claim, Release, StoreError};
+use lock_core::{Claim, Release, StoreError, backend::connection::NextRequest};
 
 use crate::{
     error::contended,
@@ -51,6 +51,7 @@ impl Handle {
     /// Releases a held or queued request. That is one transaction if this process knows the key and it is
     /// unchanged.
     pub(crate) async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.connection.check_idle(NextRequest::Release).await;
         let claims = &self.shared.claims;
         let id = self.shared.names.of(claim).id;
         let mut known = match claims.find(&id) {

@@ -11,7 +11,7 @@ use lock_core::{
 };
 use tokio::sync::oneshot;
 
-use super::{Executed, Output, Shortcut, Snapshot};
+use super::{Executed, Execution, Output, Shortcut, Snapshot};
 use crate::{
     error::read_only,
     record::LockRecord,
@@ -36,6 +36,13 @@ pub(super) enum Request {
 }
 
 impl Request {
+    pub(super) fn may_release(&self) -> bool {
+        matches!(
+            self,
+            Self::Shortcut(Shortcut::Release, _) | Self::Script(Some(_), ..)
+        )
+    }
+
     pub(super) fn is_canceled(&self) -> bool {
         match self {
             Self::Shortcut(_, (.., reply)) => reply.is_closed(),
@@ -211,15 +218,14 @@ impl Batch {
             } => {
                 outputs.drain(..usize::from(has_probe));
                 let _ = reply.send(Ok(Executed {
-                    outputs,
+                    result: Execution::Done(outputs),
                     is_repeated,
                 }));
             }
             Callers::Queue(replies) => {
                 for reply in replies {
-                    let outputs = vec![Output::default()];
                     let _ = reply.send(Ok(Executed {
-                        outputs,
+                        result: Execution::Done(Vec::new()),
                         is_repeated,
                     }));
                 }
@@ -250,15 +256,14 @@ impl Batch {
                 has_probe, reply, ..
             } if is_conflict && done <= usize::from(has_probe) => {
                 let _ = reply.send(Ok(Executed {
-                    outputs: Vec::new(),
+                    result: Execution::Conflict,
                     is_repeated,
                 }));
             }
             Callers::Queue(replies) if is_conflict && done == 0 => {
                 for reply in replies {
-                    let outputs = Vec::new();
                     let _ = reply.send(Ok(Executed {
-                        outputs,
+                        result: Execution::Conflict,
                         is_repeated,
                     }));
                 }

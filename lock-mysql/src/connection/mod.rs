@@ -6,10 +6,7 @@ mod task;
 
 use std::{collections::HashMap, sync::Arc};
 
-use lock_core::{
-    Claim, LockKey, Mode, StoreError, Ttl,
-    backend::{Tried, timeout},
-};
+use lock_core::{Claim, LockKey, Mode, StoreError, Ttl, backend::Tried};
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -53,10 +50,18 @@ impl Snapshot {
 /// The result of some statements.
 #[derive(Debug)]
 pub(crate) struct Executed {
-    /// One for each statement; none if the first one lost a conflict.
-    pub(crate) outputs: Vec<Output>,
+    pub(crate) result: Execution,
     /// Whether they were resent after a broken connection, and so may have been applied before.
     pub(crate) is_repeated: bool,
+}
+
+/// Whether statements have run.
+#[derive(Debug)]
+pub(crate) enum Execution {
+    /// All have. There is an output for each, except after a change of a queue.
+    Done(Vec<Output>),
+    /// The first one lost a conflict with a concurrent write, and the others were skipped.
+    Conflict,
 }
 
 /// Sends requests in the order of their arrival. A request whose future is dropped may still be sent, but not after a
@@ -121,23 +126,28 @@ impl Connection {
             .await
     }
 
+    /// Runs statements that only read, and so cannot lose a conflict.
+    pub(crate) async fn read(&self, statements: Vec<String>) -> Result<Vec<Output>, StoreError> {
+        match self.execute(None, statements).await?.result {
+            Execution::Done(outputs) => Ok(outputs),
+            Execution::Conflict => Err(StoreError::transient("a read has met a concurrent write")),
+        }
+    }
+
     /// Runs one statement and returns its result, which is empty after a conflict.
     pub(crate) async fn query(&self, statement: String) -> Result<Output, StoreError> {
-        let mut executed = self.execute(None, vec![statement]).await?;
-        Ok(executed.outputs.pop().unwrap_or_default())
+        match self.execute(None, vec![statement]).await?.result {
+            Execution::Done(mut outputs) => Ok(outputs.pop().unwrap_or_default()),
+            Execution::Conflict => Ok(Output::default()),
+        }
     }
 
     async fn send<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, StoreError> {
         let (reply, answer) = oneshot::channel();
         // A request that cannot be queued drops its sender, which is reported below.
         drop(self.sender()?.send(request(reply)));
-        match timeout(self.connector.options.operation_timeout, answer).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(_)) => Err(StoreError::transient(
-                "the runtime that sent this request has shut down",
-            )),
-            Err(_) => Err(self.connector.no_answer()),
-        }
+        let ended = || StoreError::transient("the runtime that sent this request has shut down");
+        answer.await.unwrap_or_else(|_| Err(ended()))
     }
 
     /// Starts the task if there is none, or if it has ended with its runtime.

@@ -1,9 +1,15 @@
 //! Logging in, and running statements.
 
+use std::{net::IpAddr, time::Duration};
+
 use futures_util::TryStreamExt;
 use lock_core::{
     StoreError,
-    backend::{Rotation, certificates::NamedCertificates},
+    backend::{
+        Rotation,
+        certificates::NamedCertificates,
+        connection::{Addresses, timed_out},
+    },
 };
 use metrics::counter;
 use parking_lot::Mutex;
@@ -50,6 +56,12 @@ pub(crate) struct Output {
     pub(crate) count: u64,
 }
 
+/// A server whose name was looked up.
+pub(super) struct Target {
+    options: MySqlConnectOptions,
+    addresses: Addresses,
+}
+
 pub(super) struct Session {
     connection: MySqlConnection,
     /// The server's name, until a write has succeeded.
@@ -68,11 +80,30 @@ impl Connector {
         }
     }
 
-    /// Connects to a server that accepts writes. Each call resolves its address again.
-    pub(super) async fn connect(&self) -> Result<Session, StoreError> {
+    /// Looks up the server, for one call of [`connect`](Self::connect).
+    pub(super) async fn look_up(&self) -> Result<Target, StoreError> {
+        let options = self.options.options();
+        let addresses = match options.get_socket() {
+            Some(_) => Addresses::default(),
+            None => Addresses::look_up(options.get_host()).await?,
+        };
+        Ok(Target { options, addresses })
+    }
+
+    /// Connects to a server that accepts writes.
+    pub(super) async fn connect(
+        &self,
+        target: Target,
+        limit: Duration,
+    ) -> Result<Session, StoreError> {
+        let connect = |address| self.log_in(at_address(target.options.clone(), address));
+        target.addresses.connect(limit, connect).await
+    }
+
+    async fn log_in(&self, options: MySqlConnectOptions) -> Result<Session, StoreError> {
         // Nothing depends on the session's time zone, character set or `sql_mode`, and Vitess rejects the statement
         // with which sqlx would set the last.
-        let options = self.with_current_certificates(self.options.options()).await;
+        let options = self.with_current_certificates(options).await;
         let options = options
             .pipes_as_concat(false)
             .no_engine_substitution(false)
@@ -160,8 +191,21 @@ impl Connector {
 
     pub(crate) fn no_answer(&self) -> StoreError {
         let limit = self.options.operation_timeout;
-        StoreError::transient(format!("the server did not answer within {limit:?}"))
+        timed_out(format!("the server did not answer within {limit:?}"))
     }
+}
+
+/// Returns the options for one address of the host. TLS still verifies the host name, or the user's
+/// `tls-sni-servername`, which sqlx reveals only through `Debug`.
+fn at_address(mut options: MySqlConnectOptions, address: Option<IpAddr>) -> MySqlConnectOptions {
+    let Some(address) = address else {
+        return options;
+    };
+    if format!("{options:?}").contains("tls_sni_servername: None") {
+        let name = options.get_host().to_owned();
+        options = options.tls_sni_servername(&name);
+    }
+    options.host(&address.to_string())
 }
 
 impl Session {
@@ -201,5 +245,23 @@ impl Session {
     /// Says goodbye, so that the server logs no aborted connection.
     pub(super) async fn close(self) {
         let _ = self.connection.close().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_does_not_change_the_name_that_tls_verifies() {
+        for (url, name) in [
+            ("mysql://db/d", "db"),
+            ("mysql://db/d?tls-sni-servername=other", "other"),
+        ] {
+            let options = at_address(url.parse().unwrap(), Some([10, 0, 0, 1].into()));
+            assert_eq!(options.get_host(), "10.0.0.1");
+            let expected = format!("tls_sni_servername: Some({name:?})");
+            assert!(format!("{options:?}").contains(&expected), "{url}");
+        }
     }
 }

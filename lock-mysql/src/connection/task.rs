@@ -10,7 +10,7 @@ use std::{
 use lock_core::{
     LockKey, StoreError,
     backend::{
-        connection::{Liveness, check_idle},
+        connection::{Liveness, NextRequest, check_idle},
         timeout,
     },
 };
@@ -52,19 +52,17 @@ impl Task {
     pub(super) async fn run(mut self, mut queue: UnboundedReceiver<Request>) {
         let limit = self.connector.options.operation_timeout;
         while let Some(first) = queue.recv().await {
-            // Ready tasks run for as long as they add requests, so that concurrent ones share a round trip.
-            let (mut requests, mut count) = (vec![first], 0);
-            while mem::replace(&mut count, requests.len()) < count && count < MAX_REQUESTS {
-                yield_now().await;
-                let more = std::iter::from_fn(|| queue.try_recv().ok());
-                requests.extend(more.take(MAX_REQUESTS - count));
-            }
+            let mut requests = collect(first, &mut queue).await;
             requests.retain(|request| !request.is_canceled());
             self.locked.retain(|_, since| since.elapsed() < SUSPECT_FOR);
             let is_locked = |key: &LockKey| self.locked.contains_key(key);
+            let next = if requests.iter().any(Request::may_release) {
+                NextRequest::Release
+            } else {
+                NextRequest::Other
+            };
             let mut batches = merge(requests, &self.connector.statements, is_locked).into();
-            let sent = timeout(limit, self.send_all(&mut batches)).await;
-            if let Err(error) = sent.unwrap_or_else(|_| Err(self.connector.no_answer())) {
+            if let Err(error) = self.send_all(&mut batches, next).await {
                 batches.into_iter().for_each(|batch| batch.fail(&error));
             }
         }
@@ -73,30 +71,46 @@ impl Task {
         }
     }
 
-    /// Answers the batches, and leaves those that an error concerns. If it is dropped, so is the connection.
-    async fn send_all(&mut self, batches: &mut VecDeque<Batch>) -> Result<(), StoreError> {
+    /// Answers the batches within the operation timeout, and leaves those that an error concerns.
+    async fn send_all(
+        &mut self,
+        batches: &mut VecDeque<Batch>,
+        next: NextRequest,
+    ) -> Result<(), StoreError> {
         if let Some(mut session) = self.session.take() {
             let ping = async { session.ping().await.is_ok() };
-            if check_idle(self.answered_at.elapsed(), ping).await == Liveness::Alive {
+            if check_idle(self.answered_at.elapsed(), next, ping).await == Liveness::Alive {
                 self.session = Some(session);
             }
         }
         // One new connection at most: the callers pause between their tries.
         let mut may_reconnect = self.session.is_some();
+        let mut end = Instant::now() + self.connector.options.operation_timeout;
         while !batches.is_empty() {
             let mut session = match self.session.take() {
                 Some(session) => session,
-                None => self.connector.connect().await?,
+                None => {
+                    // The lookup has a limit of its own.
+                    let left = end.saturating_duration_since(Instant::now());
+                    let left = Duration::from_millis(left.as_micros().div_ceil(1000) as u64);
+                    let target = self.connector.look_up().await?;
+                    end = Instant::now() + left;
+                    let session = self.connector.connect(target, left).await?;
+                    self.answered_at = Instant::now();
+                    session
+                }
             };
             batches.retain(|batch| !batch.is_canceled());
-            let error = match self.send_packet(&mut session, batches).await {
+            let left = end.saturating_duration_since(Instant::now());
+            let sent = timeout(left, self.send_packet(&mut session, batches)).await;
+            let error = match sent.map_err(|_| self.connector.no_answer())? {
                 Ok(true) => {
                     self.session = Some(session);
                     continue;
                 }
                 Ok(false) => {
                     self.connector.found_read_only();
-                    session.close().await;
+                    let _ = timeout(left, session.close()).await;
                     read_only()
                 }
                 Err(error) => error,
@@ -171,4 +185,19 @@ impl Task {
         }
         Ok(is_writable && failure != Failure::ReadOnly)
     }
+}
+
+/// Lets ready tasks run for as long as they add requests, so that concurrent ones share a round trip.
+async fn collect(first: Request, queue: &mut UnboundedReceiver<Request>) -> Vec<Request> {
+    let mut requests = vec![first];
+    while requests.len() < MAX_REQUESTS {
+        let before = requests.len();
+        yield_now().await;
+        let more = std::iter::from_fn(|| queue.try_recv().ok());
+        requests.extend(more.take(MAX_REQUESTS - before));
+        if requests.len() == before {
+            break;
+        }
+    }
+    requests
 }

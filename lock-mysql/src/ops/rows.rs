@@ -15,7 +15,7 @@ use lock_core::{
 };
 
 use crate::{
-    connection::{Connection, Shortcut},
+    connection::{Connection, Execution, Shortcut},
     record::{LockRecord, OldRow},
     statements::{QueueChange, WAITER_LEASE},
     wait::{HEARTBEAT, Waiters},
@@ -150,7 +150,10 @@ impl Rows for Tables {
         let mut statements = vec![sql.store(key, seen.row.as_ref(), &record, deadline)];
         statements.extend(sql.change_queues(&[&queue_change(key, &update)], true));
         let executed = self.connection.execute(Some(key), statements).await?;
-        let is_written = executed.outputs.first().is_some_and(|it| it.count == 1);
+        let is_written = match &executed.result {
+            Execution::Done(outputs) => outputs.first().is_some_and(|row| row.count == 1),
+            Execution::Conflict => false,
+        };
         let written = self.conclude(key, &seen, &update, is_written);
         Ok(Sent {
             reply: written,
@@ -165,13 +168,12 @@ impl Rows for Tables {
         update: Update<'_>,
     ) -> Result<Written, StoreError> {
         let change = queue_change(key, &update);
-        let is_written = change.leaving.is_empty() && change.joining.is_empty()
-            || !self
-                .connection
-                .change_queue(change)
-                .await?
-                .outputs
-                .is_empty();
+        let is_written = if change.leaving.is_empty() && change.joining.is_empty() {
+            true
+        } else {
+            let executed = self.connection.change_queue(change).await?;
+            matches!(executed.result, Execution::Done(_))
+        };
         Ok(self.conclude(key, &seen, &update, is_written))
     }
 

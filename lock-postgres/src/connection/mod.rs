@@ -13,7 +13,9 @@ pub(crate) mod session;
 mod warm_up;
 
 use std::{
+    collections::VecDeque,
     fmt,
+    net::IpAddr,
     path::PathBuf,
     sync::atomic::{AtomicU8, AtomicU32, Ordering},
     time::{Duration, Instant},
@@ -21,7 +23,12 @@ use std::{
 
 use lock_core::{
     StoreError, Ttl,
-    backend::{Rotation, certificates::NamedCertificates, connection::none_usable, timeout},
+    backend::{
+        Boxed, Rotation,
+        certificates::NamedCertificates,
+        connection::{Addresses, none_usable, timed_out},
+        timeout,
+    },
 };
 use sqlx::{ConnectOptions, Connection, postgres::PgConnectOptions};
 use uuid::Uuid;
@@ -178,24 +185,44 @@ impl Connector {
 
     /// Opens a session on the primary, whichever host that is.
     async fn open(&self) -> Result<Session, StoreError> {
-        let begin = Instant::now();
-        let hosts = self.primary.candidates();
+        let hosts = self.primary.candidates().into_iter();
+        let mut hosts = VecDeque::from_iter(hosts.map(|(number, host)| Candidate {
+            lookup: Box::pin(look_up(host.clone())),
+            is_postponed: false,
+            number,
+            host,
+        }));
         let mut left = self.request_timeout;
         let mut refusals = Vec::new();
         let mut read_only = None;
-        for (tried, (number, host)) in hosts.iter().enumerate() {
-            let share = self.primary.share(left, hosts.len() - tried);
-            let opened = timeout(share, self.open_at(host)).await;
-            match opened.unwrap_or_else(|_| Err(no_answer(share))) {
+        while let Some(mut candidate) = hosts.pop_front() {
+            let share = self.primary.share(left, hosts.len() + 1);
+            let addresses = if candidate.is_postponed {
+                (&mut candidate.lookup).await
+            } else if let Ok(addresses) = timeout(share, &mut candidate.lookup).await {
+                addresses
+            } else {
+                // A slow lookup continues while the other hosts are tried.
+                candidate.is_postponed = true;
+                hosts.push_back(candidate);
+                continue;
+            };
+            let Candidate { number, host, .. } = candidate;
+            let begin = Instant::now();
+            let opened = match addresses {
+                Ok(addresses) => addresses.connect(share, |at| self.open_at(&host, at)).await,
+                Err(error) => Err(error),
+            };
+            match opened {
                 Ok((session, log)) if session.facts.read_only && self.primary.skips_read_only() => {
-                    read_only.get_or_insert((*number, session, log));
+                    read_only.get_or_insert((number, session, log));
                 }
-                opened => match opened.and_then(|(it, log)| self.adopt(*number, it, log)) {
+                opened => match opened.and_then(|(it, log)| self.adopt(number, it, log)) {
                     Ok(session) => return Ok(session),
-                    Err(error) => refusals.push((primary::name(host), error)),
+                    Err(error) => refusals.push((primary::name(&host), error)),
                 },
             }
-            let rest = self.request_timeout.saturating_sub(begin.elapsed());
+            let rest = left.saturating_sub(begin.elapsed());
             left = Duration::from_millis(rest.as_millis() as u64);
         }
         match read_only {
@@ -208,8 +235,9 @@ impl Connector {
     async fn open_at(
         &self,
         host: &PgConnectOptions,
+        address: Option<IpAddr>,
     ) -> Result<(Session, Option<Timeline>), StoreError> {
-        let host = self.options(host).await;
+        let host = self.options(host, address).await;
         let session = self.log_in(&host).await;
         let session = session.map_err(|error| error.at(&host));
         let mut session = self.rotation.login(session)?;
@@ -223,8 +251,16 @@ impl Connector {
 
     /// Returns the options for a new connection to `host`: with a name for administrators, without logging of
     /// statements, and with the current contents of its certificate files.
-    pub(crate) async fn options(&self, host: &PgConnectOptions) -> PgConnectOptions {
+    pub(crate) async fn options(
+        &self,
+        host: &PgConnectOptions,
+        address: Option<IpAddr>,
+    ) -> PgConnectOptions {
         let mut options = host.clone().disable_statement_logging();
+        if let Some(address) = address {
+            // TLS still verifies the host name.
+            options = options.hostaddr(address);
+        }
         if options.get_application_name().is_none() {
             options = options.application_name("distlock");
         }
@@ -253,18 +289,42 @@ impl Connector {
     }
 }
 
-/// Returns the paths of the CA, certificate and key. sqlx has no getters for them, but prints them into a URL
-/// (`build_url` in `options/parse.rs`). That panics for some users and hosts, which are therefore replaced.
+/// A host that may be the primary.
+struct Candidate {
+    number: usize,
+    host: PgConnectOptions,
+    lookup: Boxed<Result<Addresses, StoreError>>,
+    /// Whether its lookup was slow, so that the other hosts were tried first.
+    is_postponed: bool,
+}
+
+/// Looks up a host, unless its options name a socket or an address.
+pub(crate) async fn look_up(host: PgConnectOptions) -> Result<Addresses, StoreError> {
+    let is_socket = host.get_socket().is_some() || host.get_host().starts_with('/');
+    if is_socket || parameter(&host, "hostaddr").is_some() {
+        return Ok(Addresses::default());
+    }
+    Addresses::look_up(host.get_host()).await
+}
+
+/// Returns the paths of the CA, certificate and key.
 fn certificate_files(options: &PgConnectOptions) -> [Option<PathBuf>; 3] {
-    let url = options.clone().username("u").host("h").to_url_lossy();
-    ["sslrootcert", "sslcert", "sslkey"].map(|parameter| {
-        let (_, value) = url.query_pairs().find(|(name, _)| name == parameter)?;
+    ["sslrootcert", "sslcert", "sslkey"].map(|name| {
+        let value = parameter(options, name)?;
         value.strip_prefix("file: ").map(PathBuf::from)
     })
 }
 
+/// Returns an option for which sqlx has no getter, but which it prints into a URL (`build_url` in
+/// `options/parse.rs`). That panics for some users and hosts, which are therefore replaced.
+fn parameter(options: &PgConnectOptions, wanted: &str) -> Option<String> {
+    let url = options.clone().username("u").host("h").to_url_lossy();
+    let (_, value) = url.query_pairs().find(|(name, _)| name == wanted)?;
+    Some(value.into_owned())
+}
+
 pub(crate) fn no_answer(limit: Duration) -> StoreError {
-    StoreError::transient(format!("no answer from the server within {limit:?}"))
+    timed_out(format!("no answer from the server within {limit:?}"))
 }
 
 impl fmt::Debug for Connector {

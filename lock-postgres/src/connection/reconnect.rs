@@ -6,7 +6,7 @@ use lock_core::{
     StoreError,
     backend::{
         Elapsed,
-        connection::{Liveness, check_idle},
+        connection::{Liveness, NextRequest, check_idle},
         jitter, timeout,
     },
 };
@@ -69,8 +69,11 @@ impl Reconnecting {
     }
 
     /// Returns a connection for the next attempt, and the time limit for its reply.
-    pub(crate) async fn session(&mut self) -> Result<(&mut Session, Duration), Failure> {
-        let session = match self.take_usable().await {
+    pub(crate) async fn session(
+        &mut self,
+        next: NextRequest,
+    ) -> Result<(&mut Session, Duration), Failure> {
+        let session = match self.take_usable(next).await {
             Some(session) => session,
             None => self.connect().await.map_err(Failure::Connection)?,
         };
@@ -78,11 +81,11 @@ impl Reconnecting {
         Ok((self.session.insert(session), self.connector.request_timeout))
     }
 
-    async fn take_usable(&mut self) -> Option<Session> {
+    async fn take_usable(&mut self, next: NextRequest) -> Option<Session> {
         let session = self.session.take();
         let mut session = session.filter(|session| self.connector.is_current(session))?;
         let ping = async { session.connection.ping().await.is_ok() };
-        match check_idle(self.answered.elapsed(), ping).await {
+        match check_idle(self.answered.elapsed(), next, ping).await {
             Liveness::Alive => return Some(session),
             Liveness::Broken => {}
             Liveness::Silent => self.connector.primary.try_others_first(session.changes),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use lock_core::StoreError;
+use lock_core::{StoreError, backend::connection::NextRequest};
 use sqlx::{AssertSqlSafe, PgConnection, Row, postgres::PgRow};
 
 use super::{Connector, Query, ServerFacts};
@@ -39,6 +39,11 @@ pub(crate) struct Backend {
 #[async_trait]
 pub(crate) trait Statement: Send + Sync {
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error>;
+
+    /// Whether it may release a lock.
+    fn kind(&self) -> NextRequest {
+        NextRequest::Other
+    }
 }
 
 impl Session {

@@ -8,7 +8,7 @@ use sqlx::{ConnectOptions, Connection, Row, postgres::PgConnectOptions};
 
 use crate::{
     connection::{
-        Connector, Session, no_answer, one,
+        Connector, Session, look_up, no_answer, one,
         primary::{Timeline, name},
     },
     error::store_error,
@@ -122,8 +122,15 @@ pub(crate) async fn hosts(connector: &Connector) -> Vec<Finding> {
 }
 
 async fn examine(connector: &Connector, host: &PgConnectOptions) -> Result<Seen, StoreError> {
-    let options = connector.options(host).await.extra_float_digits(None);
-    let mut connection = options.connect().await.map_err(store_error)?;
+    let connect = |address| async move {
+        let options = connector.options(host, address).await;
+        let connected = options.extra_float_digits(None).connect().await;
+        connected.map_err(store_error)
+    };
+    let addresses = look_up(host.clone()).await?;
+    let mut connection = addresses
+        .connect(connector.request_timeout, connect)
+        .await?;
     let sql = "SELECT CASE WHEN NOT pg_is_in_recovery()
         THEN extract(epoch FROM pg_postmaster_start_time())::text END AS started,
         current_setting('default_transaction_read_only')::bool AS read_only";

@@ -5,7 +5,7 @@ use std::{future::pending, sync::Arc, time::Duration};
 
 use lock_core::{
     Attempt, Release, StoreError,
-    backend::{jitter, timeout},
+    backend::{connection::NextRequest, jitter, timeout},
 };
 use parking_lot::Mutex;
 use sqlx::postgres::PgRow;
@@ -237,8 +237,13 @@ impl Batcher {
         *self.last_sent.lock() = Some(Instant::now());
         let mut tries = Tries::default();
         let (mut may_notify, mut conflicts) = (true, 0);
+        let next = if requests.iter().any(|request| request.is_release()) {
+            NextRequest::Release
+        } else {
+            NextRequest::Other
+        };
         loop {
-            let (session, limit) = self.connection.session().await?;
+            let (session, limit) = self.connection.session(next).await?;
             let answer = session.send(&self.connector, requests, may_notify);
             let answer = timeout(limit, answer).await;
             let error = match self.connection.finish(&mut tries, answer).await {
@@ -316,7 +321,7 @@ impl Batcher {
     async fn send_alone(&mut self, statement: &dyn Statement) -> Result<Rows, StoreError> {
         let mut tries = Tries::default();
         loop {
-            let (session, limit) = self.connection.session().await?;
+            let (session, limit) = self.connection.session(statement.kind()).await?;
             let rows = timeout(limit, statement.send(session, &self.connector.names)).await;
             if let Some(rows) = self.connection.finish(&mut tries, rows).await? {
                 let repeated = tries.may_be_applied;

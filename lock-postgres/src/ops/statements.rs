@@ -5,6 +5,7 @@ use std::{num::NonZeroU32, sync::Arc};
 use async_trait::async_trait;
 use lock_core::{
     HoldId, LockKey, Mode,
+    backend::connection::NextRequest,
     backend::{FRONT, Focus, permits},
 };
 use sqlx::postgres::PgRow;
@@ -95,6 +96,14 @@ const LOAD: &str = "
 
 #[async_trait]
 impl Statement for Load {
+    fn kind(&self) -> NextRequest {
+        if self.reads.iter().any(|read| read.shortcut.is_some()) {
+            NextRequest::Release
+        } else {
+            NextRequest::Other
+        }
+    }
+
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
         let keys = self.reads.iter().map(|read| read.key.as_str());
         let focus = || self.reads.iter().map(|read| read.focus.as_ref());
@@ -134,6 +143,10 @@ pub(crate) struct WriteAll {
 
 #[async_trait]
 impl Statement for WriteAll {
+    fn kind(&self) -> NextRequest {
+        NextRequest::Release
+    }
+
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
         let sql = merge::WRITE
             .replace("MERGED", merge::MERGED)

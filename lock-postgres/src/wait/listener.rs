@@ -10,7 +10,7 @@ use std::{
 };
 
 use lock_core::{
-    HoldId,
+    HoldId, StoreError,
     backend::{Elapsed, backoff, connection::MAX_SILENCE, timeout},
 };
 use parking_lot::Mutex;
@@ -22,7 +22,8 @@ use tokio::sync::Notify;
 use uuid::Uuid;
 
 use crate::{
-    connection::{Connector, Session, metrics},
+    connection::{Connector, Session, look_up, metrics},
+    error::store_error,
     record::hold_id,
 };
 
@@ -226,7 +227,7 @@ pub(crate) async fn listen(
                 waiters.set_listening(true);
                 let mut primary = connector.primary.changes();
                 let lost = tokio::select! {
-                    lost = forward(&mut listener, &waiters, connector.request_timeout) => lost.err(),
+                    lost = forward(&mut listener, &waiters, connector.request_timeout) => lost.err().map(store_error),
                     _ = primary.wait_for(|found| !found.is(&server)) => None,
                 };
                 waiters.set_listening(false);
@@ -299,8 +300,22 @@ async fn subscribe(
     connector: &Connector,
     host: &PgConnectOptions,
     channel: &str,
+) -> Result<(PgListener, String), StoreError> {
+    let subscribe = |address| async move {
+        let options = connector.options(host, address).await;
+        let subscribed = subscribe_with(options, channel).await;
+        subscribed.map_err(store_error)
+    };
+    let addresses = look_up(host.clone()).await?;
+    addresses
+        .connect(connector.request_timeout, subscribe)
+        .await
+}
+
+async fn subscribe_with(
+    options: PgConnectOptions,
+    channel: &str,
 ) -> Result<(PgListener, String), sqlx::Error> {
-    let options = connector.options(host).await;
     // The driver needs a pool for a listener; this one has only its connection.
     let pool = PgPoolOptions::new()
         .max_connections(1)
@@ -315,12 +330,8 @@ async fn subscribe(
     let settings = "SET idle_session_timeout = 0; SET tcp_keepalives_idle = 60;
         SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 6;
         SELECT extract(epoch FROM pg_postmaster_start_time())::text";
-    let set_up = async {
-        let rows = sqlx::raw_sql(settings).fetch_all(&mut listener).await?;
-        listener.listen(channel).await?;
-        rows.first().ok_or(sqlx::Error::RowNotFound)?.try_get(0)
-    };
-    let started = timeout(connector.request_timeout, set_up).await;
-    let started = started.map_err(timed_out)??;
+    let rows = sqlx::raw_sql(settings).fetch_all(&mut listener).await?;
+    listener.listen(channel).await?;
+    let started = rows.first().ok_or(sqlx::Error::RowNotFound)?.try_get(0)?;
     Ok((listener, started))
 }

@@ -1,14 +1,20 @@
 //! Reaching a server: its address, a time limit, and what a failure means.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, future::ready, net::SocketAddr, time::Duration};
 
 use lock_core::{
     StoreError,
-    backend::{self, certificates::Certificates, timeout, tls::is_about_certificate},
+    backend::{
+        self,
+        certificates::Certificates,
+        connection::{Addresses, timed_out},
+        timeout,
+        tls::is_about_certificate,
+    },
 };
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, PushInfo, PushKind, RedisError,
-    Value, aio::MultiplexedConnection,
+    RedisFuture, Value, aio::MultiplexedConnection, io::AsyncDNSResolver,
 };
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
@@ -44,9 +50,34 @@ pub(crate) fn with_host(address: &ConnectionAddr, host: &str, port: u16) -> Conn
     address
 }
 
+/// Looks up the host of a server. Call this outside of [`reach`], since a lookup has its own limit.
+pub(crate) async fn look_up(address: &ConnectionAddr) -> Result<Resolved, StoreError> {
+    match address {
+        ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
+            Ok(Resolved(Addresses::look_up(host).await?.with_port(*port)))
+        }
+        _ => Ok(Resolved::default()),
+    }
+}
+
+/// The result of [`look_up`]. redis-rs tries all addresses at once (`connect_simple` in `aio/connection.rs`).
+#[derive(Clone, Default)]
+pub(crate) struct Resolved(Vec<SocketAddr>);
+
+impl AsyncDNSResolver for Resolved {
+    fn resolve<'a, 'b: 'a>(
+        &'a self,
+        _host: &'b str,
+        _port: u16,
+    ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
+        Box::pin(ready(Ok(Box::new(self.0.iter().copied()) as _)))
+    }
+}
+
 /// Opens a connection, with the current contents of the certificate files.
 pub(crate) async fn open(
     info: ConnectionInfo,
+    resolved: &Resolved,
     certificates: Option<&Certificates>,
     config: &AsyncConnectionConfig,
 ) -> Result<MultiplexedConnection, RedisError> {
@@ -55,8 +86,12 @@ pub(crate) async fn open(
         Some(files) => Client::build_with_tls(info, driver_certificates(files.current().await))?,
         _ => Client::open(info)?,
     };
+    let mut config = config.clone();
+    if !resolved.0.is_empty() {
+        config = config.set_dns_resolver(resolved.clone());
+    }
     client
-        .get_multiplexed_async_connection_with_config(config)
+        .get_multiplexed_async_connection_with_config(&config)
         .await
 }
 
@@ -141,7 +176,7 @@ pub(crate) async fn reach<T>(
 }
 
 pub(crate) fn no_answer(address: &str, limit: Duration) -> StoreError {
-    StoreError::transient(format!(
+    timed_out(format!(
         "redis at {address} did not answer within {limit:?}"
     ))
 }

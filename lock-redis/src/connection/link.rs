@@ -1,5 +1,6 @@
 //! Sending a command over a connection.
 
+use lock_core::backend::connection::{Liveness, NextRequest};
 use redis::{Cmd, RedisError, Value};
 use tokio::select;
 
@@ -12,6 +13,17 @@ impl Link {
     pub(crate) fn is_at_latest(&self, sentinels: &Sentinels) -> bool {
         let master = self.master.as_ref();
         master.is_some_and(|master| sentinels.is_latest(master))
+    }
+
+    /// Whether the connection can carry the next command; an idle one is checked first.
+    pub(crate) async fn is_alive(&self, next: NextRequest) -> bool {
+        let ping = || {
+            let mut connection = self.connection.clone();
+            // Unlike PING, the ACL rule in the manual allows TIME.
+            let time = redis::cmd("TIME");
+            Box::pin(async move { connection.send_packed_command(&time).await.is_ok() }) as _
+        };
+        self.idle.run(next, ping).await == Liveness::Alive
     }
 
     /// Sends a command, and waits until `acks` replicas have acknowledged it. Returns how many have.

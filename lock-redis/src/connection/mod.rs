@@ -11,9 +11,8 @@ pub(crate) mod server;
 pub(crate) mod uptime;
 
 use std::{
-    mem,
     sync::{
-        Arc, Weak,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -21,17 +20,15 @@ use std::{
 
 use futures_util::FutureExt;
 use lock_core::{
-    StoreError, StoreErrorKind,
-    backend::{jitter, timeout},
+    StoreError,
+    backend::{
+        connection::{Attempts, NextRequest},
+        jitter, timeout,
+    },
 };
 use parking_lot::Mutex;
 use redis::{Cmd, Value};
-use tokio::{
-    runtime::Handle,
-    select,
-    sync::{Semaphore, watch},
-    time::sleep,
-};
+use tokio::{select, sync::watch, time::sleep};
 
 use crate::{
     connection::{
@@ -42,9 +39,6 @@ use crate::{
     error::{Failure, Refusal},
 };
 
-/// How long a connection that was idle may take to answer before it is replaced.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// A connection that is opened on first use, on the runtime that needs it, and replaced when it breaks,
 /// hangs or leads to the wrong server.
 #[derive(Debug)]
@@ -52,15 +46,11 @@ pub(crate) struct Connection {
     server: Server,
     current: Mutex<Option<Open>>,
     connecting: tokio::sync::Mutex<Failures>,
+    attempts: Attempts<Link, StoreError>,
     /// The number of the latest connection.
     opened: watch::Sender<u64>,
     /// Whether EVALSHA_RO cannot be used: by an older server, or by a user without the right to it.
     lacks_eval_ro: AtomicBool,
-    /// When the connection was opened or last carried a reply.
-    active: Mutex<Instant>,
-    /// One permit, for the running [probe](Self::probe).
-    probes: Arc<Semaphore>,
-    this: Weak<Self>,
     closed: AtomicBool,
 }
 
@@ -80,32 +70,22 @@ pub(crate) struct Reply {
     pub(crate) resent: bool,
 }
 
-struct ProbeOnDrop<'a>(&'a Connection);
-
-impl Drop for ProbeOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.probe();
-    }
-}
-
 /// The failures to connect since the last success.
 #[derive(Debug, Default)]
 struct Failures {
     count: u32,
-    last: Option<(Instant, StoreErrorKind, String)>,
+    last: Option<(Instant, StoreError)>,
 }
 
 impl Connection {
     pub(crate) fn new(server: Server) -> Arc<Self> {
-        Arc::new_cyclic(|this| Self {
+        Arc::new(Self {
             server,
             current: Mutex::new(None),
             connecting: tokio::sync::Mutex::default(),
             opened: watch::Sender::default(),
             lacks_eval_ro: AtomicBool::new(false),
-            active: Mutex::new(Instant::now()),
-            probes: Arc::new(Semaphore::new(1)),
-            this: this.clone(),
+            attempts: Attempts::default(),
             closed: AtomicBool::new(false),
         })
     }
@@ -126,6 +106,7 @@ impl Connection {
     /// Closes the connection; later commands fail.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
+        self.attempts.cancel();
         *self.current.lock() = None;
     }
 
@@ -153,7 +134,7 @@ impl Connection {
 
     /// Makes sure that the server can be reached.
     pub(crate) async fn ready(&self) -> Result<(), StoreError> {
-        self.open().await.map(drop)
+        self.open(&AtomicU64::default()).await.map(drop)
     }
 
     /// Runs a script. `fill` adds its keys and arguments; it is called again if the server does not know
@@ -205,69 +186,40 @@ impl Connection {
         Ok(self.send(command, 0).await?.value)
     }
 
-    async fn send(&self, command: &Cmd, acks: u32) -> Result<Reply, Failure> {
-        let if_canceled = ProbeOnDrop(self);
-        let answer = self.send_in_time(command, acks).await;
-        mem::forget(if_canceled);
-        answer
-    }
-
-    /// Tests the connection in the background, with a command that runs until its timeout. A caller with a shorter
-    /// timeout, such as Redlock once a majority has answered, would never replace a dead connection.
-    fn probe(&self) {
-        let permit = self.probes.clone().try_acquire_owned();
-        let (Ok(permit), Ok(runtime)) = (permit, Handle::try_current()) else {
-            return;
-        };
-        let this = self.this.clone();
-        runtime.spawn(async move {
-            if let Some(this) = this.upgrade() {
-                // Unlike PING, the ACL rule in the manual allows it.
-                let _ = this.send_in_time(&redis::cmd("TIME"), 0).await;
-            }
-            drop(permit);
-        });
-    }
-
-    async fn send_in_time(&self, command: &Cmd, acks: u32) -> Result<Reply, Failure> {
-        let limit = self.server.operation_timeout();
-        // A firewall may have dropped an idle connection silently.
-        let may_be_dead = self.active.lock().elapsed() >= limit;
-        let is_open = || self.current.lock().as_ref().map(|open| open.number);
-        let mut idle = may_be_dead.then(is_open).flatten();
-        let mut resent = false;
-        loop {
-            let limit = idle.map_or(limit, |_| limit.min(IDLE_TIMEOUT));
-            let used = AtomicU64::new(0);
-            if let Ok(answer) = timeout(limit, self.exchange(command, acks, &used, resent)).await {
-                *self.active.lock() = Instant::now();
-                return answer;
-            }
-            // The connection may be half-open, so the next command opens a new one.
-            self.discard(used.into_inner());
-            if idle.take().is_none() {
-                return Err(Failure::broken(self.server.no_answer()));
-            }
-            resent = true;
+    /// Replaces the connection if it has died while idle. Call this before a release.
+    pub(crate) async fn check_before_release(&self) {
+        let current = self.current.lock().clone();
+        if let Some(open) = current
+            && !open.link.is_alive(NextRequest::Release).await
+        {
+            self.discard(open.number);
         }
+    }
+
+    async fn send(&self, command: &Cmd, acks: u32) -> Result<Reply, Failure> {
+        let used = AtomicU64::new(0);
+        let limit = self.server.operation_timeout();
+        if let Ok(answer) = timeout(limit, self.exchange(command, acks, &used)).await {
+            return answer;
+        }
+        // The connection may be half-open, so the next command opens a new one.
+        self.discard(used.into_inner());
+        Err(Failure::broken(self.server.no_answer()))
     }
 
     /// Sends a command, and sends it again over a new connection if the first one breaks or leads to a
     /// server that was demoted: every command of this crate may be repeated.
-    async fn exchange(
-        &self,
-        command: &Cmd,
-        acks: u32,
-        used: &AtomicU64,
-        mut resent: bool,
-    ) -> Result<Reply, Failure> {
+    async fn exchange(&self, command: &Cmd, acks: u32, used: &AtomicU64) -> Result<Reply, Failure> {
         const TRIES: u32 = 4;
+        let mut resent = false;
         for tries in 1.. {
-            let mut open = self.open().await.map_err(Failure::broken)?;
-            used.store(open.number, Ordering::Relaxed);
+            let mut open = self.open(used).await.map_err(Failure::broken)?;
             // Boxed, like `reopen`.
             let sent = Box::pin(open.link.send(command, acks, &self.server));
             let answer = sent.await;
+            if answer.is_ok() {
+                open.link.idle.answered();
+            }
             let answer = answer.and_then(|(value, found)| Ok((value.extract_error()?, found)));
             let error = match answer {
                 Ok((value, found)) => {
@@ -307,16 +259,24 @@ impl Connection {
         unreachable!("the last try returns")
     }
 
-    async fn open(&self) -> Result<Open, StoreError> {
+    /// Returns a connection that can carry a command now, and stores its number in `used`.
+    async fn open(&self, used: &AtomicU64) -> Result<Open, StoreError> {
         loop {
             let open = match self.usable()? {
                 Some(open) => open,
                 // Boxed, so that the future of every request stays small.
                 None => self.reopen().boxed().await?,
             };
-            match self.server.sentinels().filter(|it| it.is_promoting()) {
-                Some(sentinels) => sentinels.promoted().boxed().await,
-                None => return Ok(open),
+            used.store(open.number, Ordering::Relaxed);
+            if !open.link.is_alive(NextRequest::Other).await {
+                self.discard(open.number);
+                continue;
+            }
+            match self.server.sentinels() {
+                // A failover may have happened during the check.
+                Some(sentinels) if !open.link.is_at_latest(sentinels) => {}
+                Some(sentinels) if sentinels.is_promoting() => sentinels.promoted().boxed().await,
+                _ => return Ok(open),
             }
         }
     }
@@ -327,14 +287,16 @@ impl Connection {
         if let Some(open) = self.usable()? {
             return Ok(open);
         }
-        if let Some((at, kind, error)) = &failures.last
+        if let Some((at, error)) = &failures.last
             && *at >= started
         {
             // Another task has failed to connect while this one waited for its turn.
-            return Err(StoreError::new(*kind, error.clone()));
+            return Err(error.clone());
         }
         sleep(failures.pause()).await;
-        match self.server.connect().await {
+        let server = self.server.clone();
+        let attempt = Box::pin(async move { server.connect().await });
+        match self.attempts.connect(attempt).await {
             Ok(link) => {
                 *failures = Failures::default();
                 let open = Open {
@@ -342,14 +304,13 @@ impl Connection {
                     link,
                 };
                 *self.current.lock() = Some(open.clone());
-                *self.active.lock() = Instant::now();
                 self.opened.send_replace(open.number);
                 // The handle may have been closed in the meantime.
                 self.usable().map(|_| open)
             }
             Err(error) => {
                 failures.count += 1;
-                failures.last = Some((Instant::now(), error.kind(), error.to_string()));
+                failures.last = Some((Instant::now(), error.clone()));
                 Err(error)
             }
         }

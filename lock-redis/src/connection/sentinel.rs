@@ -358,13 +358,18 @@ impl Shared {
         for question in ["MASTER", "GET-MASTER-ADDR-BY-NAME"] {
             questions.cmd("SENTINEL").arg(question).arg(&self.name);
         }
+        let resolved = match connection {
+            Some(_) => dial::Resolved::default(),
+            None => dial::look_up(self.sentinels[index].addr()).await?,
+        };
         let asked = reach(&at, self.limit, async {
             let config = without_timeouts();
             let connection = match connection {
                 Some(connection) => connection,
                 None => {
                     let info = self.sentinels[index].clone();
-                    connection.insert(dial::open(info, self.certificates.as_ref(), &config).await?)
+                    let opened = dial::open(info, &resolved, self.certificates.as_ref(), &config);
+                    connection.insert(opened.await?)
                 }
             };
             let mut replies = connection
@@ -399,8 +404,10 @@ impl Shared {
         let login = info.redis_settings().clone();
         let info = info.set_redis_settings(login.set_protocol(ProtocolVersion::RESP3));
         let config = with_messages(move |_| changed.notify_one());
+        let resolved = dial::look_up(info.addr()).await?;
         let subscribed = async {
-            let mut connection = dial::open(info, self.certificates.as_ref(), &config).await?;
+            let opened = dial::open(info, &resolved, self.certificates.as_ref(), &config);
+            let mut connection = opened.await?;
             for event in EVENTS {
                 connection.subscribe(event).await?;
             }

@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{
     StoreError, StoreErrorKind,
-    backend::{Credentials, Rotation, certificates::Certificates, timeout},
+    backend::{Credentials, Rotation, certificates::Certificates, connection::IdleCheck, timeout},
 };
 use redis::{
     AsyncConnectionConfig, ConnectionAddr, ConnectionInfo, Pipeline, ProtocolVersion, RedisError,
@@ -32,6 +32,7 @@ pub(crate) struct Link {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) master: Option<Master>,
     pub(crate) acks: Arc<Acks>,
+    pub(crate) idle: IdleCheck,
 }
 
 /// How to reach a server.
@@ -313,6 +314,7 @@ impl Server {
             info = info.set_addr(address);
         }
         let address = info.addr().clone();
+        let resolved = dial::look_up(&address).await?;
         let mut redis = info.redis_settings().clone().set_db(0);
         if let Some(protocol) = protocol {
             redis = redis.set_protocol(protocol);
@@ -325,7 +327,7 @@ impl Server {
             redis = redis.set_username(user).set_password(password);
         }
         let info = info.set_redis_settings(redis);
-        let opened = dial::open(info, self.certificates.as_ref(), config);
+        let opened = dial::open(info, &resolved, self.certificates.as_ref(), config);
         let connection = self.reached(async {
             match opened.await {
                 Err(error) if error.is_io_error() && !error.is_connection_refusal() => {
@@ -339,6 +341,7 @@ impl Server {
             connection,
             master,
             acks: Arc::default(),
+            idle: IdleCheck::default(),
         })
     }
 

@@ -191,6 +191,7 @@ impl DistributedLock for PlainLock {
     }
 
     async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.connection.check_before_release().await;
         let reply = self
             .run(
                 &scripts::RELEASE,

@@ -217,7 +217,11 @@ impl Sessions {
                 Ok(calls)
             }
         };
-        self.opening.send(length, (), open).await
+        // In a task, so that the attempt outlives a caller with a short timeout.
+        let sessions = self.clone();
+        let opened = tokio::spawn(async move { sessions.opening.send(length, (), open).await });
+        let ended = || StoreError::transient("the task that was connecting has ended");
+        opened.await.unwrap_or_else(|_| Err(ended()))
     }
 
     /// Whether a session outlives a lease, or is the longest that there is.

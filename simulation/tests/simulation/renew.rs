@@ -71,6 +71,21 @@ fn answers_to_renewals_count_however_late_they_are() {
     });
 }
 
+/// The last tries before a loss have little time, so their timeouts say little.
+#[test]
+fn a_timeout_does_not_replace_the_reason_for_a_loss() {
+    run(async || {
+        let (_store, faulty, client) = setup();
+        let guard = client.lock("k").ttl(2 * SECOND).acquire().await.unwrap();
+        faulty.faults.renew.set(Fault::Refuse);
+        guard.expiring().await;
+        let reason = guard.renewal_error().unwrap().to_string();
+        faulty.faults.renew.set(Fault::Hang);
+        assert_eq!(guard.lost().await, LostReason::Unreachable);
+        assert_eq!(guard.renewal_error().unwrap().to_string(), reason);
+    });
+}
+
 /// Renewals get no reply: the deadline stays, `lost` returns by the local clock, and the late release does
 /// not touch the next holder.
 #[test]

@@ -1,5 +1,7 @@
 //! Clients whose store is out of reach for a while.
 
+mod calls;
+mod connections;
 mod election;
 
 use std::time::Duration;
@@ -21,9 +23,29 @@ test_deployments! {
         except MysqlPair: "its replica changes nothing here";
     waiters_that_gave_up_meanwhile_leave_the_queue, except Sqlite: "it has no network",
         except MysqlPair: "its replica changes nothing here";
+    each_connection_may_die_silently, except Sqlite: "it has no network";
+    lookups_may_be_slow, except Sqlite: "it has no network",
+        except Zookeeper: "its driver prevents that; see docs/stores/zookeeper.md";
+    one_address_of_a_name_may_be_silent, except Sqlite: "it has no network",
+        except Zookeeper: "its driver prevents that; see docs/stores/zookeeper.md";
     #[ignore = "slow"]
     an_election_survives_failing_networks, except Sqlite: "it has no network",
         except Sentinel | Cluster | Redlock | Pair | MysqlPair | Etcd3: "one deployment of each store is enough";
+}
+
+#[tokio::main(worker_threads = 2)]
+async fn each_connection_may_die_silently(deployment: Deployment) {
+    connections::each_dies_silently(deployment).await;
+}
+
+#[tokio::main(worker_threads = 2)]
+async fn lookups_may_be_slow(deployment: Deployment) {
+    connections::lookups_are_slow(deployment).await;
+}
+
+#[tokio::main(worker_threads = 2)]
+async fn one_address_of_a_name_may_be_silent(deployment: Deployment) {
+    connections::the_first_address_is_silent(deployment).await;
 }
 
 fn an_election_survives_failing_networks(deployment: Deployment) {
@@ -49,8 +71,8 @@ async fn a_dead_idle_connection_hides_no_loss(deployment: Deployment) {
             end_connections(&network);
             assert!(operator.force_release(key, None).await.unwrap());
             operator.with_lock(key, async |_| ()).await.unwrap();
-            // Until every store takes its connection for idle.
-            sleep(ms(5100)).await;
+            // A store checks its connection before a release after 1 s, and ZooKeeper's driver by itself after 1.5 s.
+            sleep(ms(2000)).await;
         });
         let done = done.await;
         assert!(

@@ -1,40 +1,19 @@
 //! The rules that the connections of all stores follow; see "Connections" in ARCHITECTURE.md.
 
-use std::time::Duration;
+mod addresses;
+mod attempts;
+mod idle;
 
+pub use self::{
+    addresses::{Addresses, LOOKUP_TIMEOUT},
+    attempts::Attempts,
+    idle::{IdleCheck, Liveness, MAX_SILENCE, NextRequest, check_idle},
+};
 use crate::{StoreError, StoreErrorKind};
 
-/// How long a connection may be silent before it has to prove that it is alive. Firewalls drop idle connections
-/// without notice, usually after minutes and sometimes after seconds.
-///
-/// A connection that only listens sends a request after this time. Any other is checked when it is next used.
-pub const MAX_SILENCE: Duration = Duration::from_secs(5);
-
-/// Whether an idle connection may still be used, given the time since its last reply. `ping` returns whether the
-/// server has answered, and runs only after [`MAX_SILENCE`].
-///
-/// The next request cannot serve as the check, because a write may be slow on a healthy connection.
-pub async fn check_idle(silence: Duration, ping: impl Future<Output = bool>) -> Liveness {
-    const LIMIT: Duration = Duration::from_secs(1);
-    if silence < MAX_SILENCE {
-        return Liveness::Alive;
-    }
-    match crate::host::timeout(LIMIT, ping).await {
-        Ok(true) => Liveness::Alive,
-        Ok(false) => Liveness::Broken,
-        Err(_) => Liveness::Silent,
-    }
-}
-
-/// The result of [`check_idle`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Liveness {
-    /// The connection can be used.
-    Alive,
-    /// The connection was closed or reset.
-    Broken,
-    /// The server or the network does not answer.
-    Silent,
+/// Creates the error for a server that did not answer in time. The client prefers to report any other error.
+pub fn timed_out(message: impl Into<String>) -> StoreError {
+    StoreError::timeout(message)
 }
 
 /// Combines the errors of all members that were tried, each with the member's name or an empty string. The result is

@@ -1,0 +1,145 @@
+//! What single calls return while their server cannot be reached, and afterward.
+
+use std::{sync::Arc, time::Duration};
+
+use integration_tests::{
+    claims::{PATIENCE, claim, connected, eventually, free, granted, ms, queued},
+    deployment::{Deployment, Network},
+    outages, test_deployments,
+};
+use lock_core::{Attempt, DistributedLock, Error, Page, Release};
+use tokio::{
+    runtime::Runtime,
+    time::{sleep, timeout},
+};
+
+test_deployments! {
+    no_call_hangs, except Sqlite: "it has no network";
+    a_late_reply_answers_no_other_request, except Sqlite: "it has no network";
+    a_failed_release_is_repeated, except Sqlite: "it has no network";
+    an_idle_connection_that_died_fails_no_call, except Sqlite: "it has no network";
+    a_client_outlives_its_runtime;
+}
+
+/// Opens a store with a short timeout.
+async fn hasty(network: &Network) -> Arc<dyn DistributedLock> {
+    connected(async || outages::open(network.url(), ms(1500)).await).await
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn no_call_hangs(deployment: Deployment) {
+    let servers = deployment.shared();
+    let network = Network::to(&servers).await;
+    let store = hasty(&network).await;
+    let (held, other) = (claim("hang/held"), claim("hang/other"));
+    granted(&*store, &held).await;
+    network.faults().blackhole(true);
+    let calls = async {
+        let (acquire, renew, release, inspect, list, connect) = tokio::join!(
+            store.try_acquire(&other),
+            store.renew(&held),
+            store.release(&held),
+            store.inspect(&held.key),
+            store.list("hang/", Page::default()),
+            outages::open(network.url(), ms(1500)),
+        );
+        [
+            acquire.unwrap_err(),
+            renew.unwrap_err(),
+            release.unwrap_err(),
+            inspect.unwrap_err(),
+            list.unwrap_err(),
+            connect.unwrap_err().store_error().unwrap().clone(),
+        ]
+    };
+    for error in timeout(PATIENCE, calls).await.expect("no call hangs") {
+        assert!(error.is_transient(), "{error}");
+    }
+    network.faults().heal();
+    let next = claim("hang/next");
+    eventually("a lock is granted again", async || {
+        matches!(store.try_acquire(&next).await, Ok(Attempt::Granted(_)))
+    })
+    .await;
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn a_late_reply_answers_no_other_request(deployment: Deployment) {
+    let servers = deployment.shared();
+    let network = Network::to(&servers).await;
+    let store = hasty(&network).await;
+    granted(&*store, &claim("late/taken")).await;
+    network.faults().hold_replies(true);
+    let unanswered = claim("late/unanswered");
+    let error = store.try_acquire(&unanswered).await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
+    network.faults().heal();
+    let rival = claim("late/taken");
+    eventually("the store answers again", async || {
+        let answer = store.try_acquire(&rival).await;
+        assert!(!matches!(answer, Ok(Attempt::Granted(_))), "{answer:?}");
+        answer.is_ok()
+    })
+    .await;
+    assert_eq!(store.inspect(&claim("late/free").key).await.unwrap(), None);
+    store.release(&unanswered).await.unwrap();
+    free(&*store, "late/unanswered").await;
+}
+
+/// The lease would outlast the test.
+#[tokio::main(flavor = "current_thread")]
+async fn a_failed_release_is_repeated(deployment: Deployment) {
+    let servers = deployment.shared();
+    let network = Network::to(&servers).await;
+    let client = distlock::connect(network.url()).await.unwrap();
+    let ttl = client
+        .capabilities()
+        .max_ttl
+        .as_duration()
+        .min(10 * PATIENCE);
+    let guard = client.lock("failed").ttl(ttl).await.unwrap();
+    network.faults().refuse(true);
+    network.reset_all();
+    let error = guard.release().await.unwrap_err();
+    assert!(
+        matches!(error, Error::Store { .. }) && error.is_retryable(),
+        "{error}"
+    );
+    let error = client.inspect("failed").await.unwrap_err().to_string();
+    assert!(error.starts_with("cannot inspect lock failed"), "{error}");
+    network.faults().heal();
+    free(&**client.store(), "failed").await;
+}
+
+/// A firewall forgets the connections, first before a release and then before an attempt.
+#[tokio::main(flavor = "current_thread")]
+async fn an_idle_connection_that_died_fails_no_call(deployment: Deployment) {
+    let servers = deployment.shared();
+    let network = Network::to(&servers).await;
+    let store = distlock::open(network.url()).await.unwrap();
+    let held = claim("idle");
+    granted(&*store, &held).await;
+    network.forget_all();
+    sleep(Duration::from_secs(2)).await;
+    let released = store.release(&held).await.unwrap();
+    assert_eq!(released, Release::Released { holds: 0 });
+    network.forget_all();
+    sleep(Duration::from_secs(6)).await;
+    granted(&*store, &claim("idle")).await;
+}
+
+fn a_client_outlives_its_runtime(deployment: Deployment) {
+    let servers = deployment.shared();
+    let first = Runtime::new().unwrap();
+    let client = first.block_on(distlock::connect(&servers.url())).unwrap();
+    let guard = first.block_on(client.acquire("runtime")).unwrap();
+    first.shutdown_background();
+    drop(guard);
+    Runtime::new().unwrap().block_on(async {
+        let guard = client.acquire("runtime").await.unwrap();
+        let waiter = tokio::spawn(client.lock("runtime").acquire());
+        queued(&**client.store(), "runtime", 1).await;
+        guard.release().await.unwrap();
+        drop(waiter.await.unwrap().unwrap());
+    });
+}

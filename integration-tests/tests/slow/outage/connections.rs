@@ -1,0 +1,123 @@
+//! The rules under "Connections" in ARCHITECTURE.md, with default settings. `certificates.rs` has the one for TLS.
+
+use std::{process::Command, time::Duration};
+
+use integration_tests::{
+    claims::{PATIENCE, eventually, ms, queued},
+    deployment::{Deployment, Network},
+    resolver::{NAME_WITH_TWO_ADDRESSES, Resolver, SLOW_NAME, SilentPort},
+    taker::Taker,
+};
+use lock_core::LockClient;
+use tokio::{
+    task::block_in_place,
+    time::{Instant, sleep},
+};
+
+/// The most connections that a busy client may leave unused: those to members without a lock of the test.
+fn unused_connections(deployment: Deployment) -> usize {
+    match deployment {
+        Deployment::Cluster | Deployment::Etcd3 => 2,
+        _ => 0,
+    }
+}
+
+/// A client holds one lock, waits for another and keeps taking a third, so it needs every kind of connection.
+pub(super) async fn each_dies_silently(deployment: Deployment) {
+    /// Longer than the time between two renewals.
+    const UNUSED_AFTER: Duration = Duration::from_secs(15);
+
+    let servers = deployment.shared();
+    let rival = distlock::connect(&servers.url()).await.unwrap();
+    let network = Network::to(&servers).await;
+    let client = distlock::connect(network.url()).await.unwrap();
+    let held = client.lock("silent/held").await.unwrap();
+    let blocking = rival.lock("silent/wanted").await.unwrap();
+    let waiter = client.lock("silent/wanted").wait(10 * PATIENCE);
+    let waiter = tokio::spawn(waiter.acquire());
+    queued(&**rival.store(), "silent/wanted", 1).await;
+    renewed(&rival, "silent/held").await;
+
+    let mut unused = 0;
+    // The newest first: a subscription would be replaced together with the connection for requests.
+    for connection in network.connections().into_iter().rev() {
+        connection.forget();
+        let begin = Instant::now();
+        // sqlx closes a dropped `PgListener` only after its `UNLISTEN` has failed, which is up to TCP.
+        let is_replaced = || {
+            let is_postgres = matches!(deployment, Deployment::Postgres | Deployment::Pair);
+            let has_successor = network
+                .connections()
+                .iter()
+                .any(|it| it.opened_at() > begin);
+            connection.is_closed() || is_postgres && connection.has_swallowed() && has_successor
+        };
+        eventually("the client replaces the dead connection", async || {
+            let _ = client.try_acquire("silent/busy").await;
+            sleep(ms(200)).await;
+            is_replaced() || !connection.has_swallowed() && begin.elapsed() > UNUSED_AFTER
+        })
+        .await;
+        unused += usize::from(!is_replaced());
+        assert!(held.is_held(), "{:?}", held.renewal_error());
+    }
+    assert!(
+        unused <= unused_connections(deployment),
+        "{unused} connections never proved that they are alive"
+    );
+    blocking.release().await.unwrap();
+    waiter.await.unwrap().unwrap().release().await.unwrap();
+    held.release().await.unwrap();
+}
+
+/// A new process connects, and keeps its lock when all its connections break.
+pub(super) async fn lookups_are_slow(deployment: Deployment) {
+    let servers = deployment.shared();
+    let operator = distlock::connect(&servers.url()).await.unwrap();
+    let network = Network::to(&servers).await;
+    let (mut holder, _resolver) = holder_at(&network, SLOW_NAME, "lookup");
+    renewed(&operator, "lookup").await;
+    network.reset_all();
+    renewed(&operator, "lookup").await;
+    assert_eq!(block_in_place(|| holder.ask("is_held")), "true");
+}
+
+pub(super) async fn the_first_address_is_silent(deployment: Deployment) {
+    let servers = deployment.shared();
+    let network = Network::to(&servers).await;
+    let mut silent = Vec::new();
+    for port in network.ports() {
+        silent.push(SilentPort::at(port).await);
+    }
+    let (mut holder, _resolver) = holder_at(&network, NAME_WITH_TWO_ADDRESSES, "address");
+    assert_eq!(block_in_place(|| holder.ask("release")), "released");
+}
+
+/// Starts a process that reaches the servers by `name`, and has it acquire `key`.
+fn holder_at(network: &Network, name: &str, key: &str) -> (Taker, Resolver) {
+    block_in_place(|| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_lock-taker"));
+        let resolver = Resolver::install(&mut command);
+        let mut holder = Taker::run(command.arg(network.url().replace("127.0.0.1", name)));
+        let answer = holder.ask(&format!("acquire {key} 30000 30000"));
+        assert!(answer.starts_with("granted"), "{answer}");
+        (holder, resolver)
+    })
+}
+
+/// Waits for the next renewal of a lock.
+async fn renewed(operator: &LockClient, key: &str) {
+    let remaining = async || {
+        let info = operator.inspect(key).await.unwrap();
+        let holder = info.and_then(|info| info.holder);
+        holder.expect("the lock is held").remaining
+    };
+    let mut before = remaining().await;
+    eventually("the lock is renewed", async || {
+        sleep(ms(500)).await;
+        let now = remaining().await;
+        // etcd reports whole seconds.
+        now > std::mem::replace(&mut before, now) + Duration::from_secs(1)
+    })
+    .await;
+}
