@@ -9,6 +9,7 @@
 //! | [`turns`] | the sequential round trips on that network |
 //! | [`outages`] | what a client goes through when that network fails |
 //! | [`host`] | its own host for a client, whose packets are lost below TCP |
+//! | [`resolver`] | host names with a slow lookup or a silent address |
 //! | [`program`] | `distlock`, of these sources and of version 0.1 |
 //! | [`process`], [`taker`] | client processes that are driven over a pipe, paused and killed |
 //! | [`clock`] | a wall clock that a test moves while a server runs on it |
@@ -17,7 +18,6 @@
 //! | [`protected`] | data behind the fences of the store crates |
 //! | [`history`] | what clients did, and when, as they saw it |
 //! | [`checker`] | no two hold at once, tokens grow, everything is accounted for |
-//! | [`oracle`] | a second opinion that shares nothing with the first: linearizability |
 //! | [`model`] | random histories, on a store and on the model |
 //! | [`sabotage`] | planted bugs, to show that all this finds them |
 //! | [`campaign`] | all of it at once, for as long as wanted, from one seed |

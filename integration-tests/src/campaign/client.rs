@@ -63,9 +63,6 @@ pub(super) const SHARED: u32 = 4;
 /// How long a call of the store may take.
 const CLIENT_TIMEOUT: &str = "1s";
 
-/// How long the store waits for its server, and so how soon it replaces a dead connection.
-const STORE_TIMEOUT: &str = "900ms";
-
 /// What the driver wants, over standard input.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Orders {
@@ -155,19 +152,7 @@ fn config(options: &ClientOptions) -> LockConfig {
     if options.group.is_some() {
         return LockConfig::new(&options.url);
     }
-    let mut config = json!({ "url": options.url, "operation_timeout": CLIENT_TIMEOUT });
-    // For these stores, docs/configuration.md requires a timeout below the client's.
-    let sections = [
-        ("redis", "redis"),
-        ("redlock", "redis"),
-        ("etcd", "etcd"),
-        ("zk", "zookeeper"),
-    ];
-    for (scheme, section) in sections {
-        if options.url.starts_with(scheme) {
-            config[section] = json!({ "operation_timeout": STORE_TIMEOUT });
-        }
-    }
+    let config = json!({ "url": options.url, "operation_timeout": CLIENT_TIMEOUT });
     serde_json::from_value(config).expect("valid settings")
 }
 

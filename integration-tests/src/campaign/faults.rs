@@ -181,10 +181,10 @@ impl Kind {
                 ],
             ]
             .concat(),
-            Deployment::Sentinel => [&clients[..], &server, &[FailOver]].concat(),
-            Deployment::Cluster => [&clients[..], &server, &[FailOver, MoveSlots]].concat(),
+            Deployment::Sentinel => [&clients[..], &server, &[Forget, FailOver]].concat(),
+            Deployment::Cluster => [&clients[..], &server, &[Forget, FailOver, MoveSlots]].concat(),
             Deployment::Pair | Deployment::MysqlPair => {
-                [&clients[..], &server, &[FailOver]].concat()
+                [&clients[..], &server, &[Forget, FailOver]].concat()
             }
             Deployment::Postgres | Deployment::Mysql => [
                 &clients[..],

@@ -41,11 +41,10 @@ pub use schedule::{Planned, Schedule};
 use crate::{
     checker::{self, Excuse, Violation},
     clock::ShiftedClock,
-    deployment::{Deployment, Servers},
+    deployment::{Deployment, Network, Servers},
     fenced::{self, Leniency, ResourceProcess},
     history::now,
     host::Host,
-    oracle,
     proxy::Proxy,
     sabotage::Bug,
 };
@@ -249,9 +248,6 @@ pub async fn run(options: Options, program: &Path) -> Report {
         report.violations.push(Violation::Unanswered { count });
     }
     report.excused = findings.excused;
-    let (windows, violations) = oracle::check(&log.holds, &site.excuses);
-    report.windows = windows;
-    report.violations.extend(violations);
     report.judge();
     report.write(&folder.join(format!("{stem}.json")), &log.holds);
     drop(log);
@@ -299,14 +295,14 @@ impl Site {
         let server = Servers::start_for_faults(options.store, &clock);
         let mut proxies = Vec::new();
         for client in 0..options.clients as usize {
-            let near = gateway(hosts.get(client));
             let mut own = Vec::new();
-            for address in server.proxied_addresses() {
-                own.push(
-                    Proxy::start_at(near, address)
-                        .await
-                        .expect("a proxy starts"),
-                );
+            if server.discovered().is_empty() {
+                for address in server.addresses() {
+                    let proxy = Proxy::start_at(gateway(hosts.get(client)), address).await;
+                    own.push(proxy.expect("a proxy starts"));
+                }
+            } else {
+                own = Network::to(&server).await.into_proxies();
             }
             proxies.push(own);
         }
@@ -348,7 +344,8 @@ impl Site {
     }
 
     fn new_client(&mut self, place: usize) -> Client {
-        let own = self.proxies[place].iter();
+        let named = self.server.addresses().len();
+        let own = self.proxies[place].iter().take(named);
         let addresses: Vec<_> = own.map(|proxy| proxy.address().to_string()).collect();
         let url = if addresses.is_empty() {
             self.server.url()

@@ -82,8 +82,6 @@ pub struct Report {
     pub excused: BTreeMap<String, u64>,
     /// What must not be.
     pub violations: Vec<Violation>,
-    /// Windows that the second oracle looked at.
-    pub windows: usize,
     /// The longest time to the next grant of a lock after the last fault.
     pub recovery_ms: u64,
     /// When a planted bug was found.
@@ -116,7 +114,6 @@ impl Report {
             tally: Tally::default(),
             excused: BTreeMap::new(),
             violations: Vec::new(),
-            windows: 0,
             recovery_ms: 0,
             found_after: None,
             verdict: Verdict::Good,
@@ -264,7 +261,6 @@ impl fmt::Display for Report {
         for (why, times) in &self.excused {
             writeln!(f, "two at once because {why}: {times}")?;
         }
-        writeln!(f, "windows of the oracle {:>9}", self.windows)?;
         writeln!(
             f,
             "after the last fault  {:>9} ms to the last lock's next grant",

@@ -89,14 +89,6 @@ impl Servers {
         }
     }
 
-    /// The addresses that get a proxy for each client. Deployments with failover get no network faults.
-    pub(super) fn proxied_addresses(&self) -> Vec<String> {
-        match self {
-            Self::Sentinel(_) | Self::Cluster(_) | Self::Pair(_) | Self::MysqlPair(_) => Vec::new(),
-            _ => self.addresses(),
-        }
-    }
-
     /// By how many milliseconds the server's clock is ahead of this process'.
     pub(super) async fn is_ahead(&self) -> Option<i64> {
         let micros = match self {

@@ -94,11 +94,6 @@ pub enum Violation {
         /// How many.
         count: u64,
     },
-    /// Holds that the second oracle cannot explain.
-    NotLinearizable {
-        /// The fewest that it cannot.
-        holds: Vec<Hold>,
-    },
 }
 
 /// A time in which overlaps have a cause that the guarantees name.

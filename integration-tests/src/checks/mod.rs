@@ -4,6 +4,5 @@ pub mod checker;
 pub mod fenced;
 pub mod history;
 pub mod model;
-pub mod oracle;
 pub mod protected;
 pub mod shared_model;

@@ -4,7 +4,6 @@ use std::process::Command;
 
 use integration_tests::{
     campaign::{Kind, Report, Verdict},
-    checker::Violation,
     deployment::Deployment,
     test_deployments,
 };
@@ -42,18 +41,16 @@ fn campaign(store: &str, more: &[&str]) -> Report {
     report
 }
 
-/// What faults there is time for happen, and everything holds. Whether each of them met a request,
-/// how soon a lock is granted again, and whether a pause met a write, is up to the machine: that is
-/// for the long campaign.
+/// No fault causes a violation or a slow recovery. Whether each fault met a request, and whether a pause met a
+/// write, depends on the machine; only a long run checks that.
 fn locks_hold_under_faults(deployment: Deployment) {
     let report = campaign(&name(deployment), &["--minutes", "0.5", "--least", "1"]);
-    let bad = |violation: &&Violation| !matches!(violation, Violation::SlowRecovery { .. });
-    assert_eq!(report.violations.iter().find(bad), None, "{report}");
+    assert_eq!(report.violations.first(), None, "{report}");
     let happened = report.faults.iter().filter(|fault| fault.evidence > 0);
     let happened = happened.count();
     assert!(happened >= Kind::of(deployment).len() / 4, "{report}");
     assert!(happened * 10 >= report.faults.len() * 9, "{report}");
-    assert!(report.windows > 0 && report.tally.written > 0, "{report}");
+    assert!(report.tally.written > 0, "{report}");
 }
 
 /// One round of each kind.

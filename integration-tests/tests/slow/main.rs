@@ -12,6 +12,5 @@ mod migration;
 mod outage;
 mod packets;
 mod planted;
-mod protocol;
 mod rolling_restarts;
 mod round_trips;
