@@ -49,7 +49,7 @@ async fn a_thousand_locks_and_hundreds_of_waiters_are_cheap() {
         tokio::spawn(async move { waiters.lock("busy").wait(wait).acquire().await })
     });
     let waiting: Vec<_> = waiting.collect();
-    // Of the holders, of the busy lock, of those who wait for it.
+    // Expect one key per holder and waiter.
     let end = Instant::now() + ms(120_000);
     while count(&cluster).await != 1000 + 1 + WAITERS {
         assert!(Instant::now() < end, "they are not in the queue");

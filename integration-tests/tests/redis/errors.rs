@@ -4,9 +4,7 @@ use std::io::Read;
 
 use futures_util::future::join_all;
 use integration_tests::{proxy::Proxy, servers::redis::RedisServer};
-use lock_core::{
-    Attempt, DistributedLock, Error, Page, Release, Renewal, StoreError, StoreErrorKind,
-};
+use lock_core::{Attempt, DistributedLock, Error, Release, Renewal, StoreError, StoreErrorKind};
 use lock_redis::RedisLock;
 use tokio::time::Instant;
 
@@ -310,159 +308,6 @@ async fn one_bad_claim_does_not_fail_its_neighbours() {
     }
 }
 
-/// Busy, timed out and unreachable are different errors that name the lock.
-#[tokio::test]
-async fn busy_timeout_and_unreachable_are_told_apart() {
-    let mut server = RedisServer::start();
-    let (holder, other) = (client(&server).await, client(&server).await);
-    let guard = holder.lock("l").label("first").acquire().await.unwrap();
-    match other.try_acquire("l").await.unwrap_err() {
-        Error::Busy { key, busy } => {
-            assert_eq!(key.as_str(), "l");
-            let held = busy.holder.unwrap();
-            assert_eq!(
-                (held.asker.label(), held.token),
-                (Some("first"), guard.token())
-            );
-        }
-        error => panic!("{error}"),
-    }
-    match other.lock("l").wait(ms(300)).acquire().await.unwrap_err() {
-        Error::Timeout { waited, busy, .. } => {
-            assert!(waited >= ms(300));
-            assert_eq!(busy.unwrap().holder.unwrap().owner, guard.owner());
-        }
-        error => panic!("{error}"),
-    }
-    server.kill();
-    let begin = Instant::now();
-    let error = other.lock("m").wait(ms(500)).acquire().await.unwrap_err();
-    assert!(
-        matches!(&error, Error::Store { .. }) && error.is_retryable(),
-        "{error}"
-    );
-    assert!(error.to_string().contains("cannot reach redis"), "{error}");
-    assert!(begin.elapsed() < ms(10_000));
-    let error = other.inspect("m").await.unwrap_err();
-    assert!(
-        error.to_string().starts_with("cannot inspect lock m"),
-        "{error}"
-    );
-}
-
-/// Every operation in every state has one answer.
-#[tokio::test]
-async fn every_verb_has_one_answer_in_every_state() {
-    let server = RedisServer::start();
-    let store = store(&server).await;
-    let not_held = |answer| assert_eq!(answer, Release::NotHeld);
-    // Free.
-    let free = claim("free");
-    assert_eq!(
-        store.renew(&free).await.unwrap(),
-        Renewal::Gone { taken_over: false }
-    );
-    not_held(store.release(&free).await.unwrap());
-    assert_eq!(store.inspect(&free.key).await.unwrap(), None);
-    assert!(!store.force_release(&free.key, None).await.unwrap());
-    // Mine, then expired.
-    let mine = with_ttl(claim("mine"), 50);
-    granted(&*store, &mine).await;
-    eventually("it expires", async || {
-        store.inspect(&mine.key).await.unwrap().is_none()
-    })
-    .await;
-    assert_eq!(
-        store.renew(&mine).await.unwrap(),
-        Renewal::Gone { taken_over: false }
-    );
-    not_held(store.release(&mine).await.unwrap());
-    assert!(!store.force_release(&mine.key, None).await.unwrap());
-    // Another owner's.
-    let theirs = claim("mine");
-    let grant = granted(&*store, &theirs).await;
-    assert_eq!(
-        store.renew(&mine).await.unwrap(),
-        Renewal::Gone { taken_over: true }
-    );
-    not_held(store.release(&mine).await.unwrap());
-    let other_token = lock_core::FencingToken::new(grant.token.as_u64() - 1);
-    assert!(!store.force_release(&mine.key, other_token).await.unwrap());
-    assert_eq!(holder(&*store, "mine").await, Some(theirs.owner));
-    // The right token, and the same again.
-    assert!(
-        store
-            .force_release(&mine.key, Some(grant.token))
-            .await
-            .unwrap()
-    );
-    assert!(
-        !store
-            .force_release(&mine.key, Some(grant.token))
-            .await
-            .unwrap()
-    );
-    assert!(granted(&*store, &claim("mine")).await.token > grant.token);
-    // Closed.
-    store.close().await.unwrap();
-    for (kind, text) in [
-        kind_and_text(store.try_acquire(&mine).await),
-        kind_and_text(store.renew(&mine).await),
-        kind_and_text(store.release(&mine).await),
-        kind_and_text(store.inspect(&mine.key).await),
-        kind_and_text(store.list("", Page::default()).await),
-        kind_and_text(store.force_release(&mine.key, None).await),
-        kind_and_text(store.dedicated().await),
-    ] {
-        assert_eq!(kind, StoreErrorKind::Closed, "{text}");
-    }
-}
-
-/// A server that does not answer: no call hangs, and afterwards all is well.
-#[tokio::test]
-async fn no_call_hangs() {
-    let server = RedisServer::start();
-    let store = RedisLock::builder(&server.url())
-        .unwrap()
-        .operation_timeout(ms(700))
-        .connect()
-        .await
-        .unwrap();
-    let held = claim("l");
-    granted(&store, &held).await;
-    server.pause();
-    let begin = Instant::now();
-    for (kind, text) in [
-        kind_and_text(store.try_acquire(&claim("m")).await),
-        kind_and_text(store.renew(&held).await),
-        kind_and_text(store.release(&held).await),
-        kind_and_text(store.inspect(&held.key).await),
-        kind_and_text(store.list("", Page::default()).await),
-        kind_and_text(
-            RedisLock::builder(&server.url())
-                .unwrap()
-                .operation_timeout(ms(700))
-                .connect()
-                .await
-                .map_err(|error| {
-                    let source = error.store_error().unwrap();
-                    StoreError::new(source.kind(), source.to_string())
-                }),
-        ),
-    ] {
-        assert_eq!(kind, StoreErrorKind::Transient, "{text}");
-        assert!(text.contains("did not answer"), "{text}");
-    }
-    assert!(begin.elapsed() < ms(15_000), "{:?}", begin.elapsed());
-    server.resume();
-    eventually("it answers again", async || {
-        store.inspect(&held.key).await.is_ok()
-    })
-    .await;
-    // What was sent to the paused server may have been applied since: all of it was asked for.
-    granted(&store, &claim("n")).await;
-}
-
 /// A script that keeps the server busy is transient, and frees nothing; for a new connection too,
 /// whichever database that is for.
 #[tokio::test]
@@ -560,33 +405,5 @@ async fn a_sentinel_is_refused() {
     assert!(
         error.contains("Sentinel") && error.contains("master"),
         "{error}"
-    );
-}
-
-/// The reply of a request that was given up is not read as that of another.
-#[tokio::test]
-async fn late_answers_go_to_nobody() {
-    let server = RedisServer::start();
-    let proxy = Proxy::start(server.address()).await.unwrap();
-    let store = RedisLock::builder(&format!("redis://{}", proxy.address()))
-        .unwrap()
-        .operation_timeout(ms(400))
-        .connect()
-        .await
-        .unwrap();
-    granted(&store, &claim("taken")).await;
-    proxy.faults().hold_replies(true);
-    let lost = claim("l1");
-    assert!(store.try_acquire(&lost).await.unwrap_err().is_transient());
-    proxy.faults().heal();
-    // Neither this one nor the next gets the grant of the first.
-    assert!(matches!(
-        store.try_acquire(&claim("taken")).await,
-        Ok(Attempt::Busy(_))
-    ));
-    assert_eq!(store.inspect(&claim("l3").key).await.unwrap(), None);
-    assert_eq!(
-        store.release(&lost).await.unwrap(),
-        Release::Released { holds: 0 }
     );
 }

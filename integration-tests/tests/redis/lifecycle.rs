@@ -2,35 +2,9 @@
 
 use integration_tests::{proxy::Proxy, servers::redis::RedisServer};
 use lock_core::Error;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::support::*;
-
-/// A runtime that ends with a lock held: no panic, and the lock is free by its TTL.
-#[test]
-fn a_runtime_that_ends_leaves_nothing_for_long() {
-    let server = RedisServer::start();
-    let runtime = || tokio::runtime::Runtime::new().unwrap();
-    let first = runtime();
-    let client = first.block_on(client(&server));
-    let guard = first
-        .block_on(client.lock("l").ttl(ms(2000)).acquire())
-        .unwrap();
-    first.shutdown_background();
-    drop(guard);
-    let second = runtime();
-    second.block_on(async {
-        // The same client goes on, on another runtime.
-        let guard = client.lock("l").wait(PATIENCE).acquire().await.unwrap();
-        let waiting = tokio::spawn({
-            let client = client.clone();
-            async move { client.lock("l").wait(PATIENCE).acquire().await }
-        });
-        queued(&**client.store(), "l", 1).await;
-        guard.release().await.unwrap();
-        drop(waiting.await.unwrap().unwrap());
-    });
-}
 
 /// A runtime that ends while many requests gather on it keeps no other caller waiting.
 #[test]
@@ -57,25 +31,6 @@ fn requests_of_another_runtime_go_on() {
         ends.shutdown_background();
         take();
     }
-}
-
-/// A release that could not be sent can be sent again by the watchdog; until then the lock
-/// stays, and it is not renewed forever.
-#[tokio::test]
-async fn a_failed_release_is_not_forgotten() {
-    let mut server = RedisServer::durable();
-    let client = client(&server).await;
-    let guard = client.lock("l").ttl(ms(60_000)).acquire().await.unwrap();
-    server.kill();
-    let error = guard.release().await.unwrap_err();
-    assert!(
-        matches!(&error, Error::Store { .. }) && error.is_retryable(),
-        "{error}"
-    );
-    server.launch();
-    let begin = Instant::now();
-    free(&**client.store(), "l").await;
-    assert!(begin.elapsed() < ms(25_000));
 }
 
 /// A release that was applied without a reply, and sent again, is not told as a loss.

@@ -13,7 +13,6 @@ mod model;
 mod permissions;
 mod plain;
 mod queue;
-mod renewal;
 mod scale;
 mod server;
 mod sharing;

@@ -43,7 +43,7 @@ async fn locks_and_waiters_share_two_connections() {
         held.push(holder);
     }
     for holder in &held {
-        until_waiters(&store, &holder.key, 1).await;
+        claims::queued(&*store, holder.key.as_str(), 1).await;
     }
     // The file, its log and their shared memory, for each connection.
     assert!(open() <= 6, "{} open files", open());
@@ -134,7 +134,7 @@ async fn a_locked_file_delays_nobody_for_long() {
     );
     assert!(store.inspect(&held.key).await.unwrap().is_some());
     lock.rollback().await.unwrap();
-    until("the file is free again", async || {
+    eventually("the file is free again", async || {
         store.renew(&held).await.is_ok()
     })
     .await;

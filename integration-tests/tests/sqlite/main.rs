@@ -11,10 +11,10 @@ use crate::support::File;
 
 mod cancel;
 mod file;
-mod life;
 mod model;
 mod names;
 mod processes;
+mod reading;
 mod support;
 mod tokens;
 mod waiting;

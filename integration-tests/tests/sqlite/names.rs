@@ -81,7 +81,7 @@ async fn every_ttl_is_granted_whole() {
             continue;
         }
         let rival = self::claim(claim.key.as_str(), 1000);
-        until("the lease ends", async || {
+        eventually("the lease ends", async || {
             matches!(
                 store.try_acquire(&rival).await.unwrap(),
                 Attempt::Granted(_)

@@ -92,14 +92,14 @@ async fn killed_waiters_do_not_block_the_queue() {
     let mut killed = Vec::new();
     for place in 1..=4 {
         killed.push(file.worker(&["hold", "k", "600000"]));
-        until_waiters(&store, &holder.key, place).await;
+        claims::queued(&*store, holder.key.as_str(), place).await;
     }
     let alive = queued("k", 600_000);
     let waiting = tokio::spawn({
         let (store, alive) = (store.clone(), alive.clone());
         async move { acquire(&*store, &alive).await }
     });
-    until_waiters(&store, &holder.key, 5).await;
+    claims::queued(&*store, holder.key.as_str(), 5).await;
     for worker in &mut killed {
         worker.process.kill();
     }
@@ -126,13 +126,13 @@ async fn a_stopped_waiter_returns_to_its_position() {
     let holder = claim("k", 600_000);
     granted(&store, &holder).await;
     let mut first = file.worker(&["hold", "k", "600000"]);
-    until_waiters(&store, &holder.key, 1).await;
+    claims::queued(&store, holder.key.as_str(), 1).await;
     let mut second = file.worker(&["hold", "k", "600000"]);
-    until_waiters(&store, &holder.key, 2).await;
+    claims::queued(&store, holder.key.as_str(), 2).await;
     first.process.pause();
-    until_waiters(&store, &holder.key, 1).await;
+    claims::queued(&store, holder.key.as_str(), 1).await;
     first.process.resume();
-    until_waiters(&store, &holder.key, 2).await;
+    claims::queued(&store, holder.key.as_str(), 2).await;
     store.release(&holder).await.unwrap();
     first.says();
     first.go_on();

@@ -5,19 +5,16 @@ use std::{
     path::PathBuf,
     process::{ChildStdout, Command, Stdio},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use integration_tests::{
-    claims::{self, with_ttl},
-    process::Process,
-};
-use lock_core::{Attempt, Claim, DistributedLock, Grant, LockClient, LockKey};
+use integration_tests::{claims::with_ttl, process::Process};
+use lock_core::{Attempt, Claim, DistributedLock, Grant, LockClient};
 use lock_sqlite::SqliteLock;
 use sqlx::{ConnectOptions, SqliteConnection, sqlite::SqliteConnectOptions};
 use tempfile::TempDir;
 
-pub(crate) use integration_tests::claims::{busy, granted};
+pub(crate) use integration_tests::claims::{self, busy, eventually, granted};
 
 /// A dedicated file for each test.
 pub(crate) struct File(pub(crate) TempDir);
@@ -82,23 +79,6 @@ impl Worker {
     pub(crate) fn ends_well(&mut self) {
         assert!(self.process.wait().unwrap().success());
     }
-}
-
-/// Waits until `is_so`; `what` describes that.
-pub(crate) async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
-    let start = Instant::now();
-    while !is_so().await {
-        assert!(start.elapsed() < PATIENCE, "it never came to this: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
-pub(crate) async fn until_waiters(store: &SqliteLock, key: &LockKey, count: usize) {
-    until("the waiters queue", async || {
-        let info = store.inspect(key).await.unwrap();
-        info.is_some_and(|info| info.waiters.len() == count)
-    })
-    .await;
 }
 
 /// How long something that must happen may take on a slow machine.

@@ -33,7 +33,7 @@ async fn tokens_grow_across_everything() {
         };
         match round % 4 {
             0 => {
-                until("the lease ends", async || {
+                eventually("the lease ends", async || {
                     store.inspect(&holder.key).await.unwrap().is_none()
                 })
                 .await

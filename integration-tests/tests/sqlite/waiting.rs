@@ -20,7 +20,7 @@ async fn a_release_wakes_another_process() {
         let holder = claim("k", 600_000);
         granted(&store, &holder).await;
         let mut waiter = file.worker(&["hold", "k", "600000"]);
-        until_waiters(&store, &holder.key, 1).await;
+        claims::queued(&store, holder.key.as_str(), 1).await;
         // The client's own timer is at least 2 s away.
         tokio::time::sleep(Duration::from_millis(50)).await;
         let start = Instant::now();
@@ -77,7 +77,7 @@ async fn waiting_costs_next_to_nothing() {
         let (store, waiter) = (store.clone(), queued("k", 600_000));
         order.push(waiter.owner);
         waiting.spawn(async move { acquire(&*store, &waiter).await });
-        until_waiters(&file.store().await, &holder.key, place).await;
+        claims::queued(&file.store().await, holder.key.as_str(), place).await;
     }
     let mut stranger = file.stranger().await;
     let (start, mut writes, mut last) = (Instant::now(), 0, 0);
@@ -117,10 +117,10 @@ async fn the_file_is_watched_only_while_there_are_waiters() {
         let (holder, waiter) = (claim("k", 600_000), queued("k", 600_000));
         granted(&store, &holder).await;
         tokio::join!(acquire(&store, &waiter), async {
-            until("the file is watched", async || is_watched()).await;
+            eventually("the file is watched", async || is_watched()).await;
             store.release(&holder).await.unwrap();
         });
         store.release(&waiter).await.unwrap();
-        until("the watch has ended", async || !is_watched()).await;
+        eventually("the watch has ended", async || !is_watched()).await;
     }
 }

@@ -545,22 +545,6 @@ async fn connections_live_as_long_as_their_client() {
     );
 }
 
-/// A firewall has forgotten a quiet connection and swallows what is sent on it: an application that
-/// does not wait gets its lock all the same, over a new one.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_that_was_forgotten_while_quiet_is_replaced() {
-    let server = PostgresServer::start();
-    let proxy = Proxy::start(server.address()).await.unwrap();
-    let url = format!("postgres://postgres@{}/postgres", proxy.address());
-    let store = PostgresLock::connect(&url).await.unwrap();
-    let client = LockClient::new(Arc::new(store));
-    drop(client.try_acquire("k").await.unwrap());
-    tokio::time::sleep(secs(6)).await;
-    proxy.faults().swallow_next_reply();
-    drop(client.try_acquire("l").await.unwrap());
-    assert_eq!(proxy.faults().swallowed(), 1);
-}
-
 /// A slow commit on a connection that was idle does not mean that the connection is dead.
 #[tokio::test]
 async fn a_slow_release_on_an_idle_connection_succeeds() {

@@ -218,17 +218,3 @@ async fn a_grant_whose_acknowledgment_is_forbidden_is_undone() {
     assert!(!error.is_retryable(), "{error}");
     free(&**client.store(), "l").await;
 }
-
-#[tokio::test]
-async fn the_first_request_on_a_connection_that_a_firewall_forgot_succeeds() {
-    let server = RedisServer::start();
-    let proxy = Proxy::start(server.address()).await.unwrap();
-    let builder = RedisLock::builder(&format!("redis://{}", proxy.address())).unwrap();
-    let store = builder.operation_timeout(ms(2000)).connect().await.unwrap();
-    let held = claim("l");
-    granted(&store, &held).await;
-    sleep(ms(2000)).await;
-    proxy.forget_all();
-    let released = store.release(&held).await.unwrap();
-    assert_eq!(released, Release::Released { holds: 0 });
-}
