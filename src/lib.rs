@@ -256,7 +256,23 @@ mod settings;
 mod stores;
 
 pub use connect::{connect, open, store_of};
-pub use lock_core::*;
+#[doc(hidden)]
+pub use lock_core::backend::optional_exports::*;
+pub use lock_core::{
+    Acquire, AcquireAll, Asker, Both, Busy, Capabilities, Clock, DistributedLock, Durability,
+    Error, Fairness, FenceGate, Fenced, FencingToken, Finding, GroupInfo, GroupWaiter, GuardSet,
+    Handoff, Holder, InvalidId, InvalidKey, InvalidTtl, LockClient, LockClientBuilder, LockGuard,
+    LockInfo, LockKey, LockPage, LostReason, Majority, ManualClock, Member, MemoryLock, Mode,
+    Moment, Observer, Outcome, Owner, OwnerId, Page, Passage, Result, RunError, Severity, Sharing,
+    ShutdownReport, StoreError, StoreErrorKind, SwitchError, SystemClock, Ticket, TokenOffset,
+    TokenSource, Ttl, Wait, Waiter, store, testing,
+};
+// Released paths of items for store authors, and of those that this workspace uses.
+#[doc(hidden)]
+pub use lock_core::{
+    Attempt, Claim, Grant, HoldId, Membership, Release, Renewal, SharedAttempt, SharedRenewal,
+    TermBackoff, Workers, adapt_operations, admitted, backend,
+};
 #[doc(hidden)]
 pub use offset::split_token_offset;
 #[cfg(feature = "config")]
