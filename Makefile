@@ -2,7 +2,7 @@ CARGO ?= cargo
 
 DEPLOYMENTS = redis sentinel cluster redlock postgres pair mysql mysqlpair etcd etcd3 zookeeper sqlite
 
-.PHONY: help demo test simulate versions proofs released load campaign maintenance evidence fuzz endurance mutants lint features msrv doc bench peers wear
+.PHONY: help demo test simulate versions proofs released load campaign maintenance evidence fuzz endurance mutants lint features others msrv doc bench peers
 
 help: ## what there is to make
 	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 13
@@ -85,6 +85,13 @@ lint: ## formatting, and clippy for everything with every feature
 features: ## clippy for each feature on its own, and what a feature brings along
 	.ci/features
 
+others: ## check that fuzz/ and the peers' benchmark compile; each is a workspace of its own
+	.ci/packages peers
+	$(CARGO) check --quiet --locked --all-targets --manifest-path integration-tests/peers/Cargo.toml
+	test -e fuzz/Cargo.lock || cp Cargo.lock fuzz/
+	# Nothing is linked, so libFuzzer need not be built.
+	CUSTOM_LIBFUZZER_PATH=none/libfuzzer.a $(CARGO) check --quiet --manifest-path fuzz/Cargo.toml
+
 msrv: ## each crate with its oldest Rust version and the oldest versions of its dependencies
 	.ci/packages
 	.ci/msrv
@@ -106,6 +113,3 @@ bench: ## stores and other libraries side by side: target/bench/report.html and 
 peers: ## the tests that need other lock libraries: the benchmark's smoke test, and locks shared with rslock
 	.ci/packages peers
 	$(CARGO) test $(PEERS)
-
-wear: ## what very many cycles leave behind in Postgres and etcd, and what it costs to count
-	$(CARGO) bench -p integration-tests --bench '*'
