@@ -293,7 +293,8 @@ fn fail_over(fleet: &Fleet, server: &Server) {
         let changed = before.iter().chain(&after);
         let changed = changed.filter(|it| !before.contains(it) || !after.contains(it));
         let holders: Vec<_> = changed.map(|it| it.asker.clone()).collect();
-        if !holders.is_empty() {
+        // The replica may also have another founder for the same members.
+        if !before.is_empty() || !after.is_empty() {
             check::failed_over(key, &holders);
         }
     }

@@ -33,9 +33,21 @@ pub struct Scenario {
 }
 
 impl Scenario {
+    /// Returns whether its plan is a short one in which all kinds of jobs and faults meet. Every tenth is.
+    pub fn is_dense(self) -> bool {
+        self.seed % 10 == 9
+    }
+
     /// Runs the scenario. The error describes the first violation, and how to replay it.
     pub fn run(self, is_traced: bool) -> (Result<(), String>, Record) {
-        let (result, record) = self.run_plan(is_traced, Plan::choose, Rc::new(|store| store));
+        self.run_with(is_traced, Rc::new(|store| store))
+    }
+
+    /// Like [`run`](Self::run), with a wrapper around every client's store.
+    pub fn run_with(self, is_traced: bool, wrapper: Wrapper) -> (Result<(), String>, Record) {
+        let main = main(self, wrapper);
+        let run = catch_unwind(AssertUnwindSafe(|| simulate(self.seed, is_traced, main)));
+        let (result, record) = run.unwrap_or_else(|_| (Err("a panic".into()), record::finish()));
         let (seed, topology) = (self.seed, format!("{:?}", self.topology).to_lowercase());
         let replay = format!("make simulate TOPOLOGY={topology} FIRST={seed} SEEDS=1 TRACE=1");
         (
@@ -43,25 +55,14 @@ impl Scenario {
             record,
         )
     }
-
-    /// Runs a short, dense variant of the scenario, with a wrapper around every client's store.
-    pub fn run_dense(self, wrapper: Wrapper) -> Result<(), String> {
-        self.run_plan(false, Plan::choose_dense, wrapper).0
-    }
-
-    fn run_plan(
-        self,
-        is_traced: bool,
-        choose: fn(Topology) -> Plan,
-        wrapper: Wrapper,
-    ) -> (Result<(), String>, Record) {
-        let main = async move { main(choose(self.topology), wrapper).await };
-        let run = catch_unwind(AssertUnwindSafe(|| simulate(self.seed, is_traced, main)));
-        run.unwrap_or_else(|_| (Err("a panic".into()), record::finish()))
-    }
 }
 
-async fn main(plan: Plan, wrapper: Wrapper) {
+async fn main(scenario: Scenario, wrapper: Wrapper) {
+    let plan = if scenario.is_dense() {
+        Plan::choose_dense(scenario.topology)
+    } else {
+        Plan::choose(scenario.topology)
+    };
     trace!("{plan:?}");
     check::start(Rules {
         calm: vec![

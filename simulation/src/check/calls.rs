@@ -34,7 +34,7 @@ pub(crate) enum Order {
 
 pub(super) struct CallState {
     pub(super) job: usize,
-    process: Process,
+    pub(super) process: Process,
     locks: Vec<(LockKey, Mode)>,
     wait: Wait,
     order: Order,
@@ -254,10 +254,13 @@ impl History {
             }
             let has_voters = self.rules.has_voters;
             let is_moving = self.servers_of[&waiter.process] != self.servers_of[&call.process];
-            // The waiter's reply may have been on its way when its grant ended.
+            // A call whose grant has ended may have had its turn without returning yet.
             let is_exempt = RECOVERY.covers(!self.is_calm_since(waiter.started))
                 || UNEQUAL_SETTINGS.covers(is_moving)
-                || self.may_lose(waiter.job, key)
+                || waiter
+                    .locks
+                    .iter()
+                    .any(|(key, _)| self.may_lose(waiter.job, key))
                 || self.may_disagree_on(key)
                 || CHANGED_QUEUE
                     .covers(has_voters && queued.has_started_over && self.may_have_two_queues(key));

@@ -114,7 +114,17 @@ impl Exemption {
 impl History {
     /// Returns whether the exemption has a cause within its time limit, and counts the use.
     pub(super) fn is_exempt(&self, exemption: Exemption, cause: Option<Duration>) -> bool {
+        self.was_exempt(exemption, cause, now())
+    }
+
+    /// Like [`is_exempt`](Self::is_exempt), for what happened at `time`.
+    pub(super) fn was_exempt(
+        &self,
+        exemption: Exemption,
+        cause: Option<Duration>,
+        time: Duration,
+    ) -> bool {
         let limit = exemption.duration(self.rules.max_ttl);
-        exemption.covers(cause.is_some_and(|cause| now() <= cause.saturating_add(limit)))
+        exemption.covers(cause.is_some_and(|cause| time <= cause.saturating_add(limit)))
     }
 }

@@ -33,7 +33,6 @@ pub(super) struct Holds {
 
 pub(super) struct HoldState {
     pub(super) holder: Holder,
-    since: Duration,
     /// Until when its guard last promised the lock.
     pub(super) valid_until: Duration,
     /// The deadline that its options do not allow it to pass.
@@ -57,13 +56,14 @@ pub(super) struct Holder {
     pub(super) owner: OwnerId,
     pub(super) mode: Mode,
     pub(super) job_started: Duration,
+    since: Duration,
 }
 
 /// Records that the store has confirmed a release request that was sent at `sent`.
 pub(crate) fn release_requested(key: &LockKey, sent: Duration) {
     with(|history| {
         for hold in history.key(key).holds.by_call.values_mut() {
-            if hold.since < sent {
+            if hold.holder.since < sent {
                 hold.release_requested_at.get_or_insert(now());
             }
         }
@@ -125,6 +125,7 @@ impl Hold {
                     owner: guard.owner(),
                     mode: guard.mode(),
                     job_started: history.jobs[job.id()].started,
+                    since: now(),
                 };
                 history.check_token(guard, holder, is_reentrant);
                 let holds = &mut history.key(&hold.key).holds;
@@ -225,7 +226,7 @@ impl Hold {
                 Some(LostReason::Expired | LostReason::Unreachable) => {
                     let since = hold.valid_until.saturating_sub(guard.ttl() / 2);
                     // The watchdog learns of a grant only when its future is polled.
-                    if hold.since <= since {
+                    if hold.holder.since <= since {
                         history.check_renewals(self, since);
                     }
                     return false;
@@ -264,7 +265,6 @@ impl Holds {
         }
         let state = HoldState {
             holder,
-            since: now(),
             valid_until: now(),
             latest_deadline: Duration::MAX,
             unbacked_at: None,
@@ -284,7 +284,7 @@ impl History {
             return;
         }
         let ended = holders.iter().map(|it| self.grant_ended_at(it.job, key));
-        if self.is_exempt(OVERLAP, ended.max().flatten()) {
+        if self.was_exempt(OVERLAP, ended.max().flatten(), holders[0].since) {
             return;
         }
         let calls: Vec<_> = holders.iter().map(|it| format!("c{}", it.call)).collect();
@@ -347,7 +347,8 @@ impl History {
         if self.jobs[job].may_expire || !self.is_calm_since(hold.holder.job_started) {
             return;
         }
-        let is_overdue = |at| at > hold.since && now() > at + guard.ttl() * 11 / 30 + ROUND_TRIPS;
+        let is_overdue =
+            |at| at > hold.holder.since && now() > at + guard.ttl() * 11 / 30 + ROUND_TRIPS;
         if self
             .grant_ended_at(job, guard.key())
             .is_some_and(is_overdue)

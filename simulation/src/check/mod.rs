@@ -78,7 +78,7 @@ struct KeyState {
     users: Vec<(usize, Mode)>,
     has_operator: bool,
     force_released_at: Option<Duration>,
-    /// When a failover last changed the holders.
+    /// When a failover last found the lock held, before or after.
     failed_over_at: Option<Duration>,
     /// The jobs whose grant a forced release or a failover has changed, and when.
     ended_grants: BTreeMap<usize, Duration>,

@@ -16,12 +16,18 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// How long a handover may take. That is several round trips, and well below a waiter's own timer.
 const HANDOVER: Duration = Duration::from_millis(750);
 
-/// Looks at the servers during calm periods, forever.
+/// Looks at the servers forever; outside calm periods, only for leases that should have expired.
 pub(crate) async fn watch_servers(servers: Vec<Server>, keys: Vec<LockKey>) {
     // The first waiter of each free lock, and since when it has been that.
     let mut next = BTreeMap::new();
     loop {
         sleep(INTERVAL).await;
+        for (server, key) in servers
+            .iter()
+            .flat_map(|server| keys.iter().map(move |key| (server, key)))
+        {
+            check_expiry(server, key);
+        }
         let before = std::mem::take(&mut next);
         for (index, server) in servers.iter().enumerate().filter(|_| is_calm()) {
             check_lock_order(server, &keys);
@@ -48,6 +54,35 @@ pub(crate) async fn watch_servers(servers: Vec<Server>, keys: Vec<LockKey>) {
                     );
                 }
             }
+        }
+    }
+}
+
+/// Whatever other processes do, a lease ends once no request of its job can extend it (clause 5).
+fn check_expiry(server: &Server, key: &LockKey) {
+    // A voter can still hand the lock to a former waiter.
+    if with(|history| history.rules.has_voters) {
+        return;
+    }
+    for call in server
+        .view(key)
+        .members
+        .iter()
+        .filter_map(|it| id_of(&it.asker))
+    {
+        let is_overdue = with(|history| {
+            // A late request, and the lease that it starts.
+            let since = now().saturating_sub(2 * history.rules.max_ttl + UNDONE_WITHIN);
+            let job = history.calls[call].job;
+            let mut calls = history.calls.iter().filter(|it| it.job == job);
+            history.jobs[job].ended.is_some_and(|at| at < since)
+                && calls.all(|it| history.is_undisturbed_since(it.process, since))
+        });
+        if is_overdue {
+            violated(
+                "clause 5",
+                format_args!("the lease of c{call} for {key} does not end in {server}"),
+            );
         }
     }
 }

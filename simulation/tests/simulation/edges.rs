@@ -247,8 +247,8 @@ fn a_shutdown_keeps_the_lock_of_a_task_that_spawned_work_has_left_behind() {
             process.spawn(task).await;
         }));
         sleep(SECOND).await;
-        locks.drain(SECOND).await;
-        sleep(SECOND).await;
+        process.spawn(async move { locks.shutdown().await });
+        sleep(8 * SECOND).await;
         assert_eq!(server.view(&key()).members.len(), 1);
     });
 }

@@ -37,25 +37,25 @@ fn is_found(
     checked: &mut HashSet<u64>,
     wrapper: impl Fn() -> Wrapper,
 ) -> bool {
-    (0..100).any(|seed| {
-        let scenario = Scenario { topology, seed };
-        let Err(failure) = scenario.run_dense(wrapper()) else {
-            return false;
-        };
-        assert!(!failure.starts_with("a panic"), "{name}: {failure}");
-        if is_lack_of_progress(&failure) && !affects_liveness {
-            return false;
-        }
-        if checked.insert(seed) {
-            assert_eq!(
-                scenario.run_dense(Rc::new(|store| store)),
-                Ok(()),
-                "seed {seed}"
-            );
-        }
-        println!("{topology:?}, {name}, seed {seed}: {failure}");
-        true
-    })
+    let scenarios = (0..).map(|seed| Scenario { topology, seed });
+    scenarios
+        .filter(|it| it.is_dense())
+        .take(200)
+        .any(|scenario| {
+            let seed = scenario.seed;
+            let Err(failure) = scenario.run_with(false, wrapper()).0 else {
+                return false;
+            };
+            assert!(!failure.starts_with("a panic"), "{name}: {failure}");
+            if is_lack_of_progress(&failure) && !affects_liveness {
+                return false;
+            }
+            if checked.insert(seed) {
+                assert_eq!(scenario.run(false).0, Ok(()));
+            }
+            println!("{topology:?}, {name}, seed {seed}: {failure}");
+            true
+        })
 }
 
 fn assert_finds_all(topology: Topology) {
