@@ -235,6 +235,7 @@ pub(crate) fn restart(fleet: &Rc<Fleet>, instance: Instance, limit: Duration) {
     let fleet = fleet.clone();
     instance.process.spawn(async move {
         count("drains");
+        check::draining(instance.process);
         trace!("{} drains", instance.process);
         instance.client.clone().drain(limit).await;
         fleet.exit(instance);
@@ -279,12 +280,14 @@ fn report_bare_majorities(fleet: &Fleet, failing: &Server) {
 }
 
 fn fail_over(fleet: &Fleet, server: &Server) {
-    let mark = fleet.settings_of(0).mark();
-    let has_mark = || {
-        mark.as_ref()
-            .is_some_and(|key| server.view(key).limit.is_some())
+    let marks = fleet.settings_of(0).marks();
+    let count_marks = || {
+        marks
+            .iter()
+            .filter(|key| server.view(key).limit.is_some())
+            .count()
     };
-    let had_mark = has_mark();
+    let marks_before = count_marks();
     let keys = fleet.keys();
     let before: Vec<_> = keys.iter().map(|key| server.view(key).members).collect();
     let lost = server.fail_over(between(MS, MAX_LOST));
@@ -298,7 +301,7 @@ fn fail_over(fleet: &Fleet, server: &Server) {
             check::failed_over(key, &holders);
         }
     }
-    if had_mark && !has_mark() {
+    if count_marks() < marks_before {
         count("moves: lost switch");
         check::switch_lost();
     }

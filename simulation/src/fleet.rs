@@ -66,9 +66,13 @@ impl Settings {
         }
     }
 
-    /// Returns the key whose limit override commits the token switch.
-    pub(crate) fn mark(self) -> Option<LockKey> {
-        LockKey::new(format!("distlock/moved/{}", self.name?)).ok()
+    /// Returns the keys whose limit overrides commit the token switch and its seal.
+    pub(crate) fn marks(self) -> Vec<LockKey> {
+        let Some(name) = self.name else {
+            return Vec::new();
+        };
+        let key = |part| LockKey::new(format!("distlock/moved/{name}{part}")).expect("a valid key");
+        vec![key(""), key("/seal")]
     }
 }
 

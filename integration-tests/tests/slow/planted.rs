@@ -155,7 +155,7 @@ fn campaign_finds(bug: Bug, faults: &str) -> f64 {
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// The bugs that keep a behavior from ending. Only for them does a timeout count as a detection.
-const LIVENESS_BUGS: &[Bug] = &[Bug::DeadWaiterStays];
+const LIVENESS_BUGS: &[Bug] = &[Bug::DeadWaiterStays, Bug::RenewalKeepsAll];
 const HANG_LIMIT: Duration = Duration::from_secs(12);
 
 #[derive(Debug, PartialEq, Eq)]

@@ -163,8 +163,13 @@ impl DistributedLock for Majority {
         let Some(holder) = self.merge(&views).and_then(|info| info.holder) else {
             return Err(no_agreement());
         };
-        let mut holders = views.given().flatten().flat_map(|info| &info.holder);
-        Ok(holders.any(|it| it.owner == holder.owner && it.token == token))
+        let holders = views.given().flatten().flat_map(|info| &info.holder);
+        let with_token = holders
+            .filter(|it| it.owner == holder.owner && it.token == token)
+            .count();
+        // If a majority answers without the token, the grant has ended, and another may have followed. The holder's
+        // other votes then come from its former positions in their queues.
+        Ok(with_token > 0 && !views.leaves_no_majority(views.given().count() - with_token))
     }
 
     async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {

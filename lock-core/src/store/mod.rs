@@ -242,7 +242,7 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Returns whether a store of a [majority](crate::Majority) has this token for the lock's holder,
-    /// although [`inspect`](Self::inspect) may show another one.
+    /// and a majority may have it, although [`inspect`](Self::inspect) shows another one.
     #[doc(hidden)]
     async fn has_voter_with(
         &self,

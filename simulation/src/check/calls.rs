@@ -6,7 +6,7 @@ use lock_core::{Asker, Claim, Error, HoldId, LockGuard, LockKey, Mode, Wait};
 
 use super::{
     History, Hold, Job,
-    exemptions::{CHANGED_QUEUE, PAUSED_CALL, RECOVERY, UNEQUAL_SETTINGS},
+    exemptions::{CHANGED_QUEUE, HANDOVER_TO_READER, PAUSED_CALL, RECOVERY, UNEQUAL_SETTINGS},
     stores::UNDONE_WITHIN,
     violated, with,
 };
@@ -249,10 +249,13 @@ impl History {
             };
             let is_writer = waiter.mode_at(key) == Some(Mode::Exclusive);
             let conflicts = guard.mode().is_exclusive() || is_writer;
-            if !conflicts || queued.since >= call.started || !waiter.has_time_left() {
+            let is_waiting = waiter.has_time_left() && !self.draining.contains(&waiter.process);
+            if !conflicts || queued.since >= call.started || !is_waiting {
                 continue;
             }
-            let has_voters = self.rules.has_voters;
+            let has_started_over = |it: &Queued| it.has_started_over;
+            let has_changed_queue = self.rules.has_voters
+                && (queued.has_started_over || call.queued.as_ref().is_some_and(has_started_over));
             let is_moving = self.servers_of[&waiter.process] != self.servers_of[&call.process];
             // A call whose grant has ended may have had its turn without returning yet.
             let is_exempt = RECOVERY.covers(!self.is_calm_since(waiter.started))
@@ -262,8 +265,7 @@ impl History {
                     .iter()
                     .any(|(key, _)| self.may_lose(waiter.job, key))
                 || self.may_disagree_on(key)
-                || CHANGED_QUEUE
-                    .covers(has_voters && queued.has_started_over && self.may_have_two_queues(key));
+                || CHANGED_QUEUE.covers(has_changed_queue && self.may_have_two_queues(key));
             if !is_exempt {
                 violated(
                     "clause 8",
@@ -302,14 +304,23 @@ impl History {
             );
         }
         let is_read = call.locks.contains(&(key.clone(), Mode::READ));
-        let conflicts = |(job, mode): &(usize, Mode)| {
-            let other = self.jobs[*job];
+        let is_rival = |job: usize| {
+            let other = self.jobs[job];
             let is_over = other
                 .ended
                 .is_some_and(|at| at + other.lingers + UNDONE_WITHIN < call.started);
-            *job != call.job && !is_over && !(is_read && *mode == Mode::READ)
+            job != call.job && !is_over
         };
-        if self.is_calm_since(call.started) && !self.keys[key].users.iter().any(conflicts) {
+        let conflicts =
+            |(job, mode): &(usize, Mode)| is_rival(*job) && !(is_read && *mode == Mode::READ);
+        let has_waited = |other: &CallState| {
+            is_rival(other.job) && other.queued.as_ref().is_some_and(|it| it.key == *key)
+        };
+        if self.is_calm_since(call.started)
+            && !self.keys[key].users.iter().any(conflicts)
+            && !HANDOVER_TO_READER
+                .covers(self.rules.has_voters && self.calls.iter().any(has_waited))
+        {
             violated(
                 "clause 10",
                 format_args!("c{id} was refused {key}, which no other job uses"),

@@ -93,6 +93,11 @@ pub(crate) fn majority_lost(key: &LockKey, holder: &Asker) {
     });
 }
 
+/// Records that a process has begun to drain, so that its waiters leave their queues.
+pub(crate) fn draining(process: Process) {
+    with(|history| history.draining.insert(process));
+}
+
 pub(crate) fn disturbed(process: Process, until: Duration) {
     with(|history| {
         let known = history.disturbed_until.entry(process).or_default();

@@ -80,10 +80,13 @@ exemptions! {
         "For up to two TTLs, calls can fail with a transient error or be overtaken.";
     REFUSED_REENTRY: "a voter refuses a reentrant call", Until("the faults are over"), REDLOCK,
         "A reentrant call from another process can find the lock busy.";
-    CHANGED_QUEUE: "a waiter that changed queues is overtaken", Until("that call returns"), REDLOCK,
-        "Waiters move to the end of the second server's queue until that is empty.";
+    CHANGED_QUEUE: "order between two voters' queues", Until("that call returns"), REDLOCK,
+        "Waiters move to the end of the second server's queue until that is empty, and the two queues can overtake each \
+         other.";
     VOTER_LEFTOVER: "a voter keeps a former request", Until("its turn or its lease ends"), REDLOCK,
         "A server can keep a former request until its lease or its turn has passed.";
+    HANDOVER_TO_READER: "a read is refused during a handover", Until("the waiter's job ends"), REDLOCK,
+        "A read without a wait can find the lock busy while a server hands it to a waiting reader.";
     UNEQUAL_SETTINGS: "order during a move", Until("that call returns"), SWITCHING,
         "FIFO order holds only among processes with equal settings.";
     LOST_SWITCH: "tokens after a lost switch", Until("the switch is repeated"), SWITCHING,

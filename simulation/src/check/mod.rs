@@ -56,6 +56,7 @@ struct History {
     servers: Vec<Server>,
     /// The indexes of the servers that each process uses.
     servers_of: BTreeMap<Process, Vec<usize>>,
+    draining: BTreeSet<Process>,
     jobs: Vec<JobState>,
     calls: Vec<calls::CallState>,
     keys: BTreeMap<LockKey, KeyState>,

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use lock_core::{GroupInfo, LockKey};
+use lock_core::{GroupInfo, LockKey, backend::CLAIM_WINDOW};
 
 use super::{History, calls::id_of, exemptions::VOTER_LEFTOVER, is_calm, violated, with};
 use crate::{Server, now, sleep};
@@ -60,16 +60,11 @@ pub(crate) async fn watch_servers(servers: Vec<Server>, keys: Vec<LockKey>) {
 
 /// Whatever other processes do, a lease ends once no request of its job can extend it (clause 5).
 fn check_expiry(server: &Server, key: &LockKey) {
-    // A voter can still hand the lock to a former waiter.
-    if with(|history| history.rules.has_voters) {
-        return;
-    }
-    for call in server
-        .view(key)
-        .members
-        .iter()
-        .filter_map(|it| id_of(&it.asker))
-    {
+    for member in server.view(key).members {
+        // A voter hands the lock even to a former waiter, for one claim window.
+        let Some(call) = id_of(&member.asker).filter(|_| member.held_for > CLAIM_WINDOW) else {
+            continue;
+        };
         let is_overdue = with(|history| {
             // A late request, and the lease that it starts.
             let since = now().saturating_sub(2 * history.rules.max_ttl + UNDONE_WITHIN);

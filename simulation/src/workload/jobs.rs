@@ -403,7 +403,7 @@ impl Worker {
             let guard = match peer.client.attach(&handoff, None).await {
                 Err(Error::Lost { reason, .. }) if reason != LostReason::Closed => {
                     let what = "a detached lock was gone before its deadline";
-                    return job.expect(&key, now() >= valid_until, "clause 7", what);
+                    return job.expect_one_token(&key, now() >= valid_until, "clause 7", what);
                 }
                 attached => call.check(attached),
             };

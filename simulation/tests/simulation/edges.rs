@@ -233,7 +233,6 @@ fn work_fails_if_only_its_release_shows_that_the_lock_was_taken() {
     });
 }
 
-/// Like `spawn_blocking`, the task continues when the work is canceled.
 #[test]
 fn a_shutdown_keeps_the_lock_of_a_task_that_spawned_work_has_left_behind() {
     run(async || {
@@ -244,7 +243,7 @@ fn a_shutdown_keeps_the_lock_of_a_task_that_spawned_work_has_left_behind() {
                 sleep(10 * SECOND).await;
                 drop(guard);
             };
-            process.spawn(task).await;
+            process.spawn(task);
         }));
         sleep(SECOND).await;
         process.spawn(async move { locks.shutdown().await });

@@ -426,3 +426,24 @@ fn a_majority_grants_no_permits() {
         );
     });
 }
+
+/// A later grant has come and gone, and then the first server has granted the holder's former request.
+#[test]
+fn attach_refuses_a_token_that_only_a_minority_has_kept() {
+    run(async || {
+        let servers = voters();
+        let handoff = client(&servers)
+            .acquire("k")
+            .await
+            .unwrap()
+            .detach()
+            .unwrap();
+        let fields = serde_json::to_value(&handoff).unwrap();
+        let holder: Claim = serde_json::from_value(fields["claim"].clone()).unwrap();
+        take_vote(&servers[0]).await;
+        take_vote(&servers[1]).await;
+        servers[0].connect().try_acquire(&holder).await.unwrap();
+        let refused = client(&servers).attach(&handoff, None).await;
+        assert!(matches!(refused, Err(Error::Lost { .. })), "{refused:?}");
+    });
+}
