@@ -95,11 +95,13 @@ doc: ## the documentation of the crates, in target/doc
 
 PEERS = --release --manifest-path integration-tests/peers/Cargo.toml
 COMMIT = $(shell git describe --always --dirty --exclude '*')
+# The scenarios of the manual.
+PUBLISHED = --seconds 1 --only pairs --only latency --only rush --svg target/bench/rush.svg
 
 bench: ## stores and other libraries side by side: target/bench/report.html and the manual; BENCH='--kind redis --only pairs' selects
 	.ci/packages peers
 	mkdir -p target/bench
-	$(CARGO) run $(PEERS) -- $(or $(BENCH),--seconds 1 --svg target/bench/rush.svg) --json target/bench/report.json \
+	$(CARGO) run $(PEERS) -- $(or $(BENCH),$(PUBLISHED)) --json target/bench/report.json \
 		--html target/bench/report.html --markdown target/bench/report.md
 	$(if $(BENCH),,$(CARGO) run $(PEERS) --bin manual -- $(COMMIT))
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{ArgAction, value_parser};
 
-use crate::{Error, Kind, Plan, Result, Scenario};
+use crate::{Error, Kind, Plan, Result, Scenario, plan::Contention};
 
 /// What to measure, and where to write the results.
 #[derive(Clone, Debug, clap::Args)]
@@ -27,7 +27,7 @@ pub struct Args {
     #[arg(long, value_name = "KIND")]
     pub kind: Vec<Kind>,
 
-    /// Seconds to measure each figure, summed over all rounds
+    /// Seconds to measure each figure, summed over all rounds; contended locks and sales take at least 15
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = value_parser!(u64).range(1..=3600))]
     pub seconds: u64,
 
@@ -91,5 +91,13 @@ impl Args {
             plan.scenarios.retain(|one| self.only.contains(one));
         }
         plan
+    }
+
+    pub(crate) fn contention(&self) -> Contention {
+        if self.smoke {
+            Contention::smoke()
+        } else {
+            Contention::full(self.seconds)
+        }
     }
 }

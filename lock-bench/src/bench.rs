@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use crate::{
     Args, Error, Kind, Plan, Report, Result, Roster, Scenario, Target,
-    plan::LONG,
+    plan::{Contention, LONG},
     probe::Probe,
     record::{MANY_CLIENTS, MUTEX, compare},
     report::{FeatureRow, machine},
@@ -28,6 +28,7 @@ pub struct Bench {
     /// Whether the caller named the stores or the scenarios.
     is_selected: bool,
     plan: Plan,
+    contention: Contention,
     outputs: Outputs,
     roster: Roster,
     versions: Vec<String>,
@@ -90,6 +91,7 @@ impl Bench {
             stores,
             is_selected: has_named_stores || !args.only.is_empty(),
             plan,
+            contention: args.contention(),
             outputs,
             roster,
             versions: vec![format!("distlock {}", env!("CARGO_PKG_VERSION"))],
@@ -178,6 +180,7 @@ impl Bench {
             }));
             let mut participants = Participants {
                 plan: &self.plan,
+                contention: self.contention,
                 target,
                 contenders,
                 probe,

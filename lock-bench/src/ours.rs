@@ -56,6 +56,7 @@ impl Contender for Distlock {
             "eval",
             "script|load",
             "subscribe",
+            "blpop",
             "ping",
             "role",
         ]

@@ -54,7 +54,7 @@ impl Scenario {
         Self::Semaphore,
         Self::LockAll,
         Self::Latency,
-        // Overload and idle waiters come after everything that hands a lock over. They cancel many waits at once,
+        // Idle waiters come after everything that hands a lock over. They cancel many waits at once,
         // which deadlocks etcd's lock API until the server restarts (etcd-io/etcd#13336 and #20716).
         Self::Rush,
         Self::Held,
@@ -104,7 +104,7 @@ impl Scenario {
 pub struct Plan {
     /// The scenarios, in this order.
     pub scenarios: Vec<Scenario>,
-    /// The number of measured rounds; a shorter one before them warms up.
+    /// The number of measured rounds of cycles; a shorter one before them warms up.
     pub rounds: usize,
     /// The length of a round.
     pub round: Duration,
@@ -154,6 +154,38 @@ impl Sale {
     }
 }
 
+/// The rounds in which tasks contend for one key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Contention {
+    pub(crate) rounds: usize,
+    pub(crate) round: Duration,
+}
+
+impl Contention {
+    /// Rounds of at least 5 s. A library that polls pauses for up to 200 ms, so in a short round its waits and
+    /// shares would measure the round.
+    pub(crate) fn full(seconds: u64) -> Self {
+        let rounds = 3;
+        Self {
+            rounds,
+            round: Duration::from_secs(seconds.max(15)) / rounds as u32,
+        }
+    }
+
+    pub(crate) fn smoke() -> Self {
+        Self {
+            rounds: 1,
+            round: Duration::from_millis(60),
+        }
+    }
+}
+
+/// How long a contended lock is held.
+pub(crate) const SHORT_HOLD: Duration = Duration::from_millis(1);
+
+/// The second hold of [`Scenario::Latency`]. It is measured with half as many tasks, which tells the records apart.
+pub(crate) const LONG_HOLD: Duration = Duration::from_millis(5);
+
 /// In place of a rate of arrivals: the sale without overload that a rush is compared with.
 pub(crate) const CALM: usize = 0;
 
@@ -161,7 +193,7 @@ pub(crate) const CALM: usize = 0;
 pub(crate) const LONG: Duration = Duration::from_secs(30);
 
 impl Plan {
-    /// All scenarios; each figure is measured for `seconds`, summed over all rounds.
+    /// All scenarios; each figure is measured for at least `seconds`, summed over all rounds.
     pub fn full(seconds: u64) -> Self {
         let rounds = 5;
         Self {
@@ -179,10 +211,10 @@ impl Plan {
             watch_rest: Duration::from_secs(6),
             growth: vec![1_000, 100_000],
             growing: Duration::from_secs(30),
-            arrivals: vec![100, 1_000, 10_000],
+            arrivals: vec![1_000, 10_000],
             sale: Sale {
                 ramp: Duration::from_secs(2),
-                window: Duration::from_secs(seconds),
+                window: Duration::from_secs(seconds.max(3)),
                 wait: Duration::from_secs(1),
             },
         }
@@ -196,7 +228,7 @@ impl Plan {
             tasks: vec![1, 4],
             waiters: vec![2],
             sharers: 10,
-            in_processes: 4,
+            in_processes: 8,
             deaths: 1,
             at_rest: 20,
             rest: Duration::from_secs(2),

@@ -54,12 +54,12 @@ async fn work(roster: Roster) -> Result<()> {
                 answer(&Ok(at_rest.watch(time).await?))?;
                 at_rest.end().await;
             }
-            Job::Contend { key, tasks, time } => {
+            Job::Contend(load) => {
                 if open.is_none() {
                     open = Some(contender.open(&target).await?);
                 }
                 let Some(locks) = &open else { continue };
-                answer(&Ok(contend(locks, &key, tasks, time).await?))?;
+                answer(&Ok(contend(locks, &load).await?))?;
             }
             Job::Rush {
                 clients,

@@ -17,11 +17,7 @@ pub const WORKER: &str = "__bench_worker";
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Job {
     /// Contend for a key; the reply is a list of turns.
-    Contend {
-        key: String,
-        tasks: usize,
-        time: Duration,
-    },
+    Contend(Load),
     /// Hold a key until the worker is killed; it replies as soon as it has the lock.
     Hold { key: String },
     /// Keep idle locks; it replies when all are held, and again with what they cost.
@@ -32,6 +28,17 @@ pub(crate) enum Job {
         rate: usize,
         sale: Sale,
     },
+}
+
+/// Tasks that contend for one key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Load {
+    pub(crate) key: String,
+    pub(crate) tasks: usize,
+    /// How long each grant is held.
+    pub(crate) hold: Duration,
+    /// How long the tasks keep acquiring.
+    pub(crate) time: Duration,
 }
 
 /// The number of idle clients, and of the locks and waiters that are divided among them.

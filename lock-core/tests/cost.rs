@@ -1,4 +1,4 @@
-//! The memory that ten thousand held locks need; docs/benchmarks.md has the time.
+//! The memory that ten thousand held locks need.
 
 #![allow(clippy::unwrap_used)]
 

@@ -18,7 +18,7 @@ const STORES: [(&str, &[&str]); 8] = [
             "distlock-async-commit",
         ],
     ),
-    ("mysql", &[]),
+    ("mysql", &["mysql-get-lock"]),
     ("etcd", &["etcd-lock-rpc", "tokio-etcd-lock"]),
     ("redlock", &["rslock"]),
     ("zookeeper", &[]),
@@ -51,17 +51,21 @@ fn every_scenario_has_every_figure_of_everybody() {
     for (store, others) in STORES {
         for contender in ["distlock", "floor"].iter().chain(others) {
             for (scenario, metric) in figures(store, contender) {
-                let record = records.iter().find(|record| {
+                let found = records.iter().filter(|record| {
                     record["store"] == store
                         && record["contender"] == *contender
                         && record["scenario"] == scenario
                         && record["metric"] == metric
-                        // A collapse in overload is a result, but everybody sells in the calm sale.
-                        && (metric != "sales_per_second" || record["tasks"] == 0)
                 });
+                let mut values = found.map(|record| record["median"].as_f64().unwrap());
+                // A collapse at one rate of arrivals is a result.
+                let value = if metric == "sales_per_second" {
+                    values.reduce(f64::max)
+                } else {
+                    values.next()
+                };
                 let what = format!("{store}, {contender}, {scenario}, {metric}");
-                let record = record.unwrap_or_else(|| panic!("{what} is missing:\n{tables}"));
-                let value = record["median"].as_f64().unwrap();
+                let value = value.unwrap_or_else(|| panic!("{what} is missing:\n{tables}"));
                 let may_be_none = MAY_BE_NONE.contains(&metric);
                 assert!(value.is_finite(), "{what}: {value}");
                 assert!(
@@ -84,6 +88,13 @@ const MAY_BE_NONE: [&str; 5] = [
     "memory_per_lock",
 ];
 
+const SELLERS: [&str; 4] = [
+    "distlock",
+    "rslock",
+    "rds_lock",
+    "distributed-lock-postgres",
+];
+
 /// What there has to be of a contender.
 fn figures(store: &str, contender: &str) -> Vec<(&'static str, &'static str)> {
     let (is_ours, is_floor) = (contender == "distlock", contender == "floor");
@@ -92,7 +103,11 @@ fn figures(store: &str, contender: &str) -> Vec<(&'static str, &'static str)> {
     let is_counted = has_server && store != "zookeeper";
 
     let mut figures = vec![("pairs", "pair_latency"), ("pairs", "pairs_per_second")];
-    if contender == "distlock-async-commit" || (store, contender) == ("redlock", "rslock") {
+    if contender == "distlock-async-commit" {
+        return figures;
+    }
+    if (store, contender) == ("redlock", "rslock") {
+        figures.extend([("latency", "pair_latency"), ("latency", "turns_per_second")]);
         return figures;
     }
     let mut contended = vec!["handover"];
@@ -100,10 +115,12 @@ fn figures(store: &str, contender: &str) -> Vec<(&'static str, &'static str)> {
     if is_shared {
         contended.push("handover_processes");
     }
-    if is_shared && !is_floor {
+    if is_shared && SELLERS.contains(&contender) {
         figures.extend(
             ["sales_per_second", "longest_wait", "failed_buyers"].map(|metric| ("rush", metric)),
         );
+    }
+    if is_shared && !is_floor {
         figures.push(("death", "death_to_grant"));
     }
     if has_server {

@@ -14,8 +14,9 @@ use crate::{Contender, Error, Features, Held, Locks, Result, Target, record::FLO
 
 pub(super) struct Floor;
 
-/// A common size for a pool.
-const CONNECTIONS: u32 = 10;
+/// Two for each of 16 tasks, since sqlx pings a connection before it returns to the pool. Two for each of 64 would
+/// exceed the limit of a stock server.
+const CONNECTIONS: u32 = 32;
 
 #[async_trait]
 impl Contender for Floor {
@@ -25,7 +26,7 @@ impl Contender for Floor {
 
     fn features(&self) -> Features {
         Features {
-            connections: "a pool of ten",
+            connections: "a pool of 32",
             ..NOTHING
         }
     }

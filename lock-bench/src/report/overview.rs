@@ -73,6 +73,8 @@ pub(super) fn latency(report: &Report) -> Option<Table> {
         (tasks, Metric::HandoversPerSecond, "handovers/s"),
         (tasks, Metric::LongestWait, "longest wait, ms"),
         (tasks, Metric::SmallestShare, "smallest share, %"),
+        (tasks / 2, Metric::TurnsPerSecond, "grants/s"),
+        (tasks / 2, Metric::LongestWait, "longest wait, ms"),
     ];
     let columns = columns.map(|(tasks, metric, heading)| Column(SCENARIO, tasks, metric, heading));
     let rows = table::contenders(records()).into_iter();
@@ -92,9 +94,10 @@ pub(super) fn latency(report: &Report) -> Option<Table> {
         scenario: Some(SCENARIO),
         title: table::title(SCENARIO).to_owned(),
         text: format!(
-            "{} Times are median / 99th percentile; brackets are relative to the baseline. Measured added delay \
-             in µs: {}.",
+            "{} Times are median / 99th percentile; parentheses are relative to the baseline. {} Measured added \
+             delay in µs: {}.",
             table::what(SCENARIO),
+            table::RANGES,
             delays.collect::<Vec<_>>().join(", ")
         ),
         head,

@@ -16,7 +16,7 @@ pub(super) fn others(report: &Report) -> Option<Table> {
     (!rows.is_empty()).then(|| Table {
         scenario: None,
         title: "Summary: distlock and the best alternative".to_owned(),
-        text: "The best other library for each store and figure. On Postgres that is an advisory lock, which \
+        text: "The best other library for each store and figure. On Postgres and MySQL that is an advisory lock, which \
                writes nothing but needs a connection for each holder and waiter. The last column is the \
                median of the per-round ratios.".to_owned(),
         head: [
@@ -47,7 +47,28 @@ enum Better {
     More,
 }
 
-const ASKED: [Asked; 7] = [
+const ASKED: [Asked; 10] = [
+    Asked {
+        scenario: Scenario::Latency,
+        tasks: 1,
+        metric: Metric::PairLatency,
+        what: "1 ms per round trip: cycle of a free lock, µs",
+        better: Better::Less,
+    },
+    Asked {
+        scenario: Scenario::Latency,
+        tasks: 16,
+        metric: Metric::TurnsPerSecond,
+        what: "1 ms per round trip: grants/s with 1 ms holds",
+        better: Better::More,
+    },
+    Asked {
+        scenario: Scenario::Latency,
+        tasks: 8,
+        metric: Metric::TurnsPerSecond,
+        what: "1 ms per round trip: grants/s with 5 ms holds",
+        better: Better::More,
+    },
     Asked {
         scenario: Scenario::Pairs,
         tasks: 1,

@@ -107,11 +107,13 @@ fn figures(report: &Report, scenario: Scenario, metric: Metric) -> Table {
     Table {
         scenario: Some(scenario),
         title: format!("{}: {}", title(scenario), unit(metric)),
-        text: format!("{} {}", what(scenario), means(metric)),
+        text: format!("{} {} {RANGES}", what(scenario), means(metric)),
         head,
         rows: rows.collect(),
     }
 }
+
+pub(super) const RANGES: &str = "Square brackets have the lowest and highest round.";
 
 /// In place of a figure that was not measured.
 pub(super) const NONE: &str = "–";
@@ -126,9 +128,12 @@ pub(super) fn contenders<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<(
     contenders
 }
 
-/// `median / 99th percentile (times the baseline)`.
+/// `median [lowest–highest round] / 99th percentile (times the baseline)`.
 pub(super) fn cell(record: &Record) -> String {
     let mut text = number(record.median);
+    if record.low < record.high {
+        text = format!("{text} [{}–{}]", number(record.low), number(record.high));
+    }
     if let Some(p99) = record.p99 {
         text = format!("{text} / {}", number(p99));
     }
@@ -315,10 +320,10 @@ pub(super) fn what(scenario: Scenario) -> &'static str {
             "A holder acquires and releases its own lock. Contenders that are not reentrant are omitted."
         }
         Scenario::Handover => {
-            "Tasks of one process compete for one key; the baseline is one task alone, since the bare store has no waiters."
+            "Tasks of one process compete for one key and hold it for 1 ms; the baseline is one task alone, since the bare store has no waiters."
         }
         Scenario::HandoverProcesses => {
-            "Four processes compete for one key; the baseline is one task alone."
+            "Four processes compete for one key and hold it for 1 ms; the baseline is one task alone."
         }
         Scenario::Death => {
             "A holder with a lease of 2 s is killed 1 s after its grant, while there is a waiter."
@@ -347,7 +352,7 @@ pub(super) fn what(scenario: Scenario) -> &'static str {
             "A cycle acquires and releases 20 free locks; the baseline requests them concurrently."
         }
         Scenario::Latency => {
-            "A relay delays every reply. For cycles, each task has its own key; for handovers, four processes compete for one."
+            "A relay delays every reply. For cycles, each task has its own key; for handovers, four processes compete for one. They hold it for 1 ms, or with half as many tasks for 5 ms."
         }
     }
 }

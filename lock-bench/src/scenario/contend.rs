@@ -1,19 +1,19 @@
 //! Tasks contend for one key.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, thread, time::Duration};
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 
 use super::{Participants, close, in_time};
 use crate::{
     Error, Locks, Metric, Result, Scenario,
     clock::now,
-    plan::LONG,
+    plan::{LONG, SHORT_HOLD},
     record::FLOOR,
     statistics::histogram,
-    worker::{Job, Worker},
+    worker::{Job, Load, Worker},
 };
 
 const PROCESSES: usize = 4;
@@ -22,31 +22,12 @@ pub(super) async fn in_one_process(participants: &mut Participants<'_>) -> Resul
     const SCENARIO: Scenario = Scenario::Handover;
     for tasks in participants.plan.waiters.clone() {
         let entries = participants.open(SCENARIO, tasks + 1, LONG).await?;
-        for round in 0..participants.plan.rounds {
-            participants.probe.run_maintenance().await?;
-            for entry in &entries {
-                let name = participants.name(entry.index);
-                if participants.results.has_gap(name, SCENARIO, tasks) {
-                    continue;
-                }
-                let key = format!("handover/{tasks}/{round}");
-                let before = participants.requests(entry.index).await;
-                let holds = contend(
-                    &entry.locks,
-                    &key,
-                    tasks_of(name, tasks),
-                    participants.plan.round,
-                );
-                match in_time(participants.plan.round, holds).await {
-                    Ok(holds) => {
-                        let after = participants.requests(entry.index).await;
-                        let requests = before.zip(after).map(|(before, after)| after - before);
-                        note(participants, name, SCENARIO, tasks, &holds, requests);
-                    }
-                    Err(error) => participants.results.fail(name, SCENARIO, tasks, error)?,
-                }
-            }
-        }
+        let teams = entries.iter().map(|entry| Team {
+            index: entry.index,
+            place: Place::Here(entry.locks.clone()),
+        });
+        let mut teams: Vec<_> = teams.collect();
+        alternate(participants, SCENARIO, &mut teams, tasks, SHORT_HOLD).await?;
         close(entries).await;
     }
     Ok(())
@@ -55,15 +36,17 @@ pub(super) async fn in_one_process(participants: &mut Participants<'_>) -> Resul
 pub(super) async fn in_processes(
     participants: &mut Participants<'_>,
     scenario: Scenario,
+    tasks: usize,
+    hold: Duration,
 ) -> Result<()> {
     if !participants.target.kind.is_shared() {
         return Ok(());
     }
-    let tasks = participants.plan.in_processes;
+    let target = participants.target(tasks / PROCESSES + 1, LONG);
+    let mut teams = Vec::new();
     for index in participants.able(scenario, tasks) {
         let name = participants.name(index);
         let processes = if name == FLOOR { 1 } else { PROCESSES };
-        let target = participants.target(tasks / PROCESSES + 1, LONG);
         let mut workers = Vec::new();
         for _ in 0..processes {
             match Worker::start(name, &target).await {
@@ -71,36 +54,94 @@ pub(super) async fn in_processes(
                 Err(error) => participants.results.fail(name, scenario, tasks, error)?,
             }
         }
-        for round in 0..participants.plan.rounds {
-            if participants.results.has_gap(name, scenario, tasks) {
-                break;
+        let place = Place::Workers(workers);
+        teams.push(Team { index, place });
+    }
+    alternate(participants, scenario, &mut teams, tasks, hold).await?;
+    for team in teams {
+        if let Place::Workers(workers) = team.place {
+            for worker in workers {
+                worker.end().await;
             }
-            participants.probe.run_maintenance().await?;
-            let job = Job::Contend {
-                key: format!("{}/{round}", scenario.name()),
-                tasks: tasks_of(name, tasks / PROCESSES),
-                time: participants.plan.round,
-            };
-            let before = participants.requests(index).await;
-            match in_time(participants.plan.round, together(&mut workers, &job)).await {
-                Ok(holds) => {
-                    let after = participants.requests(index).await;
-                    let requests = before.zip(after).map(|(before, after)| after - before);
-                    note(participants, name, scenario, tasks, &holds, requests);
-                }
-                Err(error) => participants.results.fail(name, scenario, tasks, error)?,
-            }
-        }
-        for worker in workers {
-            worker.end().await;
         }
     }
     Ok(())
 }
 
-/// The baseline has no waiters, so a single task shows the best that is possible.
-fn tasks_of(name: &str, tasks: usize) -> usize {
-    if name == FLOOR { 1 } else { tasks }
+/// A contender, and where its tasks run.
+struct Team {
+    index: usize,
+    place: Place,
+}
+
+enum Place {
+    Here(Arc<dyn Locks>),
+    Workers(Vec<Worker>),
+}
+
+impl Place {
+    async fn run(&mut self, load: &Load) -> Result<Vec<Hold>> {
+        match self {
+            Self::Here(locks) => contend(locks, load).await,
+            Self::Workers(workers) => {
+                let share = Load {
+                    tasks: load.tasks / workers.len(),
+                    ..load.clone()
+                };
+                together(workers, &Job::Contend(share)).await
+            }
+        }
+    }
+}
+
+/// Measures every contender in each round, in an order that is reversed each time.
+async fn alternate(
+    participants: &mut Participants<'_>,
+    scenario: Scenario,
+    teams: &mut [Team],
+    tasks: usize,
+    hold: Duration,
+) -> Result<()> {
+    for round in 0..=participants.contention.rounds {
+        teams.reverse();
+        for team in teams.iter_mut() {
+            let name = participants.name(team.index);
+            if participants.results.has_gap(name, scenario, tasks) {
+                continue;
+            }
+            let mut load = Load {
+                key: format!("{}/{tasks}/{round}", scenario.name()),
+                tasks,
+                hold,
+                time: participants.contention.round,
+            };
+            if name == FLOOR {
+                // The baseline has no waiters, so a short round of one task shows its cycle.
+                load.tasks = 1;
+                load.time = participants.plan.round;
+            }
+            let is_warm_up = round == 0;
+            if is_warm_up {
+                load.time = Duration::ZERO;
+            }
+            participants.probe.run_maintenance().await?;
+            let before = participants.requests(team.index).await;
+            match in_time(load.time, team.place.run(&load)).await {
+                Ok(_) if is_warm_up => {}
+                Ok(holds) => {
+                    let after = participants.requests(team.index).await;
+                    let round = Round {
+                        length: load.time,
+                        holds,
+                        requests: before.zip(after).map(|(before, after)| after - before),
+                    };
+                    note(participants, name, scenario, tasks, &round);
+                }
+                Err(error) => participants.results.fail(name, scenario, tasks, error)?,
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn together(workers: &mut [Worker], job: &Job) -> Result<Vec<Hold>> {
@@ -130,24 +171,23 @@ pub(crate) struct Hold {
 }
 
 /// Tasks take the lock of one key in turns, for a while.
-pub(crate) async fn contend(
-    locks: &Arc<dyn Locks>,
-    key: &str,
-    tasks: usize,
-    time: Duration,
-) -> Result<Vec<Hold>> {
-    let end = now() + time.as_nanos() as u64;
+pub(crate) async fn contend(locks: &Arc<dyn Locks>, load: &Load) -> Result<Vec<Hold>> {
+    let end = now() + load.time.as_nanos() as u64;
+    let hold = load.hold;
     // So that there is a handover even with a slow store.
-    let min_holds = if tasks == 1 { 2 } else { 1 };
+    let min_holds = if load.tasks == 1 { 2 } else { 1 };
     let mut running = JoinSet::new();
-    for task in 0..tasks {
-        let (locks, key) = (locks.clone(), key.to_owned());
+    for task in 0..load.tasks {
+        let (locks, key) = (locks.clone(), load.key.clone());
         running.spawn(async move {
             let mut holds = Vec::new();
             while holds.len() < min_holds || now() < end {
                 let asked = now();
                 let held = locks.acquire(&key).await?;
                 let granted = now();
+                // tokio's timers would add up to a millisecond.
+                let slept = spawn_blocking(move || thread::sleep(hold)).await;
+                slept.map_err(|error| Error::failed("a hold", error))?;
                 let released = now();
                 held.release().await?;
                 holds.push(Hold {
@@ -167,21 +207,27 @@ pub(crate) async fn contend(
     Ok(all)
 }
 
+/// What one contender did in one round.
+struct Round {
+    length: Duration,
+    holds: Vec<Hold>,
+    requests: Option<f64>,
+}
+
 fn note(
     participants: &mut Participants<'_>,
     name: &'static str,
     scenario: Scenario,
     tasks: usize,
-    holds: &[Hold],
-    requests: Option<f64>,
+    round: &Round,
 ) {
+    let holds = &round.holds;
     let Some(handovers) = count_handovers(holds, name == FLOOR) else {
         return participants
             .results
             .gap(name, scenario, tasks, "no task got the lock");
     };
-    let round = participants.plan.round;
-    let grants = grants_by_task(holds, round);
+    let grants = grants_by_task(holds, round.length);
     let total = f64::from(grants.iter().sum::<u32>());
     let mut put = |metric, value| {
         participants
@@ -192,7 +238,7 @@ fn note(
         Metric::HandoversPerSecond,
         handovers.count as f64 / handovers.seconds,
     );
-    put(Metric::TurnsPerSecond, total / round.as_secs_f64());
+    put(Metric::TurnsPerSecond, total / round.length.as_secs_f64());
     if name != FLOOR {
         let fewest = f64::from(grants.iter().copied().min().unwrap_or(0));
         put(
@@ -202,7 +248,7 @@ fn note(
         let waits = holds.iter().map(|hold| hold.granted - hold.asked);
         put(Metric::LongestWait, waits.max().unwrap_or(0) as f64 / 1e6);
     }
-    if let Some(requests) = requests
+    if let Some(requests) = round.requests
         && handovers.count > 0
     {
         put(

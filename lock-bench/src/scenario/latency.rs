@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     Error, Metric, Result, Scenario,
-    plan::LONG,
+    plan::{LONG, LONG_HOLD, SHORT_HOLD},
     record::FLOOR,
     relay::{self, Relays},
 };
@@ -41,9 +41,10 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
     let (results, added) = (&mut participants.results, added.as_secs_f64() * 1e6);
     results.number(FLOOR, SCENARIO, 1, Metric::AddedDelay, added);
     let direct = mem::replace(&mut participants.target.url, relays.url.clone());
-    let tasks = [1, participants.plan.in_processes];
-    pairs::run(participants, SCENARIO, Cycle::Exclusive, &tasks).await?;
-    contend::in_processes(participants, SCENARIO).await?;
+    let tasks = participants.plan.in_processes;
+    pairs::run(participants, SCENARIO, Cycle::Exclusive, &[1, tasks]).await?;
+    contend::in_processes(participants, SCENARIO, tasks, SHORT_HOLD).await?;
+    contend::in_processes(participants, SCENARIO, tasks / 2, LONG_HOLD).await?;
     participants.target.url = direct;
     Ok(())
 }
@@ -59,9 +60,9 @@ pub(super) async fn count_round_trips(participants: &mut Participants<'_>) -> Re
     let entries = participants.open(scenario, 1, LONG).await;
     participants.target.url = direct;
     let entries = entries?;
-    for entry in &entries {
-        let name = participants.name(entry.index);
-        for round in 0..=participants.plan.rounds {
+    for round in 0..=participants.plan.rounds {
+        for entry in &entries {
+            let name = participants.name(entry.index);
             let once = pairs::pairs(&entry.locks, cycle, 1, Duration::ZERO);
             let results = &mut participants.results;
             match in_time(Duration::ZERO, once).await {

@@ -22,6 +22,7 @@ use crate::{
     Contender, Distribution, Error, Gap, Locks, Metric, Plan, Record, Result, Scenario, Target,
     awake::Awake,
     median, percentile,
+    plan::{Contention, SHORT_HOLD},
     probe::Probe,
     record::{FLOOR, is_ours},
     statistics::histogram,
@@ -30,6 +31,7 @@ use crate::{
 /// A store with all its contenders.
 pub(crate) struct Participants<'a> {
     pub(crate) plan: &'a Plan,
+    pub(crate) contention: Contention,
     pub(crate) target: Target,
     pub(crate) contenders: Vec<Box<dyn Contender>>,
     pub(crate) probe: Probe,
@@ -55,7 +57,9 @@ impl Participants<'_> {
             Scenario::Latency => latency::run(self).await,
             Scenario::Reentry => reentry::run(self).await,
             Scenario::Handover => contend::in_one_process(self).await,
-            Scenario::HandoverProcesses => contend::in_processes(self, scenario).await,
+            Scenario::HandoverProcesses => {
+                contend::in_processes(self, scenario, plan.in_processes, SHORT_HOLD).await
+            }
             Scenario::Death => death::run(self).await,
             Scenario::Held => rest::held(self).await,
             Scenario::Waiting => rest::waiting(self).await,

@@ -13,17 +13,15 @@ use super::{Participants, in_time};
 use crate::{
     Contender, Error, Held, Locks, Metric, Result, Scenario, Target,
     plan::{CALM, Sale},
-    record::{FLOOR, MANY_CLIENTS},
+    record::{FLOOR, MANY_CLIENTS, is_ours},
     worker::{Job, Worker},
 };
 
 const SCENARIO: Scenario = Scenario::Rush;
-/// Fewer than in other scenarios, since each sale has a ramp. The median still discards one disturbed sale.
-const ROUNDS: usize = 3;
 const CLIENTS: usize = 4;
 /// The clients of [`MANY_CLIENTS`], unless the plan has fewer idle ones.
 const CROWD: usize = 100;
-/// The pool of each client, for contenders that need a connection for each waiter.
+/// The waiters of each client, for contenders that need a connection for each.
 const POOL_SIZE: usize = 16;
 const CALM_BUYERS: usize = 8;
 /// How long a sale holds the lock.
@@ -36,32 +34,38 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
         return Ok(());
     }
     let plan = participants.plan;
-    let target = participants.target(POOL_SIZE, TTL);
+    let mut names = Vec::new();
     for index in participants.able(SCENARIO, POOL_SIZE) {
-        let name = participants.name(index);
-        // The baseline cannot wait.
-        if name == FLOOR {
-            continue;
-        }
-        participants.probe.run_maintenance().await?;
-        let (clients, rates) = if name == MANY_CLIENTS {
-            let highest = plan.arrivals.iter().copied().max();
-            (CROWD.min(plan.at_rest), Vec::from_iter(highest))
-        } else {
-            (CLIENTS, [&[CALM][..], &plan.arrivals].concat())
-        };
-        for rate in rates {
-            let rounds = plan.rounds.min(ROUNDS);
-            let results = &mut participants.results;
-            match measure(name, &target, (clients, rate), plan.sale, rounds).await {
-                Ok(figures) => {
-                    for (metric, value) in figures {
-                        results.number(name, SCENARIO, rate, metric, value);
+        names.push(participants.name(index));
+    }
+    // The baseline cannot wait.
+    names.retain(|name| *name != FLOOR);
+    let highest = plan.arrivals.iter().copied().max();
+    for &rate in [CALM].iter().chain(&plan.arrivals) {
+        for round in 0..participants.contention.rounds {
+            let mut target = participants.target(POOL_SIZE, TTL);
+            target.prefix = format!("{}-{round}", target.prefix);
+            names.reverse();
+            for &name in &names {
+                let clients = match name {
+                    MANY_CLIENTS if Some(rate) != highest => continue,
+                    MANY_CLIENTS => CROWD.min(plan.at_rest),
+                    // The calm sale is the reference for distlock alone.
+                    _ if rate == CALM && !is_ours(name) => continue,
+                    _ => CLIENTS,
+                };
+                participants.probe.run_maintenance().await?;
+                let results = &mut participants.results;
+                match measure(name, &target, clients, rate, plan.sale).await {
+                    Ok(figures) => {
+                        for (metric, value) in figures {
+                            results.number(name, SCENARIO, rate, metric, value);
+                        }
                     }
+                    Err(error) if rate == CALM => results.fail(name, SCENARIO, rate, error)?,
+                    // A collapse in overload is a result, also for distlock.
+                    Err(error) => results.gap(name, SCENARIO, rate, &error.to_string()),
                 }
-                Err(error) if rate == CALM => results.fail(name, SCENARIO, rate, error)?,
-                // A collapse in overload is a result, also for distlock.
-                Err(error) => results.gap(name, SCENARIO, rate, &error.to_string()),
             }
         }
     }
@@ -70,36 +74,28 @@ pub(super) async fn run(participants: &mut Participants<'_>) -> Result<()> {
 
 type Figures = Vec<(Metric, f64)>;
 
-/// Runs each sale in a new process and on a new key. The process is killed afterwards, so a contender that
-/// collapses leaves no tasks behind and cannot delay the run.
+/// Runs a sale in a new process. The process is killed afterwards, so a contender that collapses leaves no tasks
+/// behind and cannot delay the run.
 async fn measure(
     name: &str,
     target: &Target,
-    (clients, rate): (usize, usize),
+    clients: usize,
+    rate: usize,
     sale: Sale,
-    rounds: usize,
 ) -> Result<Figures> {
-    let mut figures = Figures::new();
-    for round in 0..rounds {
-        let target = Target {
-            prefix: format!("{}-{round}", target.prefix),
-            ..target.clone()
+    let measured = async {
+        let mut worker = Worker::start(name, target).await?;
+        let job = Job::Rush {
+            clients,
+            rate,
+            sale,
         };
-        let measured = async {
-            let mut worker = Worker::start(name, &target).await?;
-            let job = Job::Rush {
-                clients,
-                rate,
-                sale,
-            };
-            worker.ask(&job).await?;
-            let figures: Figures = worker.answer().await?;
-            worker.kill().await;
-            Ok(figures)
-        };
-        figures.extend(in_time(sale.ramp + sale.window + sale.drain(), measured).await?);
-    }
-    Ok(figures)
+        worker.ask(&job).await?;
+        let figures: Figures = worker.answer().await?;
+        worker.kill().await;
+        Ok(figures)
+    };
+    in_time(sale.ramp + sale.window + sale.drain(), measured).await
 }
 
 /// Runs one sale in this process, with `rate` arrivals per second, or the calm one.
@@ -117,7 +113,7 @@ pub(crate) async fn sell(
     }
     // The first round opens connections.
     calm(&clients, &key, Duration::ZERO).await?;
-    let sales = calm(&clients, &key, sale.window).await?;
+    let sales = calm(&clients, &key, sale.ramp + sale.window).await?;
     Ok(vec![(Metric::SalesPerSecond, sales)])
 }
 

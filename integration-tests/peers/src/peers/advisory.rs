@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use lock_bench::{Contender, Error, Features, Held, Locks, Result, Target};
+use lock_bench::{Contender, Error, Features, Held, Locks, Result, Scenario, Target};
 use sqlx::{
     PgPool, Postgres,
     pool::PoolConnection,
@@ -14,6 +14,12 @@ pub(crate) struct Advisory;
 
 /// More do not fit into a server.
 pub(super) const MOST: usize = 300;
+
+/// Two connections for each lock and waiter. sqlx pings a connection before it returns to the pool, and the next
+/// acquisition would wait for that round trip.
+pub(super) fn pool_size(target: &Target) -> u32 {
+    2 * target.size as u32
+}
 
 #[async_trait]
 impl Contender for Advisory {
@@ -37,9 +43,14 @@ impl Contender for Advisory {
         Some(MOST)
     }
 
+    /// It has no timeout, so the sale measures distributed-lock-postgres, which has one.
+    fn takes_part(&self, scenario: Scenario, _: &Target) -> bool {
+        scenario != Scenario::Rush
+    }
+
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
         let pool = PgPoolOptions::new()
-            .max_connections(target.size as u32)
+            .max_connections(pool_size(target))
             .test_before_acquire(false)
             .connect(&target.url)
             .await

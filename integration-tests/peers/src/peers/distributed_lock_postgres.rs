@@ -15,7 +15,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::advisory::MOST;
+use super::advisory::{MOST, pool_size};
 
 pub(crate) struct DistributedLockPostgres;
 
@@ -43,7 +43,7 @@ impl Contender for DistributedLockPostgres {
 
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
         let pool = PgPoolOptions::new()
-            .max_connections(target.size as u32)
+            .max_connections(pool_size(target))
             .test_before_acquire(false)
             .connect(&target.url)
             .await
@@ -65,7 +65,7 @@ fn failed(error: LockError) -> Error {
 struct Open {
     provider: PostgresLockProvider,
     pool: PgPool,
-    /// One permit for each connection of the pool.
+    /// Limits the waiters, so that none of them waits for the pool.
     connections: Arc<Semaphore>,
     prefix: String,
 }

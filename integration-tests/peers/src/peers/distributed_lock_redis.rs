@@ -1,9 +1,6 @@
 //! distributed-lock-redis: Redlock, here on one server, and a task for each lock that extends it.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use distributed_lock_core::{
@@ -11,7 +8,8 @@ use distributed_lock_core::{
     traits::{DistributedLock, LockHandle, LockProvider},
 };
 use distributed_lock_redis::{RedisLockHandle, RedisLockProvider};
-use lock_bench::{Contender, Error, Features, Held, Locks, Result, Target};
+use fred::prelude::{ClientLike, ConnectionConfig, RedisClient, RedisConfig, RedisError};
+use lock_bench::{Contender, Error, Features, Held, Locks, Result, Scenario, Target};
 
 pub(crate) struct DistributedLockRedis;
 
@@ -40,9 +38,15 @@ impl Contender for DistributedLockRedis {
         &["set", "evalsha", "eval"]
     }
 
+    /// It cannot wait, so the sale would measure the polling loop below.
+    fn takes_part(&self, scenario: Scenario, _: &Target) -> bool {
+        scenario != Scenario::Rush
+    }
+
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
+        let client = connect(&target.url).await;
         let provider = RedisLockProvider::builder()
-            .url(&target.url)
+            .client(client.map_err(|error| Error::failed("fred", error))?)
             .expiry(target.ttl)
             .extension_cadence(target.ttl / 3)
             // The same share as in its defaults (27 s of 30 s). An attempt has only the rest of the TTL to finish.
@@ -57,6 +61,15 @@ impl Contender for DistributedLockRedis {
     }
 }
 
+/// Connects as the provider does for a URL, but with `TCP_NODELAY`.
+async fn connect(url: &str) -> Result<RedisClient, RedisError> {
+    let mut connection = ConnectionConfig::default();
+    connection.tcp.nodelay = Some(true);
+    let client = RedisClient::new(RedisConfig::from_url(url)?, None, Some(connection), None);
+    client.init().await?;
+    Ok(client)
+}
+
 fn failed(error: LockError) -> Error {
     Error::failed("distributed-lock-redis", error)
 }
@@ -69,20 +82,13 @@ struct Open {
 #[async_trait]
 impl Locks for Open {
     async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
-        let held = self.acquire_within(key, Duration::MAX).await?;
-        held.ok_or_else(|| failed(LockError::Timeout(Duration::MAX)))
-    }
-
-    async fn acquire_within(&self, key: &str, wait: Duration) -> Result<Option<Box<dyn Held>>> {
         let lock = self.provider.create_lock(&format!("{}:{key}", self.prefix));
-        let start = Instant::now();
-        while start.elapsed() < wait {
+        loop {
             if let Some(handle) = lock.try_acquire().await.map_err(failed)? {
-                return Ok(Some(Box::new(Guard(handle))));
+                return Ok(Box::new(Guard(handle)));
             }
             tokio::time::sleep(PAUSE).await;
         }
-        Ok(None)
     }
 }
 

@@ -1,14 +1,12 @@
-//! The server's own locks: a lease, Lock, Unlock, and the end of the lease.
+//! The server's own locks: Lock and Unlock, on leases that are reused.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use etcd_client::{Client, LockOptions};
-use lock_bench::{Contender, Error, Features, Held, Locks, Result, Target};
-use tokio::{task::JoinHandle, time::timeout};
+use lock_bench::{Contender, Error, Features, Held, Locks, Result, Scenario, Target};
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
 
 pub(crate) struct EtcdRpc;
 
@@ -24,10 +22,15 @@ impl Contender for EtcdRpc {
             order: "FIFO",
             token: "the revision of its key",
             loss: "no",
-            renewal: "by hand; here by a stream for each",
+            renewal: "by hand; here by a stream for each lease",
             connections: "one in all",
             waiting: "notified by the store",
         }
+    }
+
+    /// The canceled calls of a sale deadlock this API until the server restarts (etcd-io/etcd#13336).
+    fn takes_part(&self, scenario: Scenario, _: &Target) -> bool {
+        scenario != Scenario::Rush
     }
 
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
@@ -35,6 +38,7 @@ impl Contender for EtcdRpc {
             client: Client::connect(endpoints(target), None)
                 .await
                 .map_err(failed)?,
+            leases: Arc::default(),
             prefix: target.prefix.clone(),
             ttl: target.ttl,
         }))
@@ -53,6 +57,8 @@ fn failed(error: etcd_client::Error) -> Error {
 
 struct Open {
     client: Client,
+    /// The unused leases. Each holder and waiter needs its own, since the lease names its key.
+    leases: Arc<Mutex<Vec<Lease>>>,
     prefix: String,
     ttl: Duration,
 }
@@ -60,34 +66,28 @@ struct Open {
 #[async_trait]
 impl Locks for Open {
     async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
-        let held = self.acquire_within(key, Duration::MAX).await?;
-        held.ok_or_else(|| Error::failed("etcd's Lock", "it timed out"))
-    }
-
-    async fn acquire_within(&self, key: &str, wait: Duration) -> Result<Option<Box<dyn Held>>> {
-        let start = Instant::now();
         let mut client = self.client.clone();
-        let lease = client
-            .lease_grant(self.ttl.as_secs() as i64, None)
-            .await
-            .map_err(failed)?
-            .id();
-        // It has to live while it waits, too.
-        let keeping = Keeping(tokio::spawn(keep(client.clone(), lease, self.ttl)));
-        let on_lease = LockOptions::new().with_lease(lease);
-        let name = format!("{}/rpc/{key}", self.prefix);
-        let remaining = wait.saturating_sub(start.elapsed());
-        let Ok(locked) = timeout(remaining, client.lock(name, Some(on_lease))).await else {
-            // Deletes the key, even if the lock was granted meanwhile.
-            tokio::spawn(async move { client.lease_revoke(lease).await.map(drop) });
-            return Ok(None);
+        let unused = self.leases.lock().pop();
+        let lease = match unused {
+            Some(lease) => lease,
+            None => Lease::grant(&mut client, self.ttl).await?,
         };
-        Ok(Some(Box::new(Guard {
+        let on_lease = LockOptions::new().with_lease(lease.id);
+        let name = format!("{}/rpc/{key}", self.prefix);
+        let locked = client.lock(name, Some(on_lease)).await;
+        Ok(Box::new(Guard {
             key: locked.map_err(failed)?.key().to_owned(),
             client,
             lease,
-            keeping,
-        })))
+            leases: self.leases.clone(),
+        }))
+    }
+
+    async fn close(&self) {
+        let leases = std::mem::take(&mut *self.leases.lock());
+        for lease in leases {
+            let _ = self.client.clone().lease_revoke(lease.id).await;
+        }
     }
 }
 
@@ -102,29 +102,39 @@ async fn keep(mut client: Client, lease: i64, ttl: Duration) {
     }
 }
 
-/// Ends when it is dropped.
-struct Keeping(JoinHandle<()>);
+/// A lease that is renewed until it is dropped.
+struct Lease {
+    id: i64,
+    keeping: JoinHandle<()>,
+}
 
-impl Drop for Keeping {
+impl Lease {
+    async fn grant(client: &mut Client, ttl: Duration) -> Result<Self> {
+        let granted = client.lease_grant(ttl.as_secs() as i64, None).await;
+        let id = granted.map_err(failed)?.id();
+        let keeping = tokio::spawn(keep(client.clone(), id, ttl));
+        Ok(Self { id, keeping })
+    }
+}
+
+impl Drop for Lease {
     fn drop(&mut self) {
-        self.0.abort();
+        self.keeping.abort();
     }
 }
 
 struct Guard {
     client: Client,
     key: Vec<u8>,
-    lease: i64,
-    keeping: Keeping,
+    lease: Lease,
+    leases: Arc<Mutex<Vec<Lease>>>,
 }
 
 #[async_trait]
 impl Held for Guard {
     async fn release(mut self: Box<Self>) -> Result<()> {
-        self.keeping.0.abort();
-        let key = std::mem::take(&mut self.key);
-        self.client.unlock(key).await.map_err(failed)?;
-        let ended = self.client.lease_revoke(self.lease).await;
-        ended.map(drop).map_err(failed)
+        self.client.unlock(self.key).await.map_err(failed)?;
+        self.leases.lock().push(self.lease);
+        Ok(())
     }
 }

@@ -4,6 +4,7 @@ mod advisory;
 mod distributed_lock_postgres;
 mod distributed_lock_redis;
 mod etcd_rpc;
+mod get_lock;
 mod rds_lock;
 mod rslock;
 mod tokio_etcd_lock;
@@ -24,6 +25,7 @@ pub(crate) fn roster(kind: Kind) -> Vec<Box<dyn Contender>> {
             all.push(Box::new(advisory::Advisory));
             all.push(Box::new(distributed_lock_postgres::DistributedLockPostgres));
         }
+        Kind::MySql => all.push(Box::new(get_lock::GetLock)),
         Kind::Etcd => {
             all.push(Box::new(etcd_rpc::EtcdRpc));
             all.push(Box::new(tokio_etcd_lock::TokioEtcdLock));

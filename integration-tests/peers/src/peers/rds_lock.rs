@@ -5,7 +5,7 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use lock_bench::{Contender, Error, Features, Held, Locks, Result, Target};
 use rds_lock::Locker;
-use redis_old::aio::MultiplexedConnection;
+use redis_old::{AsyncConnectionConfig, aio::MultiplexedConnection, io::tcp::TcpSettings};
 
 pub(crate) struct RdsLock;
 
@@ -33,8 +33,10 @@ impl Contender for RdsLock {
 
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
         let client = redis_old::Client::open(target.url.as_str()).map_err(failed)?;
+        let tcp = TcpSettings::default().set_nodelay(true);
+        let config = AsyncConnectionConfig::new().set_tcp_settings(tcp);
         let connection = client
-            .get_multiplexed_async_connection()
+            .get_multiplexed_async_connection_with_config(&config)
             .await
             .map_err(failed)?;
         Ok(Arc::new(Open {

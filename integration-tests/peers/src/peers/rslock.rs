@@ -7,6 +7,7 @@ use std::{
 
 use async_trait::async_trait;
 use lock_bench::{Contender, Error, Features, Held, Kind, Locks, Result, Scenario, Target};
+use redis::{IntoConnectionInfo, io::tcp::TcpSettings};
 use rslock::{Lock, LockManager};
 use tokio::task::JoinHandle;
 
@@ -34,15 +35,21 @@ impl Contender for Rslock {
         &["set", "evalsha", "eval"]
     }
 
-    /// On several servers, only where it does not poll: that is measured on one.
+    /// On several servers, only its cycles and handovers are measured.
     fn takes_part(&self, scenario: Scenario, target: &Target) -> bool {
-        target.kind == Kind::Redis
-            || (scenario == Scenario::Pairs && !target.redis_urls().is_empty())
+        let is_compared = matches!(scenario, Scenario::Pairs | Scenario::Latency);
+        target.kind == Kind::Redis || (is_compared && !target.redis_urls().is_empty())
     }
 
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
+        let mut servers = Vec::new();
+        for url in target.redis_urls() {
+            let server = url.into_connection_info();
+            let server = server.map_err(|error| Error::failed("rslock", error))?;
+            servers.push(server.set_tcp_settings(TcpSettings::default().set_nodelay(true)));
+        }
         Ok(Arc::new(Open {
-            manager: LockManager::new(target.redis_urls()),
+            manager: LockManager::new(servers),
             prefix: target.prefix.clone(),
             ttl: target.ttl,
         }))

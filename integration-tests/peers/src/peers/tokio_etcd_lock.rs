@@ -1,15 +1,12 @@
 //! tokio-etcd-lock: a key on a lease, and a watch on the key for each waiter.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use etcd_client_old::Client;
-use lock_bench::{Contender, Error, Features, Held, Locks, Result, Target};
+use lock_bench::{Contender, Error, Features, Held, Locks, Result, Scenario, Target};
 use parking_lot::Mutex;
-use tokio::{sync::oneshot, task::JoinHandle, time::timeout};
+use tokio::{sync::oneshot, task::JoinHandle};
 use tokio_etcd_lock::{Lease, acquire_lease};
 
 use super::etcd_rpc::endpoints;
@@ -32,6 +29,11 @@ impl Contender for TokioEtcdLock {
             connections: "one in all",
             waiting: "a watch for each",
         }
+    }
+
+    /// It has no timeout. The leases of its canceled calls would still load the server in the next sale.
+    fn takes_part(&self, scenario: Scenario, _: &Target) -> bool {
+        scenario != Scenario::Rush
     }
 
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
@@ -60,12 +62,6 @@ struct Open {
 #[async_trait]
 impl Locks for Open {
     async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
-        let held = self.acquire_within(key, Duration::MAX).await?;
-        held.ok_or_else(|| Error::failed("tokio-etcd-lock", "it timed out"))
-    }
-
-    async fn acquire_within(&self, key: &str, wait: Duration) -> Result<Option<Box<dyn Held>>> {
-        let start = Instant::now();
         let (mut client, leases) = (self.client.clone(), self.leases.clone());
         let kept = leases.lock().pop();
         let mut lease = match kept {
@@ -75,31 +71,18 @@ impl Locks for Open {
         let name = format!("{}/tokio/{key}", self.prefix);
         let (granted, is_granted) = oneshot::channel();
         let (release, is_released) = oneshot::channel::<()>();
-        let (give_up, has_given_up) = oneshot::channel::<()>();
         // Its guard borrows the lease and the name.
         let holding = tokio::spawn(async move {
             let held = lease.with_lock(&mut client, &name, || async {
                 let _ = granted.send(());
                 let _ = is_released.await;
             });
-            let held = tokio::select! {
-                held = held => Some(held),
-                Ok(()) = has_given_up => None,
-            };
-            let Some(held) = held else {
-                // Deletes the key, even if the lock was granted meanwhile.
-                return lease.release(&mut client).await.map_err(failed);
-            };
-            held.map_err(failed)?;
+            held.await.map_err(failed)?;
             leases.lock().push(lease);
             Ok(())
         });
-        let Ok(granted) = timeout(wait.saturating_sub(start.elapsed()), is_granted).await else {
-            let _ = give_up.send(());
-            return Ok(None);
-        };
-        match granted {
-            Ok(()) => Ok(Some(Box::new(Guard { release, holding }))),
+        match is_granted.await {
+            Ok(()) => Ok(Box::new(Guard { release, holding })),
             Err(_) => match holding.await.map_err(failed)? {
                 Ok(()) => Err(failed("it ended before it was granted")),
                 Err(error) => Err(error),

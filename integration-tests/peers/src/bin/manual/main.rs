@@ -27,16 +27,10 @@ const STORES: [(Kind, &str); 7] = [
 struct Run(Vec<Record>);
 
 impl Run {
-    fn get(&self, store: Kind, contender: &str, figure: Figure) -> Option<f64> {
-        let mut records = self.0.iter();
-        let record = records.find(|it| {
+    fn get(&self, store: Kind, contender: &str, figure: Figure) -> Option<&Record> {
+        self.0.iter().find(|it| {
             (it.store, &*it.contender, (it.scenario, it.tasks, it.metric))
                 == (store, contender, figure)
-        });
-        // A median would hide the errors of a single sale.
-        record.map(|it| match it.metric {
-            Metric::FailedBuyers => it.high,
-            _ => it.median,
         })
     }
 
@@ -54,24 +48,36 @@ impl Run {
 }
 
 fn label(contender: &str) -> &str {
-    if contender == "floor" {
-        "baseline"
-    } else {
-        contender
+    match contender {
+        "floor" => "baseline",
+        "distlock-many-clients" => "distlock, 100 clients",
+        other => other,
     }
 }
 
-/// Formats a figure with three significant digits at most, or a dash if it is missing.
-fn number(value: Option<f64>) -> String {
-    match value {
-        None => "–".to_owned(),
-        Some(value) if value == 0.0 || (9.95..999.5).contains(&value) => format!("{value:.0}"),
-        Some(value) if value < 9.95 => format!("{value:.1}"),
-        Some(value) => {
-            let step = 10_f64.powi(value.log10() as i32 - 2);
-            let rounded = ((value / step).round() * step) as u64;
-            format!("{},{:03}", rounded / 1000, rounded % 1000)
-        }
+/// Formats a number with three significant digits at most.
+fn number(value: f64) -> String {
+    if value == 0.0 || (9.95..999.5).contains(&value) {
+        return format!("{value:.0}");
+    }
+    if value < 9.95 {
+        return format!("{value:.1}");
+    }
+    let step = 10_f64.powi(value.log10() as i32 - 2);
+    let rounded = ((value / step).round() * step) as u64;
+    format!("{},{:03}", rounded / 1000, rounded % 1000)
+}
+
+/// Formats the median with the range of the rounds, or a dash if the figure is missing.
+fn with_range(record: Option<&Record>) -> String {
+    let Some(record) = record else {
+        return "–".to_owned();
+    };
+    let [median, low, high] = [record.median, record.low, record.high].map(number);
+    if low == high {
+        median
+    } else {
+        format!("{median} ({low}–{high})")
     }
 }
 
@@ -108,15 +114,10 @@ fn main() -> Result<()> {
     let (machine, _) = machine.ok_or("report.md does not name the machine")?;
 
     let blocks = [
-        (
-            "latency",
-            tables::comparison(&run, Scenario::Latency, Scenario::Latency),
-        ),
-        (
-            "loopback",
-            tables::comparison(&run, Scenario::Pairs, Scenario::HandoverProcesses),
-        ),
-        ("stores", tables::stores(&run)),
+        ("contended", tables::contended(&run)),
+        ("free", tables::free(&run, Scenario::Latency)),
+        ("sale", tables::sale(&run)),
+        ("loopback", tables::free(&run, Scenario::Pairs)),
         ("setup", format!("Commit {commit}. {setup}")),
     ];
     update("docs/benchmarks.md", &blocks)?;
@@ -134,7 +135,7 @@ mod tests {
     #[test]
     fn numbers_have_three_digits() {
         let values = [0.0, 0.26, 9.96, 999.6, 4_225.4, 36_979.0];
-        let texts = values.map(|value| number(Some(value)));
+        let texts = values.map(number);
         assert_eq!(texts, ["0", "0.3", "10", "1,000", "4,230", "37,000"]);
     }
 

@@ -11,7 +11,7 @@ const PANELS: [(&str, usize, Metric); 3] = [
         Metric::PairLatency,
     ),
     (
-        "Contended: grants/s (more is better)",
+        "1 ms holds: grants/s (more is better)",
         16,
         Metric::TurnsPerSecond,
     ),
@@ -46,7 +46,8 @@ pub(crate) fn latency(run: &Run) -> String {
         body += &format!(r#"<text x="{x}" y="{LINE}">{title}</text>"#);
         let bars = rows.iter().filter_map(|&(store, _, contender, y)| {
             Some((
-                run.get(store, contender, (Scenario::Latency, tasks, metric))?,
+                run.get(store, contender, (Scenario::Latency, tasks, metric))?
+                    .median,
                 contender,
                 y,
             ))
@@ -62,7 +63,7 @@ pub(crate) fn latency(run: &Run) -> String {
             body += &format!(
                 r#"<rect x="{x}" y="{top}" width="{width}" height="13" fill="{color}"/><text x="{}" y="{y}">{}</text>"#,
                 x + width + 4.0,
-                number(Some(value))
+                number(value)
             );
         }
     }

@@ -2,7 +2,7 @@
 
 use lock_bench::{Kind, Metric::*, Scenario, Scenario::*};
 
-use crate::{Figure, Run, STORES, label, number};
+use crate::{Figure, Run, STORES, label, with_range};
 
 /// The first `labels` columns are text, and the others numbers.
 fn table(labels: usize, head: &[&str], rows: &[Vec<String>]) -> String {
@@ -15,81 +15,97 @@ fn table(labels: usize, head: &[&str], rows: &[Vec<String>]) -> String {
     )
 }
 
-/// All contenders, with the scenarios for free locks and for one contended lock.
-pub(crate) fn comparison(run: &Run, free: Scenario, contended: Scenario) -> String {
-    let figures = [
-        (free, 1, PairLatency),
-        (free, 16, PairsPerSecond),
-        (contended, 16, TurnsPerSecond),
-        (contended, 16, LongestWait),
-        (contended, 16, SmallestShare),
-    ];
+/// A row for each contender in the scenario of the first column.
+fn comparison(run: &Run, columns: &[(&str, Figure)]) -> String {
+    let (_, (scenario, ..)) = columns[0];
     let mut rows = Vec::new();
     for (store, name) in STORES {
-        for contender in run.contenders(store, free) {
-            let first = match contender {
+        for contender in run.contenders(store, scenario) {
+            let mut row = vec![match contender {
                 "distlock" => format!("**{name}: distlock**"),
                 other => label(other).to_owned(),
-            };
-            let cells = figures.map(|figure| number(run.get(store, contender, figure)));
-            rows.push([first].into_iter().chain(cells).collect());
+            }];
+            for (_, figure) in columns {
+                row.push(with_range(run.get(store, contender, *figure)));
+            }
+            rows.push(row);
         }
     }
-    let head = [
-        "Contender",
-        "Cycle, µs",
-        "Cycles/s",
-        "Grants/s",
-        "Longest wait, ms",
-        "Smallest share, %",
+    let mut head = vec!["Contender"];
+    head.extend(columns.iter().map(|(title, _)| *title));
+    table(1, &head, &rows)
+}
+
+/// The tasks of `Scenario::Latency` that hold the lock for 1 ms, and those that hold it for 5 ms.
+const SHORT_HOLDS: usize = 16;
+const LONG_HOLDS: usize = 8;
+
+pub(crate) fn contended(run: &Run) -> String {
+    let columns = [
+        (
+            "1 ms holds: grants/s",
+            (Latency, SHORT_HOLDS, TurnsPerSecond),
+        ),
+        ("Longest wait, ms", (Latency, SHORT_HOLDS, LongestWait)),
+        ("Smallest share, %", (Latency, SHORT_HOLDS, SmallestShare)),
+        (
+            "5 ms holds: grants/s",
+            (Latency, LONG_HOLDS, TurnsPerSecond),
+        ),
+        ("Longest wait, ms", (Latency, LONG_HOLDS, LongestWait)),
     ];
-    table(1, &head, &rows)
+    comparison(run, &columns)
+}
+
+pub(crate) fn free(run: &Run, scenario: Scenario) -> String {
+    let columns = [
+        ("Cycle, µs", (scenario, 1, PairLatency)),
+        ("Cycles/s", (scenario, 16, PairsPerSecond)),
+    ];
+    comparison(run, &columns)
+}
+
+pub(crate) fn sale(run: &Run) -> String {
+    let columns = [
+        ("Calm: sales/s", (Rush, 0, SalesPerSecond)),
+        ("1,000 buyers/s", (Rush, 1000, SalesPerSecond)),
+        ("10,000 buyers/s", (Rush, 10_000, SalesPerSecond)),
+        ("Errors at 10,000, %", (Rush, 10_000, FailedBuyers)),
+    ];
+    comparison(run, &columns)
 }
 
 #[rustfmt::skip]
-const BY_STORE: [(&str, &str, Figure); 12] = [
-    ("Calm sale, sales/s", "distlock", (Rush, 0, SalesPerSecond)),
-    ("Flash sale, sales/s", "distlock", (Rush, 10_000, SalesPerSecond)),
-    ("100 clients, sales/s", "distlock-many-clients", (Rush, 10_000, SalesPerSecond)),
-    ("100 clients, % errors", "distlock-many-clients", (Rush, 10_000, FailedBuyers)),
-    ("Mutex, grants/s", "distlock-mutex", (Semaphore, 64, PairsPerSecond)),
-    ("Semaphore, grants/s", "distlock", (Semaphore, 64, PairsPerSecond)),
-    ("Readers, grants/s", "distlock", (Readers, 64, PairsPerSecond)),
-    ("`lock_all`, round trips", "distlock", (LockAll, 1, RoundTrips)),
-    ("Killed holder, ms", "distlock", (Death, 1, DeathToGrant)),
-    ("Holders, CPU ms/s", "distlock", (Held, 1000, ClientCpu)),
-    ("Waiters, CPU ms/s", "distlock", (WaitingApart, 1000, ClientCpu)),
-    ("Bytes per lock", "distlock", (Growth, 100_000, MemoryPerLock)),
+const HEADLINES: [(&str, Kind, Figure); 6] = [
+    ("Redis, free lock: µs per cycle", Kind::Redis, (Latency, 1, PairLatency)),
+    ("Redis, 1 ms holds: grants/s", Kind::Redis, (Latency, SHORT_HOLDS, TurnsPerSecond)),
+    ("Redis, 1 ms holds: longest wait, ms", Kind::Redis, (Latency, SHORT_HOLDS, LongestWait)),
+    ("Redis, 5 ms holds: grants/s", Kind::Redis, (Latency, LONG_HOLDS, TurnsPerSecond)),
+    ("Postgres, 1 ms holds: grants/s", Kind::Postgres, (Latency, SHORT_HOLDS, TurnsPerSecond)),
+    ("Redis on loopback, 10,000 buyers/s: sales/s", Kind::Redis, (Rush, 10_000, SalesPerSecond)),
 ];
 
-/// distlock on each store.
-pub(crate) fn stores(run: &Run) -> String {
-    let rows = BY_STORE.map(|(title, contender, figure)| {
-        let cells = STORES.map(|(store, _)| number(run.get(store, contender, figure)));
-        [title.to_owned()].into_iter().chain(cells).collect()
-    });
-    let head: Vec<_> = [""]
-        .into_iter()
-        .chain(STORES.map(|(_, name)| name))
-        .collect();
-    table(1, &head, &rows)
-}
-
-#[rustfmt::skip]
-const HEADLINES: [(&str, Kind, &str, Figure); 6] = [
-    ("Redis, free lock: µs per cycle", Kind::Redis, "rslock", (Latency, 1, PairLatency)),
-    ("Redis, contended: grants/s", Kind::Redis, "rslock", (Latency, 16, TurnsPerSecond)),
-    ("Redis, contended: longest wait, ms", Kind::Redis, "rslock", (Latency, 16, LongestWait)),
-    ("Postgres, contended: grants/s", Kind::Postgres, "sqlx-advisory", (Latency, 16, TurnsPerSecond)),
-    ("Redis on loopback, 1,000 buyers/s: sales/s", Kind::Redis, "rslock", (Rush, 1000, SalesPerSecond)),
-    ("The same with 10,000 buyers/s", Kind::Redis, "rslock", (Rush, 10_000, SalesPerSecond)),
-];
-
-/// The figures of the README.
+/// The figures of the README, each beside the other library that does best in it.
 pub(crate) fn headlines(run: &Run) -> String {
-    let rows = HEADLINES.map(|(title, store, other, figure)| {
-        let [ours, theirs] = ["distlock", other].map(|name| number(run.get(store, name, figure)));
-        vec![title.to_owned(), ours, format!("{other}: {theirs}")]
+    let rows = HEADLINES.map(|(title, store, figure)| {
+        let (scenario, _, metric) = figure;
+        let mut others = Vec::new();
+        for name in run.contenders(store, scenario) {
+            if name != "floor" && !name.starts_with("distlock") {
+                others.extend(run.get(store, name, figure));
+            }
+        }
+        others.sort_by(|one, other| one.median.total_cmp(&other.median));
+        let best = match metric {
+            PairLatency | LongestWait => others.first(),
+            _ => others.last(),
+        };
+        let best = match best {
+            Some(best) => format!("{}: {}", best.contender, with_range(Some(best))),
+            None => with_range(None),
+        };
+        let ours = with_range(run.get(store, "distlock", figure));
+        vec![title.to_owned(), ours, best]
     });
-    table(1, &["Scenario", "distlock", "Alternative"], &rows)
+    table(1, &["Scenario", "distlock", "Best alternative"], &rows)
 }
