@@ -10,6 +10,7 @@ mod errors;
 mod examine;
 mod lifecycle;
 mod model;
+mod parked;
 mod permissions;
 mod plain;
 mod queue;
