@@ -14,7 +14,6 @@ mod parked;
 mod permissions;
 mod plain;
 mod queue;
-mod renewal;
 mod scale;
 mod server;
 mod sharing;
