@@ -25,8 +25,9 @@ use crate::{
 /// notices the timeout only at its next tick, up to 100 ms later (`hz` in redis.conf).
 const PARK: Duration = Duration::from_millis(50);
 
-/// The shortest TTL and operation timeout that can spare that time.
-const MIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The shortest TTL and operation timeout that can spare that time. Fault injection, whose TTLs are below a second,
+/// covers parked requests only as long as this is too.
+const MIN_TIMEOUT: Duration = PARK.saturating_mul(10);
 
 /// The parked requests of one handle.
 #[derive(Debug)]
