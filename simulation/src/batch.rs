@@ -38,6 +38,16 @@ impl Batch {
         batch
     }
 
+    /// Returns the figures, for `.ci/evidence`.
+    pub fn to_json(&self) -> serde_json::Value {
+        serde_json::json!({
+            "seeds": self.runs,
+            "seconds": self.duration.as_secs(),
+            "counts": self.counts,
+            "failures": self.failures,
+        })
+    }
+
     fn check_power(&mut self, topology: Topology) {
         let moves = MOVE_EVENTS.iter().filter(|_| topology == Topology::Both);
         let voters = ["fault: stopped voter"]

@@ -1,6 +1,6 @@
 //! Runs seeded scenarios; `make simulate` calls this.
 
-use std::{collections::BTreeMap, ops::Range, process::ExitCode};
+use std::{collections::BTreeMap, fs, ops::Range, path::PathBuf, process::ExitCode};
 
 use clap::{Parser, ValueEnum};
 use simulation::{
@@ -25,6 +25,9 @@ struct Arguments {
     /// Compare admission control with strict FIFO instead, on one generated workload for each seed.
     #[arg(long)]
     admission: bool,
+    /// Also write the figures to this file, as JSON.
+    #[arg(long, requires = "topology", conflicts_with_all = ["trace", "admission"])]
+    report: Option<PathBuf>,
 }
 
 fn main() -> ExitCode {
@@ -42,6 +45,9 @@ fn main() -> ExitCode {
         if !arguments.trace {
             let batch = Batch::run(topology, seeds.clone());
             println!("{batch}");
+            if let Some(path) = &arguments.report {
+                fs::write(path, batch.to_json().to_string()).expect("the report is written");
+            }
             has_failed |= !batch.failures.is_empty();
             continue;
         }

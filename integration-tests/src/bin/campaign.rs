@@ -8,7 +8,7 @@
 //! Exit codes: 0 when everything held, 1 when something did not, 3 when the run is void because
 //! it could not have shown it.
 
-use std::{env, error::Error, net::Ipv4Addr, path::PathBuf, process::ExitCode};
+use std::{env, error::Error, fs, net::Ipv4Addr, path::PathBuf, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 use integration_tests::{
@@ -102,12 +102,17 @@ fn maintain(options: &maintenance::Options) -> Result<ExitCode, Box<dyn Error + 
         &options.only
     };
     let mut code = ExitCode::SUCCESS;
+    let mut figures = Vec::new();
     for kind in kinds {
         let report = maintenance::run(options, *kind, &env::current_exe()?);
         println!("{report}");
         if !report.passed() {
             code = ExitCode::FAILURE;
         }
+        figures.push(report.to_json());
+    }
+    if let Some(path) = &options.report {
+        fs::write(path, serde_json::to_string(&figures)?)?;
     }
     Ok(code)
 }

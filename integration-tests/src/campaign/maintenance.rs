@@ -5,7 +5,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
     sync::Arc,
     thread::sleep,
@@ -54,6 +54,9 @@ pub struct Options {
     /// A setting for the data servers of Sentinel or Cluster, applied before each round
     #[arg(long, value_name = "NAME=VALUE")]
     pub redis_config: Vec<String>,
+    /// Also write the figures of each kind to this file, as JSON
+    #[arg(long)]
+    pub report: Option<PathBuf>,
 }
 
 /// The result of all rounds of one kind.
@@ -260,6 +263,16 @@ impl Report {
     /// Whether all rounds passed without a violation or a lost lock.
     pub fn passed(&self) -> bool {
         self.violations.is_empty() && self.lost == 0
+    }
+
+    /// Returns the figures, for `.ci/evidence`.
+    pub fn to_json(&self) -> serde_json::Value {
+        serde_json::json!({
+            "rounds": self.starts.len(),
+            "grants": self.grants,
+            "second_holders": self.second_holders().len(),
+            "lost": self.lost,
+        })
     }
 
     /// For each second holder, its round and how long after the start of that round it got the lock.
