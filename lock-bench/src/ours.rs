@@ -56,7 +56,7 @@ impl Contender for Distlock {
             "eval",
             "script|load",
             "subscribe",
-            "bzpopmin",
+            "blpop",
             "ping",
             "role",
         ]

@@ -12,7 +12,6 @@
 //! | `members` | hash | Shared locks: `token`, without which the rest is invalid; `used`, the total permits; an entry per owner | 1 s after `claim` |
 //! | `leases` | sorted set | Shared locks: owners, scored by lease expiry in Unix ms | 1 s after `claim` |
 //! | `limit` | string | The `set_limit` override | Never |
-//! | `bell:HOLD` | sorted set | An empty member, which wakes that hold's parked request | 1 s after the handover |
 //!
 //! `claim` has these lines:
 //!
@@ -43,9 +42,6 @@
 //! `+HOLD` means retry after the claim window. Clients must also accept `HOLD=TOKEN@MICROS` for the former. The channel
 //! `-` marks a polling waiter. A release may name its own channel to receive those notifications in the reply.
 //!
-//! A client that parks requests appends `:park` to its channel, and gets two more words. `>HOLD` is like `+HOLD`, for
-//! the waiter that has become first. `!HOLD` is like `HOLD`, and means that the handover has also rung its bell.
-//!
 //! # Operations
 //!
 //! Each is a script in `lua/`, whose header documents its keys, arguments and replies. A prepended line sets `WINDOW`
@@ -60,7 +56,6 @@
 //! * *Handover* pops the first waiter, skipping any whose channel has no subscriber (if `PUBSUB NUMSUB` is permitted).
 //!   It reserves the lock for the claim window and notifies the waiter, which must then acquire the full lease. With an
 //!   empty queue, it deletes `claim`.
-//! * *Claim* extends that reservation to the full lease. A parked request runs it after `BZPOPMIN` on its bell.
 //!
 //! # Shared locks
 //!
@@ -161,11 +156,6 @@ pub(crate) fn add_keys(command: &mut Cmd, prefix: &str, key: &LockKey, parts: &[
         command.arg(name.as_bytes());
         name.truncate(stem);
     }
-}
-
-/// The key on which the parked request of a hold waits.
-pub(crate) fn bell(prefix: &str, claim: &Claim) -> String {
-    format!("{prefix}:{{{}}}:bell:{}", tag(&claim.key), claim.hold)
 }
 
 /// The hash tag: what is between the braces.

@@ -10,7 +10,6 @@ mod errors;
 mod examine;
 mod lifecycle;
 mod model;
-mod parked;
 mod permissions;
 mod plain;
 mod queue;

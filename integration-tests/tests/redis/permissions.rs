@@ -14,7 +14,7 @@ use crate::support::*;
 const RULE: &str = "~distlock:* &distlock:wake:* -@all \
     +eval +evalsha +eval_ro +evalsha_ro +time +get +set +getrange +setrange +del +exists +pexpire \
     +pttl +zadd +zcard +zpopmin +zrange +zrank +zrem +hdel +hget +hgetall +hmget +hset +hsetnx \
-    +bzpopmin +publish +subscribe +pubsub|numsub +scan +select +role +info +config|get +client|setname";
+    +publish +subscribe +pubsub|numsub +scan +select +role +info +config|get +client|setname";
 
 #[tokio::test]
 async fn the_documented_rule_is_enough_for_every_verb() {

@@ -258,12 +258,6 @@ async fn a_hung_waiter_costs_its_claim_window() {
     let server = RedisServer::start();
     let (holder, next) = (client(&server).await, client(&server).await);
     let guard = holder.lock("l").ttl(ms(60_000)).acquire().await.unwrap();
-    // Behind a newer grant, its request would wait in the server, and it would count as a holder.
-    eventually("the grant is no longer new", async || {
-        let refused = busy(&**holder.store(), &claim("l")).await;
-        refused.holder.unwrap().held_for > ms(50)
-    })
-    .await;
     let mut hung = taker(&server);
     hung.send("acquire l 60000 60000");
     queued(&**holder.store(), "l", 1).await;

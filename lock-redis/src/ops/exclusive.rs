@@ -1,6 +1,6 @@
 //! Exclusive holds; each operation runs one script.
 
-use lock_core::{Attempt, Claim, FencingToken, Grant, Mode, Release, Renewal, SharedAttempt, Ttl};
+use lock_core::{Attempt, Claim, FencingToken, Mode, Release, Renewal, SharedAttempt, Ttl};
 use redis::Value;
 
 use crate::{
@@ -70,18 +70,7 @@ impl Node {
         if !claim.queue {
             return Ok(self.attempt(claim, mode, None, None).await?.0);
         }
-        let mut begun = self.waiters.begin(claim.hold);
-        if let Some(notifications) = &begun.parked {
-            let (prefix, ttl) = (&self.options.prefix, self.granted(claim.ttl));
-            let parking = self.wakeup.parking();
-            let parked = parking.park(prefix, claim, ttl, &notifications.try_again);
-            if let Some(token) = Box::pin(parked).await {
-                self.waiters.forget(claim.hold);
-                let holds = 1;
-                return Ok(Attempt::Granted(Grant { token, ttl, holds }).into_shared(claim.owner));
-            }
-            begun = self.waiters.begin(claim.hold);
-        }
+        let queued_since = self.waiters.begin(claim.hold);
         let mut open = self.wakeup.open();
         if open.is_none() {
             // The store has no subscription yet. Most locks are free, so this tries first without
@@ -97,7 +86,7 @@ impl Node {
         let channel = channel.as_deref().unwrap_or("-");
         self.waiters.register(claim.hold);
         let (answer, reply) = self
-            .attempt(claim, mode, Some(channel), begun.queued_since)
+            .attempt(claim, mode, Some(channel), queued_since)
             .await?;
         match &answer {
             SharedAttempt::Busy(_) => {

@@ -1,5 +1,4 @@
 //! Waiting for a lock: the queue and its notifications.
 
-pub(crate) mod park;
 pub(crate) mod subscription;
 pub(crate) mod waiters;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use lock_core::{
-    Busy, Claim, HoldId, OwnerId, StoreError,
+    Busy, HoldId, OwnerId, StoreError,
     backend::{connection::MAX_SILENCE, jitter},
 };
 use parking_lot::Mutex;
@@ -23,10 +23,7 @@ use crate::{
         dial::backoff,
         server::{Link, Server},
     },
-    wait::{
-        park::{self, Parking},
-        waiters::{Notifications, Waiters},
-    },
+    wait::waiters::{Notifications, Waiters},
 };
 
 /// How long a subscription stays open after the last waiter has gone.
@@ -58,7 +55,6 @@ struct Shared {
     channel_prefix: String,
     claim_window: Duration,
     waiters: Waiters,
-    parking: Parking,
     state: Mutex<State>,
     subscription: watch::Sender<Subscription>,
 }
@@ -96,7 +92,6 @@ impl Wakeup {
                 channel_prefix,
                 claim_window,
                 waiters,
-                parking: Parking::new(commands.server().clone()),
                 state: Mutex::default(),
                 subscription: watch::Sender::default(),
             }),
@@ -106,10 +101,6 @@ impl Wakeup {
     /// The channel of the subscription that [`open`](Self::open) has returned, or of a later one.
     pub(crate) fn channel(&self) -> Arc<str> {
         self.shared.channel.lock().clone()
-    }
-
-    pub(crate) fn parking(&self) -> &Parking {
-        &self.shared.parking
     }
 
     /// The number of the open subscription.
@@ -138,15 +129,11 @@ impl Wakeup {
         }
     }
 
-    /// Returns when the waiter should try again, or park its next attempt.
-    pub(crate) async fn wait(&self, claim: &Claim, busy: &Busy) {
-        let hold = claim.hold;
+    /// Returns when the hold should try again.
+    pub(crate) async fn wait(&self, hold: HoldId, busy: &Busy) {
         let Some(registration) = self.register(hold) else {
             return;
         };
-        if park::is_next_soon(claim, busy) {
-            registration.notifications.first.notify_one();
-        }
         let mut subscription = self.shared.subscription.subscribe();
         let known = subscription.borrow_and_update().open;
         self.start();
@@ -159,15 +146,6 @@ impl Wakeup {
             select! {
                 biased;
                 () = registration.notifications.try_again.notified() => return,
-                () = registration.notifications.rung.notified() => return,
-                () = registration.notifications.first.notified() => {
-                    if registration.will_be_notified
-                        && self.shared.parking.is_available(claim.ttl)
-                        && self.shared.waiters.plan_park(hold)
-                    {
-                        return;
-                    }
-                }
                 () = registration.notifications.near_front.notified() => {
                     let hung = self.shared.claim_window + jitter_ms(100);
                     let at = tokio::time::Instant::now() + hung;
@@ -340,27 +318,23 @@ impl State {
 }
 
 impl Shared {
-    /// Reads a notification: the words that `record.rs` describes, separated by spaces. Ignores everything else,
-    /// and what version 0.1 adds after a `=`: that is the grant, but a former master may have sent it, so the waiter
-    /// asks the server.
+    /// Reads a notification: `HOLD` for the waiter that is next, `+HOLD` for those near the front,
+    /// separated by spaces. Ignores everything else, and what version 0.1 adds after a `=`: that is the
+    /// grant, but a former master may have sent it, so the waiter asks the server.
     fn on_notification(&self, notification: &[u8]) {
         for word in std::str::from_utf8(notification)
             .unwrap_or_default()
             .split(' ')
         {
             let word = word.split('=').next().unwrap_or_default();
-            let hold = word.strip_prefix(['+', '>', '!']).unwrap_or(word);
-            let Some(waiter) = hold.parse().ok().and_then(|hold| self.waiters.find(hold)) else {
-                continue;
+            let (hold, is_near) = match word.strip_prefix('+') {
+                Some(hold) => (hold, true),
+                None => (word, false),
             };
-            match word.chars().next() {
-                Some('+') => waiter.near_front.notify_one(),
-                Some('>') => {
-                    waiter.near_front.notify_one();
-                    waiter.first.notify_one();
-                }
-                Some('!') => waiter.rung.notify_one(),
-                _ => waiter.try_again.notify_one(),
+            match hold.parse() {
+                Ok(hold) if is_near => self.waiters.notify_near_front(hold),
+                Ok(hold) => self.waiters.notify(hold),
+                Err(_) => {}
             }
         }
     }
@@ -418,14 +392,10 @@ impl Listener {
             };
             // After a restart or failover, the queue may be an old copy. Scripts skip its former waiters only if
             // nobody listens on their channel; the current ones try again, with the new channel.
-            let changes = self.server.changes();
-            let suffix = park::channel_suffix(&self.server);
-            let channel = format!("{}{changes:x}{suffix}", self.channel_prefix);
+            let channel = format!("{}{:x}", self.channel_prefix, self.server.changes());
             let link = self.server.subscribe(&channel, on_message).await?;
             *failures = 0;
-            let _slot;
             if let Some(shared) = self.shared.upgrade() {
-                _slot = shared.parking.offer(link.clone(), changes);
                 *shared.channel.lock() = channel.into();
                 shared.subscription.send_modify(|subscription| {
                     subscription.opened += 1;

@@ -25,25 +25,7 @@ struct Waiter {
     will_be_notified: bool,
     /// Whether it asks for a shared mode.
     is_shared: bool,
-    park: Park,
     notifications: Arc<Notifications>,
-}
-
-/// A waiter parks at most one of its attempts.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Park {
-    NotYet,
-    NextAttempt,
-    Done,
-}
-
-/// How a waiter's attempt begins.
-#[derive(Debug, Default)]
-pub(crate) struct Begun {
-    /// When the waiter joined the queue, if it has.
-    pub(crate) queued_since: Option<u64>,
-    /// Its notifications, if this attempt is to be parked.
-    pub(crate) parked: Option<Arc<Notifications>>,
 }
 
 /// The notifications for a waiter. One that arrives before it waits is kept.
@@ -53,52 +35,22 @@ pub(crate) struct Notifications {
     pub(crate) try_again: Notify,
     /// It is near the front of the queue.
     pub(crate) near_front: Notify,
-    /// It is first in the queue, so it may park.
-    pub(crate) first: Notify,
-    /// Its bell was rung. It may try again, unless its parked request is about to be answered.
-    pub(crate) rung: Notify,
 }
 
 impl Waiters {
     /// After so long without an attempt, a waiter is gone: the client repeats attempts more often.
     const MAX_SILENCE: Duration = Duration::from_secs(60);
 
-    /// Begins an attempt. An ordinary one discards the earlier notifications.
-    pub(crate) fn begin(&self, hold: HoldId) -> Begun {
+    /// Discards earlier notifications, since an attempt begins. Returns when the waiter joined the queue,
+    /// if it has.
+    pub(crate) fn begin(&self, hold: HoldId) -> Option<u64> {
         let mut waiters = self.0.lock();
-        let Some(waiter) = waiters.get_mut(&hold) else {
-            return Begun::default();
-        };
-        let mut parked = None;
-        if waiter.park == Park::NextAttempt {
-            waiter.park = Park::Done;
-            parked = Some(waiter.notifications.clone());
-        } else {
-            let Notifications {
-                try_again,
-                near_front,
-                first,
-                rung,
-            } = &*waiter.notifications;
-            for pending in [try_again, near_front, first, rung] {
-                pending.notified().now_or_never();
-            }
+        let waiter = waiters.get_mut(&hold)?;
+        let notifications = &waiter.notifications;
+        for pending in [&notifications.try_again, &notifications.near_front] {
+            pending.notified().now_or_never();
         }
-        Begun {
-            queued_since: waiter.queued_since,
-            parked,
-        }
-    }
-
-    /// Has the next attempt of this hold parked, if it is exclusive and has not parked before. Returns whether it
-    /// will be.
-    pub(crate) fn plan_park(&self, hold: HoldId) -> bool {
-        self.update(hold, |waiter| {
-            if waiter.park == Park::NotYet && !waiter.is_shared {
-                waiter.park = Park::NextAttempt;
-            }
-            waiter.park == Park::NextAttempt
-        })
+        waiter.queued_since
     }
 
     /// Adds a hold that is about to join the queue: a notification may overtake the reply.
@@ -141,9 +93,11 @@ impl Waiters {
         }
     }
 
-    /// The notifications for this hold, if it is a waiter.
-    pub(crate) fn find(&self, hold: HoldId) -> Option<Arc<Notifications>> {
-        Some(self.0.lock().get(&hold)?.notifications.clone())
+    /// Notifies this hold that it is near the front of the queue.
+    pub(crate) fn notify_near_front(&self, hold: HoldId) {
+        if let Some(waiter) = self.0.lock().get(&hold) {
+            waiter.notifications.near_front.notify_one();
+        }
     }
 
     /// The notifications for this hold, and whether a release of the lock will be one of them.
@@ -173,7 +127,6 @@ impl Waiters {
             queued_since: None,
             will_be_notified: false,
             is_shared: false,
-            park: Park::NotYet,
             notifications: Arc::default(),
         });
         waiter.at = at;

@@ -333,10 +333,7 @@ async fn a_sale_sells_what_was_there_while_three_masters_die() {
         let master = servers.master();
         servers.servers[master].kill();
         let left = stock(folder.path());
-        assert!(
-            left > Some(0),
-            "the sale was over before the master died at {most}"
-        );
+        assert!(left > Some(0), "the sale was over before a master died");
         eventually("the replica is master", async || servers.master() != master).await;
         let port = servers.servers[1 - master].port().to_string();
         servers.servers[master].launch_with(&["--replicaof", "127.0.0.1", &port]);

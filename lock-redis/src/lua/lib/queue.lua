@@ -91,42 +91,15 @@ local function notify_owner(owner)
 	end
 end
 
--- Whether the client with this channel parks requests; see wait/park.rs.
-local function parks(channel)
-	return string.sub(channel, -5) == ':park'
-end
-
--- Wakes the parked request of a hold, or one that is about to arrive. Returns whether that worked. The key is not in
--- KEYS, since the caller cannot know the hold, but it is in the same slot.
-local function ring_bell(hold)
-	local bell = string.sub(CLAIM, 1, -6) .. 'bell:' .. hold
-	if type(redis.pcall('ZADD', bell, '0', '')) ~= 'number' then
-		return false
-	end
-	if redis.pcall('PEXPIRE', bell, '1000') ~= 1 then
-		redis.pcall('DEL', bell)
-		return false
-	end
-	return true
-end
-
 -- Notifies the new holder and the `following` waiters, whose entries start at `entries[2]`. The prefix "+" makes
 -- those retry after the claim window, in case the holder hangs. If the holder cannot notify them, they retry now and
 -- learn that they must poll. Waiters in the holder's process share its message.
---
--- The prefix ">" also invites the first waiter to park. A waiter in the holder's client does not park, because its
--- attempt directly follows the release.
 local function notify_handover(hold, holder, following, entries)
 	local prefix, message = can_notify(holder.asker) and '+' or '', hold
-	if parks(holder.channel) and holder.channel ~= own_channel and ring_bell(hold) then
-		message = '!' .. hold
-	end
 	for i, other in ipairs(following) do
 		local waiter = read_waiter(entries[i + 1])
 		if waiter and waiter.channel == holder.channel then
 			message = message .. ' ' .. prefix .. other
-		elseif waiter and i == 1 and prefix == '+' and parks(waiter.channel) then
-			notify(waiter.channel, '>' .. other)
 		elseif waiter then
 			notify(waiter.channel, prefix .. other)
 		end
