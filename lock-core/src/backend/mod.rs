@@ -45,7 +45,7 @@ pub use crate::store::operations::{Holds, Operations, RenewalResult, Renewed};
 
 /// What the facade re-exports if this crate's features provide it. The facade cannot test those features.
 pub mod optional_exports {
-    #[cfg(feature = "conformance")]
+    #[cfg(all(feature = "conformance", not(test)))]
     pub use crate::{conformance, conformance_tests};
 }
 
