@@ -258,7 +258,7 @@ mod stores;
 pub use connect::{connect, open, store_of};
 #[doc(hidden)]
 #[allow(unused_imports, unreachable_pub, reason = "it is usually empty")]
-pub use lock_core::backend::optional_exports::*;
+pub use lock_core::optional_exports::*;
 pub use lock_core::{
     Acquire, AcquireAll, Asker, Both, Busy, Capabilities, Clock, DistributedLock, Durability,
     Error, Fairness, FenceGate, Fenced, FencingToken, Finding, GroupInfo, GroupWaiter, GuardSet,

@@ -39,6 +39,13 @@ pub mod testing;
 mod types;
 mod watchdog;
 
+/// What the facade re-exports if this crate's features provide it. The facade cannot test those features.
+#[doc(hidden)]
+pub mod optional_exports {
+    #[cfg(all(feature = "conformance", not(test)))]
+    pub use crate::{conformance, conformance_tests};
+}
+
 /// The atomics of `lease.rs`; `tests/lease.rs` replaces them with loom's.
 mod atomic {
     pub(crate) use std::sync::atomic::{AtomicU64, Ordering};

@@ -43,12 +43,6 @@ pub use crate::host::{Elapsed, timeout};
 pub use crate::host::{Host, enter as enter_host};
 pub use crate::store::operations::{Holds, Operations, RenewalResult, Renewed};
 
-/// What the facade re-exports if this crate's features provide it. The facade cannot test those features.
-pub mod optional_exports {
-    #[cfg(all(feature = "conformance", not(test)))]
-    pub use crate::{conformance, conformance_tests};
-}
-
 /// A future that is compiled only in the crate that creates it. An `async fn` is compiled again in each crate
 /// that awaits it, with everything that it awaits.
 pub type Boxed<T> = std::pin::Pin<Box<dyn Future<Output = T> + Send>>;

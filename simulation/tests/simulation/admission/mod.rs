@@ -363,13 +363,13 @@ fn a_patient_waiter_and_a_holder_elsewhere_get_through_a_rush() {
 }
 
 #[test]
-fn the_members_of_a_group_test_their_connection_once_before_they_release() {
+fn the_members_of_a_group_release_without_reading_it() {
     run(async || {
         let (server, client) = setup(|it| it);
         let readers = join_all((0..200).map(|_| client.read("k").acquire())).await;
         sleep(2 * SECOND).await;
         join_all(readers.into_iter().map(|it| it.unwrap().release())).await;
-        assert_eq!(server.requests(Operation::Inspect), 1);
+        assert_eq!(server.requests(Operation::Inspect), 0);
     });
 }
 
