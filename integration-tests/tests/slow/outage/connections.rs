@@ -43,28 +43,32 @@ pub(super) async fn each_dies_silently(deployment: Deployment) {
     for connection in network.connections().into_iter().rev() {
         connection.forget();
         let begin = Instant::now();
-        // sqlx closes a dropped `PgListener` only after its `UNLISTEN` has failed, which is up to TCP.
-        let is_replaced = || {
-            let is_postgres = matches!(deployment, Deployment::Postgres | Deployment::Pair);
-            let has_successor = network
-                .connections()
-                .iter()
-                .any(|it| it.opened_at() > begin);
-            connection.is_closed() || is_postgres && connection.has_swallowed() && has_successor
-        };
+        let mut is_replaced = false;
         eventually("the client replaces the dead connection", async || {
-            let _ = client.try_acquire("silent/busy").await;
+            let is_granted = client.try_acquire("silent/busy").await.is_ok();
             sleep(ms(200)).await;
-            is_replaced() || !connection.has_swallowed() && begin.elapsed() > UNUSED_AFTER
+            let is_left = match deployment {
+                // sqlx closes a dropped `PgListener` only after its `UNLISTEN` has failed, which is up to TCP.
+                Deployment::Postgres | Deployment::Pair => network
+                    .connections()
+                    .iter()
+                    .any(|it| it.opened_at() > begin),
+                // Requests move to another member, and this connection is checked when they return.
+                Deployment::Etcd3 => is_granted,
+                _ => false,
+            };
+            is_replaced = connection.is_closed() || connection.has_swallowed() && is_left;
+            is_replaced || !connection.has_swallowed() && begin.elapsed() > UNUSED_AFTER
         })
         .await;
-        unused += usize::from(!is_replaced());
+        unused += usize::from(!is_replaced);
         assert!(held.is_held(), "{:?}", held.renewal_error());
     }
     assert!(
         unused <= unused_connections(deployment),
         "{unused} connections never proved that they are alive"
     );
+    renewed(&rival, "silent/held").await;
     blocking.release().await.unwrap();
     waiter.await.unwrap().unwrap().release().await.unwrap();
     held.release().await.unwrap();
