@@ -57,6 +57,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let rows: Vec<_> = data.split(|it| *it == b'\n').map(row).collect();
     if let Ok(loaded) = mysql::Loaded::parse(1_000_000, &rows) {
         loaded.state.next_change();
-        mysql::LockRecord::of(&loaded.state, loaded.last_token);
+        let last_token = loaded.row.as_ref().map_or(0, |row| row.record.token);
+        mysql::LockRecord::of(&loaded.state, last_token);
     }
 });
