@@ -18,7 +18,7 @@ fn waiters_are_told_whichever_runtimes_have_ended() {
         let quickest = last.block_on(quickest_hand_over(&client, &client));
         assert!(quickest < ms(500), "round {round}: {quickest:?}");
         let next = runtime();
-        // Somebody waits when the runtime ends that listened.
+        // A waiter is queued when the runtime of the watch ends.
         let guard = next.block_on(client.acquire("l")).unwrap();
         let waiting = next.spawn({
             let client = client.clone();
