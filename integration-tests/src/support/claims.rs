@@ -1,6 +1,6 @@
 //! Claims, and what a store says to them.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt::Display, panic::Location, sync::Arc, time::Duration};
 
 use lock_core::{
     Asker, Attempt, Busy, Claim, DistributedLock, Grant, HoldId, LockKey, OwnerId, Ttl,
@@ -37,6 +37,16 @@ pub fn queuing(key: &str) -> Claim {
         queue: true,
         ..claim(key)
     }
+}
+
+/// A claim of a new owner with this TTL that does not queue.
+pub fn claim_for(key: &str, millis: u64) -> Claim {
+    with_ttl(claim(key), millis)
+}
+
+/// A claim of a new owner with this TTL that queues.
+pub fn queuing_for(key: &str, millis: u64) -> Claim {
+    with_ttl(queuing(key), millis)
 }
 
 /// The same claim for another time.
@@ -123,10 +133,20 @@ pub async fn connected<S>(connect: impl AsyncFn() -> lock_core::Result<S>) -> S 
 /// # Panics
 ///
 /// When it never is.
-pub async fn eventually(what: &str, mut check: impl AsyncFnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
+pub async fn eventually(what: &str, check: impl AsyncFnMut() -> bool) {
+    wait_for(PATIENCE, what, check).await;
+}
+
+/// Like [`eventually`], with another time limit. A failure names the caller's line.
+#[track_caller]
+pub fn until(limit: Duration, check: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
+    wait_for(limit, Location::caller(), check)
+}
+
+async fn wait_for(limit: Duration, what: impl Display, mut check: impl AsyncFnMut() -> bool) {
+    let end = Instant::now() + limit;
     while !check().await {
-        assert!(Instant::now() < end, "it never happened: {what}");
+        assert!(Instant::now() < end, "not within {limit:?}: {what}");
         sleep(ms(5)).await;
     }
 }

@@ -9,7 +9,7 @@ use integration_tests::{
 use lock_core::{Claim, DistributedLock, Mode, OwnerId, Release};
 use lock_postgres::{Pooler, SynchronousCommit};
 
-use crate::support::{Place, busy, claim, granted, key, queued, secs};
+use crate::support::{Place, claim_for, grant_of, key, queuing_for, refusal_of, secs};
 
 /// Gives a request the owner that a client creates for a single acquisition.
 fn single(claim: Claim) -> Claim {
@@ -50,28 +50,31 @@ async fn only_commits_that_grant_nothing_are_deferred() {
         let place = Place::shared();
         let store = place.builder().pooler(pooler).connect().await.unwrap();
         let commits = Commits::watch(&place).await;
-        let holder = single(claim("k", 60_000));
-        granted(store.try_acquire(&holder).await.unwrap());
+        let holder = single(claim_for("k", 60_000));
+        grant_of(store.try_acquire(&holder).await.unwrap());
         assert_eq!(commits.take().await, "on", "a grant");
         store.release(&holder).await.unwrap();
         assert_eq!(commits.take().await, "off", "a release");
 
-        let (holder, waiter) = (single(claim("k", 60_000)), single(queued("k", 600_000)));
-        granted(store.try_acquire(&holder).await.unwrap());
+        let (holder, waiter) = (
+            single(claim_for("k", 60_000)),
+            single(queuing_for("k", 600_000)),
+        );
+        grant_of(store.try_acquire(&holder).await.unwrap());
         store.renew(&holder).await.unwrap();
         assert_eq!(commits.take().await, "on", "a renewal");
-        busy(store.try_acquire(&waiter).await.unwrap());
+        refusal_of(store.try_acquire(&waiter).await.unwrap());
         assert_eq!(commits.take().await, "off", "joining the queue");
 
         // This runtime has one thread, so both share a statement.
         let (released, attempt) = tokio::join!(store.release(&holder), store.try_acquire(&waiter));
         assert_eq!(released.unwrap(), Release::Released { holds: 0 });
-        granted(attempt.unwrap());
+        grant_of(attempt.unwrap());
         assert_eq!(commits.take().await, "on", "a handover");
         store.release(&waiter).await.unwrap();
         assert_eq!(commits.take().await, "on", "the release of a long lease");
 
-        granted(store.try_acquire(&claim("k", 60_000)).await.unwrap());
+        grant_of(store.try_acquire(&claim_for("k", 60_000)).await.unwrap());
         assert!(store.force_release(&key("k"), None).await.unwrap());
         assert_eq!(commits.take().await, "on", "a forced release");
     }
@@ -84,15 +87,15 @@ async fn a_release_is_durable_if_its_lease_would_not_end_soon() {
     let store = place.store().await;
     let commits = Commits::watch(&place).await;
 
-    let holder = single(claim("k", 30_000));
-    granted(store.try_acquire(&holder).await.unwrap());
+    let holder = single(claim_for("k", 30_000));
+    grant_of(store.try_acquire(&holder).await.unwrap());
     let extended = with_ttl(holder.clone(), 3_600_000);
     store.renew(&extended).await.unwrap();
     store.release(&holder).await.unwrap();
     assert_eq!(commits.take().await, "on", "an extended lease");
 
-    let owned = claim("k", 30_000);
-    granted(store.try_acquire(&owned).await.unwrap());
+    let owned = claim_for("k", 30_000);
+    grant_of(store.try_acquire(&owned).await.unwrap());
     store.release(&owned).await.unwrap();
     assert_eq!(commits.take().await, "on", "an explicit owner");
 }
@@ -103,9 +106,9 @@ async fn neither_a_release_nor_a_repeated_grant_bypasses_a_synchronous_standby()
     let place = Place::on(Arc::new(PostgresServer::start()));
     let builder = place.builder().operation_timeout(secs(1));
     let store = builder.connect().await.unwrap();
-    let holder = single(claim("released", 30_000));
-    granted(store.try_acquire(&holder).await.unwrap());
-    let reader = claim("shared", 600_000);
+    let holder = single(claim_for("released", 30_000));
+    grant_of(store.try_acquire(&holder).await.unwrap());
+    let reader = claim_for("shared", 600_000);
     let shared = store.try_acquire_shared(&reader, Mode::READ).await;
     shared.unwrap();
     place.server.configure("synchronous_standby_names", "*");
@@ -116,7 +119,7 @@ async fn neither_a_release_nor_a_repeated_grant_bypasses_a_synchronous_standby()
     assert!(error.is_transient(), "{error}");
 
     // The second request terminates the first one's session, which makes its commit visible.
-    let exclusive = (claim("k", 30_000), Mode::Exclusive);
+    let exclusive = (claim_for("k", 30_000), Mode::Exclusive);
     // A second hold within a longer lease changes nothing when it is repeated.
     let reentrant = (with_ttl(again(&reader), 30_000), Mode::READ);
     for (request, mode) in [&exclusive, &exclusive, &reentrant, &reentrant] {
@@ -134,8 +137,8 @@ async fn an_explicit_level_applies_to_every_commit() {
     let builder = place.builder().synchronous_commit(SynchronousCommit::On);
     let store = builder.connect().await.unwrap();
     let commits = Commits::watch(&place).await;
-    let holder = single(claim("k", 60_000));
-    granted(store.try_acquire(&holder).await.unwrap());
+    let holder = single(claim_for("k", 60_000));
+    grant_of(store.try_acquire(&holder).await.unwrap());
     store.release(&holder).await.unwrap();
     assert_eq!(commits.take().await, "on");
 }

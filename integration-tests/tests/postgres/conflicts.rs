@@ -12,7 +12,7 @@ use integration_tests::servers::postgres::PostgresServer;
 use lock_core::{DistributedLock, LockClient, Wait};
 use sqlx::{Connection, Executor};
 
-use crate::support::{Place, busy, claim, granted, millis, queued, secs, until};
+use crate::support::{Place, claim_for, grant_of, ms, queuing_for, refusal_of, secs, until};
 
 /// Twenty clients on three names under SERIALIZABLE, while one statement in ten fails
 /// with a serialization failure or a deadlock: nobody sees an error, nobody loses a lease, and no
@@ -81,8 +81,8 @@ async fn a_deadlock_with_a_foreign_session_is_resolved() {
     let place = Place::on(Arc::new(PostgresServer::with(&["deadlock_timeout=50ms"])));
     let store = place.store().await;
     for name in ["a", "b"] {
-        let first = claim(name, 1_000);
-        granted(store.try_acquire(&first).await.unwrap());
+        let first = claim_for(name, 1_000);
+        grant_of(store.try_acquire(&first).await.unwrap());
         store.release(&first).await.unwrap();
     }
     let lock = place.table("lock");
@@ -95,13 +95,13 @@ async fn a_deadlock_with_a_foreign_session_is_resolved() {
         let mut foreign = place.server.admin().await;
         foreign.execute("BEGIN").await.unwrap();
         foreign.execute(row("b")).await.unwrap();
-        let (a, b) = (claim("a", 30_000), claim("b", 30_000));
+        let (a, b) = (claim_for("a", 30_000), claim_for("b", 30_000));
         // Polled together they go out in one statement.
         let both = tokio::spawn({
             let (store, a, b) = (store.clone(), a.clone(), b.clone());
             async move { tokio::join!(acquire(&*store, &a), acquire(&*store, &b)) }
         });
-        tokio::time::sleep(millis(100)).await;
+        tokio::time::sleep(ms(100)).await;
         let _ = foreign.execute(row("a")).await;
         foreign.execute("ROLLBACK").await.unwrap();
         both.await.unwrap();
@@ -115,7 +115,7 @@ async fn acquire(store: &impl DistributedLock, claim: &lock_core::Claim) {
     loop {
         match store.try_acquire(claim).await {
             Ok(attempt) => {
-                granted(attempt);
+                grant_of(attempt);
                 break;
             }
             Err(error) => assert!(error.is_transient(), "{error}"),
@@ -142,13 +142,13 @@ async fn contention_leaves_no_errors_behind() {
             for round in 0..10 {
                 let guard = client
                     .lock(format!("k{}", (task + round) % 200))
-                    .ttl(millis(300))
+                    .ttl(ms(300))
                     .wait(secs(60))
                     .acquire()
                     .await
                     .unwrap();
                 let deadline = Instant::now() + guard.valid_for();
-                tokio::time::sleep(millis(1 + (task % 10) as u64)).await;
+                tokio::time::sleep(ms(1 + (task % 10) as u64)).await;
                 match guard.release().await {
                     Ok(()) => {}
                     Err(lock_core::Error::Lost { reason, .. }) => {
@@ -186,8 +186,8 @@ async fn contention_leaves_no_errors_behind() {
 async fn a_row_that_is_locked_by_hand_keeps_nobody_else() {
     let place = Place::on(Arc::new(PostgresServer::start()));
     let store = place.store().await;
-    let held = claim("k", 60_000);
-    granted(store.try_acquire(&held).await.unwrap());
+    let held = claim_for("k", 60_000);
+    grant_of(store.try_acquire(&held).await.unwrap());
     let mut foreign = place.server.admin().await;
     let lock_row = async |foreign: &mut sqlx::PgConnection| {
         let sql = format!(
@@ -214,9 +214,9 @@ async fn a_row_that_is_locked_by_hand_keeps_nobody_else() {
             !asking.is_finished(),
             "the renewal did not fail as expected"
         );
-        let a = claim("other", 30_000);
+        let a = claim_for("other", 30_000);
         let begin = Instant::now();
-        granted(store.try_acquire(&a).await.unwrap());
+        grant_of(store.try_acquire(&a).await.unwrap());
         store.release(&a).await.unwrap();
         times.push(begin.elapsed());
     }
@@ -233,14 +233,14 @@ async fn a_row_that_is_locked_by_hand_keeps_nobody_else() {
     let mut positions = Vec::new();
     for _ in 0..5 {
         lock_row(&mut foreign).await;
-        let waiters = [(); 3].map(|()| queued("k", 30_000));
+        let waiters = [(); 3].map(|()| queuing_for("k", 30_000));
         let unlock = async {
-            tokio::time::sleep(millis(100)).await;
+            tokio::time::sleep(ms(100)).await;
             foreign.execute("COMMIT").await.unwrap();
         };
         let asking = waiters.iter().map(|waiter| store.try_acquire(waiter));
         let (answers, ()) = tokio::join!(futures_util::future::join_all(asking), unlock);
-        let position = |answer: Result<_, _>| busy(answer.unwrap()).position;
+        let position = |answer: Result<_, _>| refusal_of(answer.unwrap()).position;
         positions = answers.into_iter().map(position).collect();
         for waiter in &waiters {
             store.release(waiter).await.unwrap();
@@ -272,8 +272,8 @@ async fn one_bad_request_does_not_fail_its_neighbours() {
         let store = store.clone();
         tasks.push(tokio::spawn(async move {
             for _ in 0..20 {
-                let a = claim(&format!("k{task}"), 30_000);
-                granted(store.try_acquire(&a).await.unwrap());
+                let a = claim_for(&format!("k{task}"), 30_000);
+                grant_of(store.try_acquire(&a).await.unwrap());
                 store.release(&a).await.unwrap();
             }
         }));
@@ -284,7 +284,7 @@ async fn one_bad_request_does_not_fail_its_neighbours() {
             let mut refused = 0;
             while !done.load(Ordering::Relaxed) {
                 let error = store
-                    .try_acquire(&claim("poison", 1_000))
+                    .try_acquire(&claim_for("poison", 1_000))
                     .await
                     .unwrap_err();
                 assert!(!error.is_transient(), "{error}");
@@ -306,13 +306,13 @@ async fn one_bad_request_does_not_fail_its_neighbours() {
 async fn stale_requests_affect_nothing() {
     let place = Place::shared();
     let store = place.store().await;
-    let stale = claim("k", 100);
-    granted(store.try_acquire(&stale).await.unwrap());
-    tokio::time::sleep(millis(150)).await;
+    let stale = claim_for("k", 100);
+    grant_of(store.try_acquire(&stale).await.unwrap());
+    tokio::time::sleep(ms(150)).await;
     let mut last = None;
     for _ in 0..3 {
-        let next = claim("k", 30_000);
-        let token = granted(store.try_acquire(&next).await.unwrap()).token;
+        let next = claim_for("k", 30_000);
+        let token = grant_of(store.try_acquire(&next).await.unwrap()).token;
         assert!(last < Some(token));
         last = Some(token);
         assert!(matches!(

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use integration_tests::{proxy::Proxy, servers::pgbouncer::PgBouncer};
 use lock_core::{DistributedLock, LockClient, Mode, Release, SharedAttempt, SharedRenewal};
 
-use crate::support::{Place, busy, claim, granted, key, millis, queued, secs, until};
+use crate::support::{Place, claim_for, grant_of, key, ms, queuing_for, refusal_of, secs, until};
 
 /// The replies of one client stop at each step of its request in turn, as if its process were paused there.
 #[tokio::test]
@@ -22,7 +22,7 @@ async fn a_stalled_client_behind_a_pooler_blocks_no_other_client() {
             let stalled = place.builder_at(&url).operation_timeout(secs(600));
             let stalled = stalled.connect().await.unwrap();
             let name = format!("{mode:?} {step}");
-            let (first, second) = (claim(&name, 600_000), queued(&name, 600_000));
+            let (first, second) = (claim_for(&name, 600_000), queuing_for(&name, 600_000));
             store.try_acquire_shared(&first, mode).await.unwrap();
 
             proxy.faults().swallow_reply(step);
@@ -61,13 +61,13 @@ async fn every_request_is_answered(place: &Place, url: &str) {
         let builder = place.builder_at(url).operation_timeout(secs(60));
         builder.connect().await.unwrap()
     };
-    let (holder, held) = (open().await, claim("k", 600_000));
-    granted(holder.try_acquire(&held).await.unwrap());
+    let (holder, held) = (open().await, claim_for("k", 600_000));
+    grant_of(holder.try_acquire(&held).await.unwrap());
     let stores = join_all((0..6).map(|_| open())).await;
     let waiters = stores.iter().map(async |store| {
         for _ in 0..6 {
-            let waiter = queued("k", 600_000);
-            busy(store.try_acquire(&waiter).await.unwrap());
+            let waiter = queuing_for("k", 600_000);
+            refusal_of(store.try_acquire(&waiter).await.unwrap());
             store.release(&waiter).await.unwrap();
         }
     });
@@ -104,9 +104,9 @@ async fn a_distant_reader_joins_renews_and_leaves_a_busy_group() {
         let url = format!("postgres://postgres@{}/postgres", proxy.address());
         let distant = place.builder_at(&url).operation_timeout(secs(20));
         let (distant, near) = (distant.connect().await.unwrap(), place.store().await);
-        let first = claim("k", 600_000);
+        let first = claim_for("k", 600_000);
         near.try_acquire_shared(&first, Mode::READ).await.unwrap();
-        proxy.faults().delay_replies(millis(100));
+        proxy.faults().delay_replies(ms(100));
         let renewals = async {
             loop {
                 let renewed = near.renew_shared(&[(first.clone(), Mode::READ)]).await;
@@ -114,7 +114,7 @@ async fn a_distant_reader_joins_renews_and_leaves_a_busy_group() {
             }
         };
         let cycle = async {
-            let reader = claim("k", 600_000);
+            let reader = claim_for("k", 600_000);
             let attempt = distant.try_acquire_shared(&reader, Mode::READ).await;
             assert!(matches!(attempt.unwrap(), SharedAttempt::Admitted(_)));
             let renewed = distant.renew_shared(&[(reader.clone(), Mode::READ)]).await;

@@ -8,7 +8,7 @@ use lock_core::{Claim, DistributedLock, Mode, SharedAttempt};
 use lock_postgres::PostgresLock;
 use sqlx::Executor;
 
-use crate::support::{Place, claim, granted, millis, queued, secs, sweep_until};
+use crate::support::{Place, claim_for, grant_of, ms, queuing_for, secs, sweep_until};
 
 async fn place() -> Place {
     let server = PostgresServer::with(&[
@@ -38,7 +38,7 @@ struct Line<'a> {
 
 impl Line<'_> {
     async fn join(&mut self) {
-        let last = queued(&format!("{:?}", self.mode), 600_000);
+        let last = queuing_for(&format!("{:?}", self.mode), 600_000);
         let attempt = self.store.try_acquire_shared(&last, self.mode).await;
         attempt.unwrap();
         self.claims.push_back(last);
@@ -91,16 +91,23 @@ async fn dead_waiters_in_an_open_snapshot_do_not_slow_a_handover() {
 }
 
 async fn cycle(store: &PostgresLock) {
-    let claims: Vec<_> = (0..20).map(|n| claim(&format!("a{n}"), 60_000)).collect();
+    let claims: Vec<_> = (0..20)
+        .map(|n| claim_for(&format!("a{n}"), 60_000))
+        .collect();
     for attempt in join_all(claims.iter().map(|it| store.try_acquire(it))).await {
-        granted(attempt.unwrap());
+        grant_of(attempt.unwrap());
     }
     join_all(claims.iter().map(|it| store.release(it))).await;
 }
 
 /// Analyzes the table with one row, as under a leader election.
 async fn analyze_one_row(place: &Place, store: &PostgresLock) {
-    granted(store.try_acquire(&claim("leader", 600_000)).await.unwrap());
+    grant_of(
+        store
+            .try_acquire(&claim_for("leader", 600_000))
+            .await
+            .unwrap(),
+    );
     place.server.sql("ANALYZE").await;
 }
 
@@ -129,7 +136,7 @@ async fn a_batch_that_was_planned_for_one_row_does_not_read_the_table() {
 async fn a_sweep_that_was_planned_for_one_row_reads_only_its_page() {
     const ROWS: u32 = 20_000;
     let place = place().await;
-    let store = place.builder().sweep_interval(millis(1));
+    let store = place.builder().sweep_interval(ms(1));
     let store = store.operation_timeout(secs(60)).connect().await.unwrap();
     analyze_one_row(&place, &store).await;
     let count = format!(

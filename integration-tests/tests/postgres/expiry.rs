@@ -5,7 +5,7 @@ use std::time::Duration;
 use lock_core::{Attempt, DistributedLock, LockClient, Renewal, Wait};
 use sqlx::{Connection, Executor};
 
-use crate::support::{Place, busy, claim, granted, key, millis, queued, secs, until};
+use crate::support::{Place, claim_for, grant_of, key, ms, queuing_for, refusal_of, secs, until};
 
 /// Locks the row of `k` as any client of the database may, for three seconds.
 async fn block_row(place: &Place, seconds: f64) -> tokio::task::JoinHandle<()> {
@@ -37,14 +37,14 @@ async fn a_lease_that_waited_for_its_row_is_whole() {
     let place = Place::shared();
     let store = place.store().await;
     for wait in [0.4, 3.0] {
-        let before = claim("k", 50);
-        granted(store.try_acquire(&before).await.unwrap());
-        tokio::time::sleep(millis(100)).await;
+        let before = claim_for("k", 50);
+        grant_of(store.try_acquire(&before).await.unwrap());
+        tokio::time::sleep(ms(100)).await;
         let end = block_row(&place, wait).await;
-        let a = claim("k", 1_000);
+        let a = claim_for("k", 1_000);
         let grant = loop {
             match store.try_acquire(&a).await {
-                Ok(attempt) => break granted(attempt),
+                Ok(attempt) => break grant_of(attempt),
                 // It gave up waiting for a foreign transaction; nothing is stored.
                 Err(error) => assert!(error.is_transient(), "{error}"),
             }
@@ -63,8 +63,8 @@ async fn a_lease_that_waited_for_its_row_is_whole() {
 async fn a_renewal_that_waited_past_the_end_is_gone() {
     let place = Place::shared();
     let store = place.store().await;
-    let a = claim("k", 400);
-    granted(store.try_acquire(&a).await.unwrap());
+    let a = claim_for("k", 400);
+    grant_of(store.try_acquire(&a).await.unwrap());
     let end = block_row(&place, 0.8).await;
     let answer = store.renew(&a).await.unwrap();
     assert_eq!(answer, Renewal::Gone { taken_over: false });
@@ -77,7 +77,7 @@ async fn a_renewal_that_waited_past_the_end_is_gone() {
 async fn a_client_with_blocked_renewals_knows_that_it_lost() {
     let place = Place::shared();
     let client = place.client().await;
-    let guard = client.lock("k").ttl(millis(900)).acquire().await.unwrap();
+    let guard = client.lock("k").ttl(ms(900)).acquire().await.unwrap();
     let end = block_row(&place, 4.0).await;
     let begin = std::time::Instant::now();
     guard.lost().await;
@@ -96,7 +96,7 @@ async fn a_lease_does_not_start_with_the_applications_transaction() {
     let mut transaction = connection.begin().await.unwrap();
     transaction.execute("SELECT now()").await.unwrap();
     tokio::time::sleep(secs(2)).await;
-    granted(store.try_acquire(&claim("k", 1_500)).await.unwrap());
+    grant_of(store.try_acquire(&claim_for("k", 1_500)).await.unwrap());
     assert!(left(&place).await > 0.5);
     transaction.commit().await.unwrap();
 }
@@ -108,8 +108,8 @@ async fn every_lease_has_an_end() {
     let place = Place::shared();
     let store = place.store().await;
     for (name, ttl) in [("short", 1), ("long", lock_core::Ttl::MAX.as_millis())] {
-        let a = claim(name, ttl);
-        let grant = granted(store.try_acquire(&a).await.unwrap());
+        let a = claim_for(name, ttl);
+        let grant = grant_of(store.try_acquire(&a).await.unwrap());
         assert!(grant.ttl >= a.ttl);
         let renewal = store.renew(&a).await.unwrap();
         if name == "long" {
@@ -134,8 +134,8 @@ async fn waiters_go_on_when_a_lease_ends() {
     let store = place.store().await;
     let client = LockClient::new(place.store().await);
     let begin = std::time::Instant::now();
-    let dead = claim("k", 2_000);
-    granted(store.try_acquire(&dead).await.unwrap());
+    let dead = claim_for("k", 2_000);
+    grant_of(store.try_acquire(&dead).await.unwrap());
     let guard = client
         .lock("k")
         .wait(Wait::Forever)
@@ -143,7 +143,7 @@ async fn waiters_go_on_when_a_lease_ends() {
         .await
         .unwrap();
     let waited = begin.elapsed();
-    assert!(waited > millis(1_500) && waited < secs(10), "{waited:?}");
+    assert!(waited > ms(1_500) && waited < secs(10), "{waited:?}");
     guard.release().await.unwrap();
 }
 
@@ -154,8 +154,8 @@ async fn waiters_go_on_when_a_lease_ends() {
 async fn only_the_servers_clock_counts() {
     let place = Place::shared();
     let store = place.store().await;
-    let a = claim("k", 30_000);
-    granted(store.try_acquire(&a).await.unwrap());
+    let a = claim_for("k", 30_000);
+    grant_of(store.try_acquire(&a).await.unwrap());
     let lock = place.table("lock");
     // An hour behind: over for everybody, the holder included.
     place
@@ -168,8 +168,8 @@ async fn only_the_servers_clock_counts() {
         store.renew(&a).await.unwrap(),
         Renewal::Gone { taken_over: false }
     );
-    let b = claim("k", 4_000);
-    granted(store.try_acquire(&b).await.unwrap());
+    let b = claim_for("k", 4_000);
+    grant_of(store.try_acquire(&b).await.unwrap());
     assert_eq!(
         store.renew(&a).await.unwrap(),
         Renewal::Gone { taken_over: true }
@@ -181,7 +181,7 @@ async fn only_the_servers_clock_counts() {
         .await;
     let other = place.store().await;
     assert!(matches!(
-        other.try_acquire(&claim("k", 1_000)).await.unwrap(),
+        other.try_acquire(&claim_for("k", 1_000)).await.unwrap(),
         Attempt::Busy(_)
     ));
     place
@@ -190,7 +190,7 @@ async fn only_the_servers_clock_counts() {
         .await;
     until(secs(20), async || {
         matches!(
-            other.try_acquire(&claim("k", 1_000)).await.unwrap(),
+            other.try_acquire(&claim_for("k", 1_000)).await.unwrap(),
             Attempt::Granted(_)
         )
     })
@@ -202,8 +202,8 @@ async fn only_the_servers_clock_counts() {
 async fn a_clock_that_went_back_does_not_repeat_a_token() {
     let place = Place::shared();
     let store = place.store().await;
-    let a = claim("k", 1_000);
-    let first = granted(store.try_acquire(&a).await.unwrap()).token;
+    let a = claim_for("k", 1_000);
+    let first = grant_of(store.try_acquire(&a).await.unwrap()).token;
     // What the row looks like after a clock that was a day ahead was put right.
     let lock = place.table("lock");
     place
@@ -212,7 +212,7 @@ async fn a_clock_that_went_back_does_not_repeat_a_token() {
             "UPDATE {lock} SET token = token + 86400000000, expires = clock_timestamp() + '300 ms'"
         ))
         .await;
-    let b = claim("k", 1_000);
+    let b = claim_for("k", 1_000);
     let mut second = first;
     until(secs(20), async || {
         match store.try_acquire(&b).await.unwrap() {
@@ -235,13 +235,13 @@ async fn a_clock_that_went_back_does_not_repeat_a_token() {
 async fn a_dead_process_costs_its_followers_two_seconds_at_most() {
     let place = Place::shared();
     let (one, two) = (place.store().await, place.store().await);
-    let holder = claim("k", 60_000);
-    granted(one.try_acquire(&holder).await.unwrap());
+    let holder = claim_for("k", 60_000);
+    grant_of(one.try_acquire(&holder).await.unwrap());
     for _ in 0..5 {
-        busy(two.try_acquire(&queued("k", 60_000)).await.unwrap());
+        refusal_of(two.try_acquire(&queuing_for("k", 60_000)).await.unwrap());
     }
-    let last = queued("k", 60_000);
-    let refused = busy(one.try_acquire(&last).await.unwrap());
+    let last = queuing_for("k", 60_000);
+    let refused = refusal_of(one.try_acquire(&last).await.unwrap());
     assert_eq!(refused.position, Some(6));
     drop(two);
     one.release(&holder).await.unwrap();
@@ -261,9 +261,9 @@ async fn former_waiters_in_an_old_copy_of_the_queue_are_removed() {
     let (holder, waiter) = (place.client().await, place.client().await);
     let guard = holder.lock("k").await.unwrap();
     let store = waiter.store().clone();
-    let former: Vec<_> = (0..100).map(|_| queued("k", 30_000)).collect();
+    let former: Vec<_> = (0..100).map(|_| queuing_for("k", 30_000)).collect();
     for claim in &former {
-        busy(store.try_acquire(claim).await.unwrap());
+        refusal_of(store.try_acquire(claim).await.unwrap());
     }
     let [locks, queue, copy] = ["lock", "queue", "copy"].map(|name| place.table(name));
     let save = format!("CREATE TABLE {copy} AS TABLE {queue}");

@@ -10,7 +10,7 @@ use lock_core::{DistributedLock, LockClient, Release, StoreErrorKind, Wait};
 use lock_postgres::{PostgresLock, SynchronousCommit};
 use sqlx::Connection;
 
-use crate::support::{Place, busy, claim, granted, key, millis, queued, secs, until};
+use crate::support::{Place, claim_for, grant_of, key, ms, queuing_for, refusal_of, secs, until};
 
 async fn proxied(place: &Place, proxy: &Proxy, timeout: Duration) -> Arc<PostgresLock> {
     let url = format!("postgres://postgres@{}/postgres", proxy.address());
@@ -26,11 +26,11 @@ async fn a_lost_reply_is_resolved_by_a_repeat() {
     let proxy = Proxy::start(place.server.address()).await.unwrap();
     let store = proxied(&place, &proxy, secs(2)).await;
     for cut in [false, true] {
-        let a = claim("k", 30_000);
+        let a = claim_for("k", 30_000);
         // The statement is prepared by now.
-        granted(store.try_acquire(&a).await.unwrap());
+        grant_of(store.try_acquire(&a).await.unwrap());
         store.release(&a).await.unwrap();
-        let a = claim("k", 30_000);
+        let a = claim_for("k", 30_000);
         proxy.faults().hold_replies(true);
         let asking = tokio::spawn({
             let (store, a) = (store.clone(), a.clone());
@@ -47,9 +47,9 @@ async fn a_lost_reply_is_resolved_by_a_repeat() {
         let error = asking.await.unwrap().unwrap_err();
         assert!(error.is_transient(), "{error}");
         proxy.faults().heal();
-        let again = granted(store.try_acquire(&a).await.unwrap());
+        let again = grant_of(store.try_acquire(&a).await.unwrap());
         assert_eq!(again.holds, 1);
-        busy(direct.try_acquire(&claim("k", 30_000)).await.unwrap());
+        refusal_of(direct.try_acquire(&claim_for("k", 30_000)).await.unwrap());
         assert_eq!(
             store.release(&a).await.unwrap(),
             Release::Released { holds: 0 }
@@ -66,12 +66,12 @@ async fn a_release_again_leaves_the_next_owner_alone() {
     let proxy = Proxy::start(place.server.address()).await.unwrap();
     let store = proxied(&place, &proxy, secs(2)).await;
     let direct = place.store().await;
-    let a = claim("k", 30_000);
-    granted(store.try_acquire(&a).await.unwrap());
+    let a = claim_for("k", 30_000);
+    grant_of(store.try_acquire(&a).await.unwrap());
     proxy.faults().hold_replies(true);
     assert!(store.release(&a).await.is_err());
-    let b = claim("k", 30_000);
-    granted(direct.try_acquire(&b).await.unwrap());
+    let b = claim_for("k", 30_000);
+    grant_of(direct.try_acquire(&b).await.unwrap());
     proxy.faults().heal();
     until(secs(20), async || {
         matches!(store.release(&a).await, Ok(Release::NotHeld))
@@ -89,12 +89,12 @@ async fn a_late_acquire_does_not_overtake_its_withdrawal() {
     let builder = place.builder().operation_timeout(secs(1));
     let store = Arc::new(builder.connect().await.unwrap());
     for _ in 0..3 {
-        let a = claim("k", 60_000);
+        let a = claim_for("k", 60_000);
         place.server.pause();
         let error = store.try_acquire(&a).await.unwrap_err();
         assert!(error.is_transient(), "{error}");
         let resume = async {
-            tokio::time::sleep(millis(100)).await;
+            tokio::time::sleep(ms(100)).await;
             place.server.resume();
         };
         let release = async {
@@ -105,7 +105,7 @@ async fn a_late_acquire_does_not_overtake_its_withdrawal() {
             }
         };
         let (_, ()) = tokio::join!(release, resume);
-        tokio::time::sleep(millis(300)).await;
+        tokio::time::sleep(ms(300)).await;
         assert!(store.inspect(&key("k")).await.unwrap().is_none());
     }
 }
@@ -174,7 +174,7 @@ async fn cut_connections_lose_no_lock() {
                  WHERE application_name = 'distlock'",
             )
             .await;
-        tokio::time::sleep(millis(300)).await;
+        tokio::time::sleep(ms(300)).await;
         assert!(guard.is_held());
     }
     until(secs(20), async || client.inspect("k").await.is_ok()).await;
@@ -206,7 +206,7 @@ async fn restart_within_the_lease(kill: bool) {
     let waiter =
         tokio::spawn(async move { two.lock("k").wait(secs(120)).acquire().await.unwrap() });
     while one.inspect("k").await.unwrap().unwrap().waiters.is_empty() {
-        tokio::time::sleep(millis(10)).await;
+        tokio::time::sleep(ms(10)).await;
     }
     if kill {
         server.kill();
@@ -297,8 +297,8 @@ async fn a_commit_that_waits_for_a_standby_is_unknown() {
             == "*"
     })
     .await;
-    tokio::time::sleep(millis(300)).await;
-    let a = claim("k", 60_000);
+    tokio::time::sleep(ms(300)).await;
+    let a = claim_for("k", 60_000);
     let begin = Instant::now();
     let error = store.try_acquire(&a).await.unwrap_err();
     assert!(error.is_transient(), "{error}");
@@ -316,7 +316,7 @@ async fn a_commit_that_waits_for_a_standby_is_unknown() {
     let mut grant = None;
     until(secs(20), async || match store.try_acquire(&a).await {
         Ok(attempt) => {
-            grant = Some(granted(attempt));
+            grant = Some(grant_of(attempt));
             true
         }
         Err(_) => false,
@@ -342,7 +342,7 @@ async fn time_outs_of_the_administrator() {
             let two = two.clone();
             async move { two.lock("k").wait(secs(30)).acquire().await.unwrap() }
         });
-        tokio::time::sleep(millis(1_200)).await;
+        tokio::time::sleep(ms(1_200)).await;
         assert!(guard.is_held());
         guard.release().await.unwrap();
         waiter.await.unwrap().release().await.unwrap();
@@ -352,8 +352,8 @@ async fn time_outs_of_the_administrator() {
     let store = place.store().await;
     let mut other = place.server.admin().await;
     let mut transaction = other.begin().await.unwrap();
-    let a = claim("cancelled", 1_000);
-    granted(store.try_acquire(&a).await.unwrap());
+    let a = claim_for("cancelled", 1_000);
+    grant_of(store.try_acquire(&a).await.unwrap());
     let sql = format!("LOCK TABLE {}", place.table("lock"));
     sqlx::query(sqlx::AssertSqlSafe(sql))
         .execute(&mut *transaction)
@@ -435,8 +435,8 @@ async fn a_closed_connection_fails_no_request() {
         client.acquire("k").await.unwrap().release().await.unwrap();
     }
     // With its last words, which no table of errors knows.
-    let held = claim("k", 30_000);
-    granted(store.try_acquire(&held).await.unwrap());
+    let held = claim_for("k", 30_000);
+    grant_of(store.try_acquire(&held).await.unwrap());
     let words = last_words("XX000", "no connection to check out");
     proxy.faults().replace_replies(words, 1);
     store.renew(&held).await.unwrap();
@@ -475,9 +475,9 @@ async fn a_release_does_not_wait_for_notifications_of_others() {
     let builder = || place.builder().synchronous_commit(SynchronousCommit::Local);
     let one = builder().connect().await.unwrap();
     let two = builder().connect().await.unwrap();
-    let (holder, waiter) = (claim("k", 60_000), queued("k", 60_000));
-    granted(one.try_acquire(&holder).await.unwrap());
-    busy(two.try_acquire(&waiter).await.unwrap());
+    let (holder, waiter) = (claim_for("k", 60_000), queuing_for("k", 60_000));
+    grant_of(one.try_acquire(&holder).await.unwrap());
+    refusal_of(two.try_acquire(&waiter).await.unwrap());
     let server = &place.server;
     server.sql("CREATE DATABASE other").await;
     let mut application = server.connect("other").await;
@@ -506,7 +506,7 @@ async fn a_release_does_not_wait_for_notifications_of_others() {
     .await;
     let released = one.release(&holder).await.unwrap();
     assert_eq!(released, Release::Released { holds: 0 });
-    granted(two.try_acquire(&waiter).await.unwrap());
+    grant_of(two.try_acquire(&waiter).await.unwrap());
     assert!(!commit.is_finished());
 }
 
@@ -547,7 +547,7 @@ async fn the_first_lock_is_kept_on_a_slow_link() {
     let proxy = Proxy::start(place.server.address()).await.unwrap();
     let client = LockClient::new(proxied(&place, &proxy, secs(3)).await);
     let direct = place.store().await;
-    proxy.faults().delay_replies(millis(200));
+    proxy.faults().delay_replies(ms(200));
     let guard = client.lock("k").ttl(secs(4)).wait(secs(20)).await.unwrap();
     until(secs(60), async || {
         assert!(guard.is_held());

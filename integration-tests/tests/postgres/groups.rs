@@ -9,7 +9,7 @@ use lock_core::{
 };
 use lock_postgres::{PostgresLock, SchemaMode};
 
-use crate::support::{Place, busy, claim, key, millis, queued, secs, until};
+use crate::support::{Place, claim_for, key, ms, queuing_for, refusal_of, secs, until};
 
 const LONG: u64 = 600_000;
 
@@ -19,7 +19,7 @@ async fn distant(place: &Place) -> (PostgresLock, Proxy) {
     let url = format!("postgres://postgres@{}/postgres", proxy.address());
     let builder = place.builder_at(&url).schema_mode(SchemaMode::Check);
     let store = builder.operation_timeout(secs(30)).connect().await.unwrap();
-    proxy.faults().delay_replies(millis(100));
+    proxy.faults().delay_replies(ms(100));
     (store, proxy)
 }
 
@@ -49,9 +49,9 @@ async fn a_distant_reader_gets_through(place: &Place, overlap: bool) {
     let (far, _proxy) = distant(place).await;
     let name = format!("{overlap}");
     let churn = async {
-        let mut last = claim(&name, LONG);
+        let mut last = claim_for(&name, LONG);
         loop {
-            let next = claim(&name, LONG);
+            let next = claim_for(&name, LONG);
             if !overlap {
                 near.release_shared(&last).await.unwrap();
             }
@@ -63,7 +63,7 @@ async fn a_distant_reader_gets_through(place: &Place, overlap: bool) {
     };
     let visits = async {
         for _ in 0..3 {
-            let reader = claim(&name, LONG);
+            let reader = claim_for(&name, LONG);
             let token = join(&far, &reader, Mode::READ).await.token;
             assert_eq!(renew(&far, &reader).await.token, token);
             let released = far.release_shared(&reader).await.unwrap();
@@ -99,10 +99,10 @@ async fn version_3_of_the_schema_merges_changes_too() {
 async fn a_dead_waiter_does_not_make_renewals_starve_a_distant_reader() {
     let place = Place::shared();
     let near = place.store().await;
-    let reader = claim("k", LONG);
+    let reader = claim_for("k", LONG);
     join(&near, &reader, Mode::READ).await;
     let dead = place.store().await;
-    busy(dead.try_acquire(&queued("k", LONG)).await.unwrap());
+    refusal_of(dead.try_acquire(&queuing_for("k", LONG)).await.unwrap());
     dead.close().await.unwrap();
     let waiters = async || near.inspect_group(&key("k")).await.unwrap().waiters;
     until(secs(20), async || waiters().await.is_empty()).await;
@@ -112,7 +112,7 @@ async fn a_dead_waiter_does_not_make_renewals_starve_a_distant_reader() {
             renew(&near, &reader).await;
         }
     };
-    let visitor = claim("k", LONG);
+    let visitor = claim_for("k", LONG);
     tokio::select! {
         () = renewals => {}
         _ = join(&far, &visitor, Mode::READ) => {}
@@ -128,7 +128,7 @@ async fn concurrent_founders_agree_on_one_ticket() {
     let stores = join_all((0..3).map(|_| distant(&place))).await;
     // Two requests at once are decided in the client.
     let pairs = stores.iter().map(async |(store, _)| {
-        let claims = [claim("k", LONG), claim("k", LONG)];
+        let claims = [claim_for("k", LONG), claim_for("k", LONG)];
         join_all(claims.iter().map(|it| join(store, it, Mode::READ))).await
     });
     let members = join_all(pairs).await.concat();
@@ -143,10 +143,12 @@ async fn concurrent_founders_agree_on_one_ticket() {
 async fn concurrent_requests_stay_within_the_limit() {
     let place = Place::shared();
     let near = place.store().await;
-    join(&near, &claim("k", LONG), one_of(4)).await;
+    join(&near, &claim_for("k", LONG), one_of(4)).await;
     let stores = join_all((0..8).map(|_| distant(&place))).await;
     let attempts = stores.iter().map(async |(store, _)| {
-        let attempt = store.try_acquire_shared(&claim("k", LONG), one_of(4)).await;
+        let attempt = store
+            .try_acquire_shared(&claim_for("k", LONG), one_of(4))
+            .await;
         matches!(attempt.unwrap(), SharedAttempt::Admitted(_))
     });
     let admitted = join_all(attempts).await.into_iter().filter(|it| *it);
@@ -163,12 +165,12 @@ async fn concurrent_releases_free_the_lock_for_a_waiter() {
     let place = Place::shared();
     let near = place.store().await;
     let stores = join_all((0..4).map(|_| distant(&place))).await;
-    let readers = [(); 4].map(|()| claim("k", LONG));
+    let readers = [(); 4].map(|()| claim_for("k", LONG));
     for reader in &readers {
         join(&near, reader, Mode::READ).await;
     }
     assert!(near.request_release(&key("k"), None, "why").await.unwrap());
-    let late = claim("k", LONG);
+    let late = claim_for("k", LONG);
     join(&near, &late, Mode::READ).await;
     let releases = stores.iter().zip(&readers);
     for released in join_all(releases.map(|((store, _), it)| store.release_shared(it))).await {
@@ -182,7 +184,7 @@ async fn concurrent_releases_free_the_lock_for_a_waiter() {
         join(&near, reader, Mode::READ).await;
     }
     near.release_shared(&late).await.unwrap();
-    busy(near.try_acquire(&queued("k", LONG)).await.unwrap());
+    refusal_of(near.try_acquire(&queuing_for("k", LONG)).await.unwrap());
     let releases = stores.iter().zip(&readers);
     for released in join_all(releases.map(|((store, _), it)| store.release_shared(it))).await {
         assert_eq!(released.unwrap(), Release::Released { holds: 0 });
@@ -197,11 +199,11 @@ async fn concurrent_releases_free_the_lock_for_a_waiter() {
 async fn a_late_write_overtakes_no_writer_and_delays_no_renewal() {
     let place = Place::on(Arc::new(PostgresServer::start()));
     let near = place.store().await;
-    let reader = claim("k", LONG);
+    let reader = claim_for("k", LONG);
     join(&near, &reader, Mode::READ).await;
     let (far, proxy) = distant(&place).await;
     // This prepares its statements.
-    let visitor = claim("k", LONG);
+    let visitor = claim_for("k", LONG);
     join(&far, &visitor, Mode::READ).await;
     far.release_shared(&visitor).await.unwrap();
 
@@ -214,10 +216,10 @@ async fn a_late_write_overtakes_no_writer_and_delays_no_renewal() {
         );
         until(secs(20), async || place.server.value(&has_loaded).await).await;
         renew(&near, &reader).await;
-        busy(near.try_acquire(&queued("k", LONG)).await.unwrap());
+        refusal_of(near.try_acquire(&queuing_for("k", LONG)).await.unwrap());
         proxy.faults().hold_replies(false);
     };
-    let late = claim("k", LONG);
+    let late = claim_for("k", LONG);
     let (attempt, ()) = tokio::join!(far.try_acquire_shared(&late, Mode::READ), meanwhile);
     assert!(matches!(attempt.unwrap(), SharedAttempt::Busy(_)));
 }

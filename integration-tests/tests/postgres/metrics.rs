@@ -6,7 +6,7 @@ use integration_tests::counters::{Counters, Series};
 use lock_core::{DistributedLock, LockClient};
 use metrics::with_local_recorder;
 
-use crate::support::{Place, claim, granted, millis, queued, secs, until};
+use crate::support::{Place, claim_for, grant_of, ms, queuing_for, secs, until};
 
 /// Rows that were swept, connections that were replaced, conflicts that were tried again.
 #[test]
@@ -87,14 +87,17 @@ async fn happen(counters: &Counters) {
     let place = Place::on(Arc::new(
         integration_tests::servers::postgres::PostgresServer::start(),
     ));
-    let builder = place.builder().sweep_interval(millis(50));
-    let store = builder.keep_idle(millis(1)).connect().await.unwrap();
-    let a = claim("secret", 30_000);
-    granted(store.try_acquire(&a).await.unwrap());
+    let builder = place.builder().sweep_interval(ms(50));
+    let store = builder.keep_idle(ms(1)).connect().await.unwrap();
+    let a = claim_for("secret", 30_000);
+    grant_of(store.try_acquire(&a).await.unwrap());
     assert_eq!(counters.count(REQUESTS), 1);
     let store: Arc<dyn DistributedLock> = Arc::new(store);
     let _client = LockClient::new(store.clone());
-    store.try_acquire(&queued("secret", 1_000)).await.unwrap();
+    store
+        .try_acquire(&queuing_for("secret", 1_000))
+        .await
+        .unwrap();
     until(secs(20), async || counters.count(LISTEN) == 1).await;
 
     place
@@ -129,12 +132,15 @@ async fn happen(counters: &Counters) {
     store.release(&a).await.unwrap();
     assert_eq!(counters.count(CONFLICTS), 2);
     for n in 0..7 {
-        let a = claim(&format!("secret {n}"), 1_000);
-        granted(store.try_acquire(&a).await.unwrap());
+        let a = claim_for(&format!("secret {n}"), 1_000);
+        grant_of(store.try_acquire(&a).await.unwrap());
         store.release(&a).await.unwrap();
     }
     until(secs(20), async || {
-        store.try_acquire(&claim("secret", 1_000)).await.unwrap();
+        store
+            .try_acquire(&claim_for("secret", 1_000))
+            .await
+            .unwrap();
         counters.count(SWEPT) >= 7
     })
     .await;

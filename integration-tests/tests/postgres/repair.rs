@@ -6,7 +6,7 @@ use integration_tests::servers::postgres::PostgresServer;
 use lock_core::{DistributedLock, FencingToken, LockClient, Severity};
 use lock_postgres::{PostgresLock, SchemaMode};
 
-use crate::support::{Place, busy, claim, granted, millis, queued, secs, sweep_until};
+use crate::support::{Place, claim_for, grant_of, ms, queuing_for, refusal_of, secs, sweep_until};
 
 const TABLES: [&str; 5] = ["lock", "queue", "process", "floor", "limit"];
 
@@ -36,8 +36,8 @@ async fn app(place: &Place, permissions: &str) -> String {
 #[tokio::test]
 async fn emptied_tables_keep_working() {
     let place = Place::shared();
-    let store = place.builder().sweep_interval(millis(1));
-    let store = Arc::new(store.keep_idle(millis(1)).connect().await.unwrap());
+    let store = place.builder().sweep_interval(ms(1));
+    let store = Arc::new(store.keep_idle(ms(1)).connect().await.unwrap());
     let truncate = format!("TRUNCATE {}", all_tables(&place));
     place.server.sql(&truncate).await;
     share(place.store().await).await;
@@ -52,7 +52,7 @@ async fn emptied_tables_keep_working() {
     place.server.sql(&truncate).await;
     let far = FencingToken::new(4_000_000_000_000_000).unwrap();
     store.raise_token_floor(far).await.unwrap();
-    assert!(granted(store.try_acquire(&claim("k", 1_000)).await.unwrap()).token > far);
+    assert!(grant_of(store.try_acquire(&claim_for("k", 1_000)).await.unwrap()).token > far);
     let last = FencingToken::new(i64::MAX as u64).unwrap();
     store.raise_token_floor(last).await.unwrap_err();
 }
@@ -139,8 +139,11 @@ async fn a_role_that_cannot_repair_keeps_its_mutexes_and_learns_what_is_missing(
         .sql(&format!("ALTER TABLE {lock} DROP members"))
         .await;
     let store = place.builder_at(&url).connect().await.unwrap();
-    granted(store.try_acquire(&claim("k", 1_000)).await.unwrap());
-    let error = store.inspect_group(&claim("k", 1).key).await.unwrap_err();
+    grant_of(store.try_acquire(&claim_for("k", 1_000)).await.unwrap());
+    let error = store
+        .inspect_group(&claim_for("k", 1).key)
+        .await
+        .unwrap_err();
     assert!(
         error.to_string().contains("distlock_lock.members"),
         "{error}"
@@ -162,7 +165,7 @@ async fn a_role_that_may_not_call_the_newest_functions_uses_the_older_ones() {
     place.server.sql(&revoke).await;
     let store = place.builder_at(&url).schema_mode(SchemaMode::Check);
     let store = Arc::new(store.connect().await.unwrap());
-    granted(store.try_acquire(&claim("mutex", 1_000)).await.unwrap());
+    grant_of(store.try_acquire(&claim_for("mutex", 1_000)).await.unwrap());
     share(store).await;
 }
 
@@ -172,26 +175,26 @@ async fn a_queue_survives_the_loss_of_either_table() {
     let place = Place::shared();
     let store = place.store().await;
     for table in ["lock", "queue"] {
-        let holder = claim(table, 60_000);
-        granted(store.try_acquire(&holder).await.unwrap());
-        let waiters = [queued(table, 60_000), queued(table, 60_000)];
+        let holder = claim_for(table, 60_000);
+        grant_of(store.try_acquire(&holder).await.unwrap());
+        let waiters = [queuing_for(table, 60_000), queuing_for(table, 60_000)];
         for waiter in &waiters {
-            busy(store.try_acquire(waiter).await.unwrap());
+            refusal_of(store.try_acquire(waiter).await.unwrap());
         }
         let delete = format!("DELETE FROM {} WHERE key = '{table}'", place.table(table));
         place.server.sql(&delete).await;
-        granted(store.try_acquire(&holder).await.unwrap());
+        grant_of(store.try_acquire(&holder).await.unwrap());
         for waiter in &waiters {
             assert!(
-                busy(store.try_acquire(waiter).await.unwrap())
+                refusal_of(store.try_acquire(waiter).await.unwrap())
                     .position
                     .is_some()
             );
         }
         store.release(&holder).await.unwrap();
-        busy(store.try_acquire(&waiters[1]).await.unwrap());
+        refusal_of(store.try_acquire(&waiters[1]).await.unwrap());
         for waiter in &waiters {
-            granted(store.try_acquire(waiter).await.unwrap());
+            grant_of(store.try_acquire(waiter).await.unwrap());
             store.release(waiter).await.unwrap();
         }
         assert_eq!(store.inspect(&holder.key).await.unwrap(), None);

@@ -14,7 +14,7 @@ use lock_postgres::{PostgresLock, SchemaMode};
 use sqlx::Executor;
 use tokio::task::JoinSet;
 
-use crate::support::{Place, busy, claim, granted, key, secs, until};
+use crate::support::{Place, claim_for, grant_of, key, refusal_of, secs, until};
 
 /// Twenty processes start at once on an empty database; all of them get their turn.
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn tables_that_are_just_being_made_are_used() {
     until(secs(60), async || server.value::<i64>(blocked).await == 1).await;
     by_hand.execute("COMMIT").await.unwrap();
     let store = starting.await.unwrap().unwrap();
-    granted(store.try_acquire(&claim("k", 1_000)).await.unwrap());
+    grant_of(store.try_acquire(&claim_for("k", 1_000)).await.unwrap());
 }
 
 /// A role that may only read and write rows works when the tables are there, with no
@@ -107,7 +107,7 @@ async fn a_role_without_ddl() {
         .sql(&format!("GRANT USAGE ON SCHEMA \"{schema}\" TO app"))
         .await;
     let store = place.builder_at(&url).connect().await.unwrap();
-    let error = store.try_acquire(&claim("k", 1_000)).await.unwrap_err();
+    let error = store.try_acquire(&claim_for("k", 1_000)).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Permanent, "{error}");
     assert!(error.to_string().contains("lacks a permission"), "{error}");
 
@@ -124,10 +124,10 @@ async fn a_role_without_ddl() {
             .connect()
             .await
             .unwrap();
-        let a = claim("k", 1_000);
-        granted(store.try_acquire(&a).await.unwrap());
-        let waiter = crate::support::queued("k", 1_000);
-        busy(store.try_acquire(&waiter).await.unwrap());
+        let a = claim_for("k", 1_000);
+        grant_of(store.try_acquire(&a).await.unwrap());
+        let waiter = crate::support::queuing_for("k", 1_000);
+        refusal_of(store.try_acquire(&waiter).await.unwrap());
         store.release(&waiter).await.unwrap();
         store.release(&a).await.unwrap();
         assert!(store.ensure_schema().await.is_ok());
@@ -145,11 +145,11 @@ async fn a_vanished_table_is_named() {
         .server
         .sql(&format!("DROP TABLE {}", place.table("lock")))
         .await;
-    let error = store.try_acquire(&claim("k", 1_000)).await.unwrap_err();
+    let error = store.try_acquire(&claim_for("k", 1_000)).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Permanent);
     assert!(error.to_string().contains("distlock_lock"), "{error}");
     store.ensure_schema().await.unwrap();
-    granted(store.try_acquire(&claim("k", 1_000)).await.unwrap());
+    grant_of(store.try_acquire(&claim_for("k", 1_000)).await.unwrap());
 }
 
 /// Neither the role's search_path nor other tables of the same name matter.
@@ -168,8 +168,8 @@ async fn the_search_path_does_not_matter() {
         place.builder_at(&url).connect().await.unwrap(),
         place.store().await,
     );
-    granted(one.try_acquire(&claim("k", 30_000)).await.unwrap());
-    busy(two.try_acquire(&claim("k", 30_000)).await.unwrap());
+    grant_of(one.try_acquire(&claim_for("k", 30_000)).await.unwrap());
+    refusal_of(two.try_acquire(&claim_for("k", 30_000)).await.unwrap());
 }
 
 /// Two schemas, or two prefixes in one, are two sets of locks.
@@ -183,7 +183,7 @@ async fn schemas_and_prefixes_separate() {
         other.builder().connect().await.unwrap(),
     ];
     for store in &stores {
-        granted(store.try_acquire(&claim("k", 30_000)).await.unwrap());
+        grant_of(store.try_acquire(&claim_for("k", 30_000)).await.unwrap());
     }
     for store in &stores {
         assert_eq!(
@@ -209,7 +209,7 @@ async fn the_sql_file_is_all_it_takes() {
         .connect()
         .await
         .unwrap();
-    granted(store.try_acquire(&claim("k", 1_000)).await.unwrap());
+    grant_of(store.try_acquire(&claim_for("k", 1_000)).await.unwrap());
 }
 
 const SCHEMA: &str = include_str!("../../../lock-postgres/sql/schema.sql");
@@ -220,8 +220,8 @@ async fn server_of_version_1() -> (PostgresServer, PostgresLock, Claim) {
     let (first, _) = SCHEMA.split_once("\n-- Step 2").unwrap();
     server.sql(first).await;
     let old = with_mode(&server.url(), SchemaMode::Check).await;
-    let holder = claim("held", 60_000);
-    granted(old.try_acquire(&holder).await.unwrap());
+    let holder = claim_for("held", 60_000);
+    grant_of(old.try_acquire(&holder).await.unwrap());
     (server, old, holder)
 }
 
@@ -249,7 +249,7 @@ async fn an_older_schema_is_migrated_once() {
     }
     let stores = starting.join_all().await;
     for store in &stores {
-        busy(store.try_acquire(&claim("held", 1_000)).await.unwrap());
+        refusal_of(store.try_acquire(&claim_for("held", 1_000)).await.unwrap());
     }
     let log = server.log().split_off(before);
     let made = "CREATE OR REPLACE FUNCTION \"public\".distlock_run_v2(";
@@ -262,8 +262,8 @@ async fn an_older_schema_is_migrated_once() {
         Renewal::Renewed { .. }
     ));
     old.release(&holder).await.unwrap();
-    granted(stores[0].try_acquire(&holder).await.unwrap());
-    busy(old.try_acquire(&claim("held", 1_000)).await.unwrap());
+    grant_of(stores[0].try_acquire(&holder).await.unwrap());
+    refusal_of(old.try_acquire(&claim_for("held", 1_000)).await.unwrap());
 }
 
 /// Who may not change the tables, or is told not to, uses the functions that are there, and is told
@@ -284,7 +284,7 @@ async fn an_older_schema_is_enough() {
     let urls = [server.url(), server.url_of("app", "postgres")];
     for (url, mode) in urls.iter().zip([SchemaMode::Check, SchemaMode::Ensure]) {
         let store = with_mode(url, mode).await;
-        busy(store.try_acquire(&claim("held", 1_000)).await.unwrap());
+        refusal_of(store.try_acquire(&claim_for("held", 1_000)).await.unwrap());
         let found = functions(&store).await;
         assert_eq!(found.severity, Severity::Note, "{found}");
         assert!(found.meaning.contains("ensure_schema()"));
@@ -321,8 +321,8 @@ async fn functions_of_others_are_not_called() {
     let pooler = PgBouncer::start(&server);
     for url in [server.url(), pooler.url()] {
         let store = PostgresLock::connect(&url).await.unwrap();
-        let holder = claim("k", 30_000);
-        granted(store.try_acquire(&holder).await.unwrap());
+        let holder = claim_for("k", 30_000);
+        grant_of(store.try_acquire(&holder).await.unwrap());
         let released = store.release(&holder).await.unwrap();
         assert_eq!(released, Release::Released { holds: 0 });
         store.examine().await.unwrap();
@@ -367,10 +367,10 @@ async fn names_are_exact() {
         &"x".repeat(255),
     ];
     for name in names {
-        granted(store.try_acquire(&claim(name, 60_000)).await.unwrap());
+        grant_of(store.try_acquire(&claim_for(name, 60_000)).await.unwrap());
     }
     for name in names {
-        busy(store.try_acquire(&claim(name, 60_000)).await.unwrap());
+        refusal_of(store.try_acquire(&claim_for(name, 60_000)).await.unwrap());
         let info = store.inspect(&key(name)).await.unwrap().unwrap();
         assert_eq!(info.key.as_str(), name);
     }
@@ -400,7 +400,7 @@ async fn names_do_not_reach_notifications() {
             async move { two.lock(name).wait(secs(30)).acquire().await.unwrap() }
         });
         while one.inspect(name).await.unwrap().unwrap().waiters.is_empty() {
-            tokio::time::sleep(crate::support::millis(5)).await;
+            tokio::time::sleep(crate::support::ms(5)).await;
         }
         guard.release().await.unwrap();
         let begin = std::time::Instant::now();
@@ -425,8 +425,8 @@ async fn a_release_does_not_depend_on_notify() {
         .await;
     let url = server.url_of("app", "postgres");
     let app = place.builder_at(&url).connect().await.unwrap();
-    let holder = claim("k", 30_000);
-    granted(app.try_acquire(&holder).await.unwrap());
+    let holder = claim_for("k", 30_000);
+    grant_of(app.try_acquire(&holder).await.unwrap());
     let waiter = LockClient::new(store);
     let waiting = tokio::spawn(async move {
         waiter
@@ -447,7 +447,7 @@ async fn a_release_does_not_depend_on_notify() {
         .waiters
         .is_empty()
     {
-        tokio::time::sleep(crate::support::millis(5)).await;
+        tokio::time::sleep(crate::support::ms(5)).await;
     }
     let released = app.release(&holder).await.unwrap();
     assert_eq!(released, lock_core::Release::Released { holds: 0 });

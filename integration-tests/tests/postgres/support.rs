@@ -1,15 +1,13 @@
 //! What these tests share.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-pub(crate) use integration_tests::claims::{grant_of as granted, refusal_of as busy};
-use integration_tests::{
-    claims::{self, with_ttl},
-    servers::postgres::PostgresServer,
+pub(crate) use integration_tests::claims::{
+    claim_for, grant_of, ms, queuing_for, refusal_of, until,
 };
-use lock_core::{Claim, DistributedLock, HoldId, LockClient, LockKey};
+use integration_tests::servers::postgres::PostgresServer;
+use lock_core::{DistributedLock, HoldId, LockClient, LockKey};
 use lock_postgres::{PostgresLock, PostgresLockBuilder};
-use tokio::time::Instant;
 
 /// A server and a schema of one's own.
 pub(crate) struct Place {
@@ -59,31 +57,6 @@ pub(crate) fn key(name: &str) -> LockKey {
     LockKey::new(name).unwrap()
 }
 
-/// A claim that does not queue, of an owner of its own.
-pub(crate) fn claim(name: &str, ttl_ms: u64) -> Claim {
-    with_ttl(claims::claim(name), ttl_ms)
-}
-
-pub(crate) fn queued(name: &str, ttl_ms: u64) -> Claim {
-    with_ttl(claims::queuing(name), ttl_ms)
-}
-
-/// Asks until the reply is yes.
-#[track_caller]
-pub(crate) fn until(
-    limit: Duration,
-    mut done: impl AsyncFnMut() -> bool,
-) -> impl Future<Output = ()> {
-    let place = std::panic::Location::caller();
-    async move {
-        let end = Instant::now() + limit;
-        while !done().await {
-            assert!(Instant::now() < end, "not within {limit:?}, at {place}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    }
-}
-
 /// Keeps a store sweeping until the reply is yes. Only an acquisition starts a round.
 pub(crate) async fn sweep_until(store: &PostgresLock, mut done: impl AsyncFnMut() -> bool) {
     until(secs(60), async || {
@@ -95,15 +68,11 @@ pub(crate) async fn sweep_until(store: &PostgresLock, mut done: impl AsyncFnMut(
 
 /// Acquires and releases the lock `!`, whose key sorts first.
 pub(crate) async fn acquire_once(store: &PostgresLock) {
-    let claim = claim("!", 1_000);
+    let claim = claim_for("!", 1_000);
     store.try_acquire(&claim).await.unwrap();
     store.release(&claim).await.unwrap();
 }
 
 pub(crate) const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
-}
-
-pub(crate) const fn millis(millis: u64) -> Duration {
-    Duration::from_millis(millis)
 }

@@ -16,7 +16,7 @@ use sqlx::Executor;
 use tokio::task::JoinSet;
 
 use crate::support::{
-    Place, acquire_once, claim, granted, key, millis, queued, secs, sweep_until, until,
+    Place, acquire_once, claim_for, grant_of, key, ms, queuing_for, secs, sweep_until, until,
 };
 
 async fn rows(place: &Place) -> i64 {
@@ -49,10 +49,10 @@ async fn sweepers(place: &Place, interval: Duration) -> JoinSet<()> {
 #[ignore = "slow"]
 async fn an_idle_client_sends_nothing_and_stops_listening() {
     let place = Place::on(Arc::new(PostgresServer::start()));
-    let builder = place.builder().sweep_interval(millis(10));
+    let builder = place.builder().sweep_interval(ms(10));
     let store = builder.connect().await.unwrap();
-    let (holder, waiter) = (claim("k", 60_000), queued("k", 60_000));
-    granted(store.try_acquire(&holder).await.unwrap());
+    let (holder, waiter) = (claim_for("k", 60_000), queuing_for("k", 60_000));
+    grant_of(store.try_acquire(&holder).await.unwrap());
     store.try_acquire(&waiter).await.unwrap();
     let sessions = "FROM pg_stat_activity WHERE application_name = 'distlock'";
     let count = async || {
@@ -75,7 +75,7 @@ async fn an_idle_client_sends_nothing_and_stops_listening() {
 async fn sweepers_and_locks_do_not_meet() {
     let place = Place::shared();
     place.store().await;
-    let _sweepers = sweepers(&place, millis(1)).await;
+    let _sweepers = sweepers(&place, ms(1)).await;
     let end = Instant::now() + secs(6);
     let last: Arc<[AtomicU64; 4]> = Arc::default();
     let mut tasks = Vec::new();
@@ -85,7 +85,7 @@ async fn sweepers_and_locks_do_not_meet() {
             let mut grants = 0_u64;
             while Instant::now() < end || grants < 7 {
                 let lock = (task + grants as usize) % 4;
-                let a = claim(&format!("k{lock}"), 5_000);
+                let a = claim_for(&format!("k{lock}"), 5_000);
                 if let Attempt::Granted(grant) = store.try_acquire(&a).await.unwrap() {
                     let before = last[lock].swap(grant.token.as_u64(), Ordering::SeqCst);
                     assert!(before < grant.token.as_u64(), "a token did not grow");
@@ -104,7 +104,7 @@ async fn sweepers_and_locks_do_not_meet() {
                 }
                 // Now and then nobody wants it, so that it can be swept.
                 if grants.is_multiple_of(5) {
-                    tokio::time::sleep(millis(3)).await;
+                    tokio::time::sleep(ms(3)).await;
                 }
             }
             grants
@@ -126,8 +126,8 @@ async fn sweepers_and_locks_do_not_meet() {
 async fn tokens_grow_over_a_deletion() {
     let place = Place::shared();
     let store = place.store().await;
-    let a = claim("k", 1_000);
-    let first = granted(store.try_acquire(&a).await.unwrap()).token;
+    let a = claim_for("k", 1_000);
+    let first = grant_of(store.try_acquire(&a).await.unwrap()).token;
     store.release(&a).await.unwrap();
     let lock = place.table("lock");
     place
@@ -136,19 +136,19 @@ async fn tokens_grow_over_a_deletion() {
         .await;
     let builder = place
         .builder()
-        .sweep_interval(millis(20))
+        .sweep_interval(ms(20))
         .keep_idle(Duration::ZERO);
     let sweeper = builder.connect().await.unwrap();
     sweep_until(&sweeper, async || rows(&place).await == 0).await;
     sweeper.close().await.unwrap();
-    let second = granted(store.try_acquire(&claim("k", 1_000)).await.unwrap()).token;
+    let second = grant_of(store.try_acquire(&claim_for("k", 1_000)).await.unwrap()).token;
     let floor = format!("SELECT token FROM {}", place.table("floor"));
     assert_eq!(
         second.as_u64(),
         place.server.value::<i64>(&floor).await as u64 + 1
     );
     assert!(second.as_u64() > first.as_u64() + 3_600_000_000);
-    let other = granted(store.try_acquire(&claim("other", 1_000)).await.unwrap()).token;
+    let other = grant_of(store.try_acquire(&claim_for("other", 1_000)).await.unwrap()).token;
     assert!(
         other.as_u64() > first.as_u64() + 3_600_000_000,
         "past the floor"
@@ -180,10 +180,15 @@ async fn a_flood_of_expired_rows() {
         ))
         .await;
     let store = place.store().await;
-    granted(store.try_acquire(&claim("flood/17", 60_000)).await.unwrap());
+    grant_of(
+        store
+            .try_acquire(&claim_for("flood/17", 60_000))
+            .await
+            .unwrap(),
+    );
     let sweeper = place
         .builder()
-        .sweep_interval(millis(200))
+        .sweep_interval(ms(200))
         .connect()
         .await
         .unwrap();
@@ -193,9 +198,9 @@ async fn a_flood_of_expired_rows() {
         assert!(Instant::now() < end, "{} rows are left", rows(&place).await);
         acquire_once(&sweeper).await;
         for n in 0..20 {
-            let a = claim(&format!("other/{n}"), 1_000);
+            let a = claim_for(&format!("other/{n}"), 1_000);
             let begin = Instant::now();
-            granted(store.try_acquire(&a).await.unwrap());
+            grant_of(store.try_acquire(&a).await.unwrap());
             times.push(begin.elapsed());
             store.release(&a).await.unwrap();
         }
@@ -224,15 +229,12 @@ async fn a_flood_of_expired_rows() {
 async fn dead_waiters_are_swept() {
     let place = Place::shared();
     let store = place.store().await;
-    let holder = claim("k", 300);
-    granted(store.try_acquire(&holder).await.unwrap());
+    let holder = claim_for("k", 300);
+    grant_of(store.try_acquire(&holder).await.unwrap());
     let dying = place.store().await;
-    dying.try_acquire(&queued("k", 1_000)).await.unwrap();
+    dying.try_acquire(&queuing_for("k", 1_000)).await.unwrap();
     drop(dying);
-    let builder = place
-        .builder()
-        .sweep_interval(millis(100))
-        .keep_idle(millis(500));
+    let builder = place.builder().sweep_interval(ms(100)).keep_idle(ms(500));
     let sweeper = builder.connect().await.unwrap();
     sweep_until(&sweeper, async || rows(&place).await == 0).await;
     let queue = format!("SELECT count(*) FROM {}", place.table("queue"));
@@ -246,15 +248,15 @@ async fn dead_waiters_are_swept() {
 async fn an_old_backup() {
     let place = Place::shared();
     let store = place.store().await;
-    let a = claim("k", 500);
-    granted(store.try_acquire(&a).await.unwrap());
+    let a = claim_for("k", 500);
+    grant_of(store.try_acquire(&a).await.unwrap());
     let copy = format!(
         "CREATE TABLE {0}_copy AS SELECT * FROM {0}",
         place.table("lock").replace('"', "")
     );
     place.server.sql(&copy).await;
-    tokio::time::sleep(millis(600)).await;
-    let latest = granted(store.try_acquire(&claim("k", 100)).await.unwrap()).token;
+    tokio::time::sleep(ms(600)).await;
+    let latest = grant_of(store.try_acquire(&claim_for("k", 100)).await.unwrap()).token;
     let (lock, plain) = (place.table("lock"), place.table("lock").replace('"', ""));
     place
         .server
@@ -269,10 +271,10 @@ async fn an_old_backup() {
     // The clock alone is enough as long as it runs on; with the floor it need not.
     let far = FencingToken::new(latest.as_u64() + 1_000_000_000_000).unwrap();
     store.raise_token_floor(far).await.unwrap();
-    let next = granted(store.try_acquire(&claim("k", 1_000)).await.unwrap()).token;
+    let next = grant_of(store.try_acquire(&claim_for("k", 1_000)).await.unwrap()).token;
     assert!(next > far);
     store.raise_token_floor(latest).await.unwrap();
-    let next = granted(store.try_acquire(&claim("new", 1_000)).await.unwrap()).token;
+    let next = grant_of(store.try_acquire(&claim_for("new", 1_000)).await.unwrap()).token;
     assert!(next > far, "a floor is never lowered");
 }
 
@@ -284,7 +286,7 @@ async fn tokens_do_not_repeat_over_rollbacks() {
     let mut tokens = HashMap::new();
     for round in 0..30 {
         // The connection is cut at a random moment.
-        let a = claim("k", 30_000);
+        let a = claim_for("k", 30_000);
         let asking = tokio::spawn({
             let (store, a) = (store.clone(), a.clone());
             async move { store.try_acquire(&a).await }
@@ -303,7 +305,7 @@ async fn tokens_do_not_repeat_over_rollbacks() {
         let mut grant = None;
         until(secs(20), async || match store.try_acquire(&a).await {
             Ok(attempt) => {
-                grant = Some(granted(attempt));
+                grant = Some(grant_of(attempt));
                 true
             }
             Err(_) => false,
@@ -328,9 +330,11 @@ async fn renewals_do_not_bloat_the_table() {
     let mut other = place.server.admin().await;
     other.execute("BEGIN").await.unwrap();
     other.execute("SELECT 1").await.unwrap();
-    let claims: Vec<_> = (0..600).map(|n| claim(&format!("k{n}"), 60_000)).collect();
+    let claims: Vec<_> = (0..600)
+        .map(|n| claim_for(&format!("k{n}"), 60_000))
+        .collect();
     for attempt in join_all(claims.iter().map(|claim| store.try_acquire(claim))).await {
-        granted(attempt.unwrap());
+        grant_of(attempt.unwrap());
     }
     let mut times = Vec::new();
     for _ in 0..50 {
@@ -371,7 +375,7 @@ async fn renewals_do_not_bloat_the_table() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sweepers_leave_what_is_renewed() {
     let place = Place::on(Arc::new(PostgresServer::start()));
-    let _sweepers = sweepers(&place, millis(50)).await;
+    let _sweepers = sweepers(&place, ms(50)).await;
     // A row that goes is written down, with what was left of its lease.
     let (schema, lock) = (&place.schema, place.table("lock"));
     place
@@ -397,10 +401,10 @@ async fn sweepers_leave_what_is_renewed() {
     let end = Instant::now() + secs(6);
     let mut dead = 0;
     while Instant::now() < end {
-        let a = claim(&format!("dead/{dead}"), 10);
-        granted(store.try_acquire(&a).await.unwrap());
+        let a = claim_for(&format!("dead/{dead}"), 10);
+        grant_of(store.try_acquire(&a).await.unwrap());
         dead += 1;
-        tokio::time::sleep(millis(20)).await;
+        tokio::time::sleep(ms(20)).await;
     }
     let count = |what: &str| format!("SELECT count(*) FROM \"{schema}\".gone WHERE {what}");
     let server = &place.server;
@@ -427,11 +431,11 @@ async fn a_release_is_never_taken_for_a_loss() {
         tasks.push(tokio::spawn(async move {
             let mut slept_through = 0;
             for round in 0..40_u64 {
-                let lock = client.lock(format!("k{task}")).ttl(millis(300));
+                let lock = client.lock(format!("k{task}")).ttl(ms(300));
                 let guard = lock.wait(secs(60)).acquire().await.unwrap();
                 let deadline = Instant::now() + guard.valid_for();
                 // Around the time of the first renewal, or the second.
-                tokio::time::sleep(millis(50 + (task * 7 + round * 13) % 185)).await;
+                tokio::time::sleep(ms(50 + (task * 7 + round * 13) % 185)).await;
                 match guard.release().await {
                     Ok(()) => {}
                     // Only when this machine was away for longer than the lease.

@@ -9,7 +9,7 @@ use lock_core::{
 use lock_postgres::{PostgresLock, RowFence};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgTransaction, postgres::PgPoolOptions};
 
-use crate::support::{Place, busy, claim, granted, key, millis, queued, secs, until};
+use crate::support::{Place, claim_for, grant_of, key, ms, queuing_for, refusal_of, secs, until};
 
 async fn connection(place: &Place) -> PgConnection {
     PgConnection::connect(&place.server.url()).await.unwrap()
@@ -22,8 +22,8 @@ async fn a_transaction_and_a_lease_exclude_each_other() {
     let mut connection = connection(&place).await;
 
     // The lease first.
-    let holder = claim("k", 30_000);
-    granted(store.try_acquire(&holder).await.unwrap());
+    let holder = claim_for("k", 30_000);
+    grant_of(store.try_acquire(&holder).await.unwrap());
     let mut transaction = connection.begin().await.unwrap();
     let refused = store.lock_in_transaction(&mut transaction, &key("k")).await;
     match refused {
@@ -46,22 +46,22 @@ async fn a_transaction_and_a_lease_exclude_each_other() {
         .lock_in_transaction(&mut transaction, &key("k"))
         .await
         .unwrap();
-    let rival = queued("k", 30_000);
-    let refused = busy(store.try_acquire(&rival).await.unwrap());
+    let rival = queuing_for("k", 30_000);
+    let refused = refusal_of(store.try_acquire(&rival).await.unwrap());
     assert_eq!(refused.holder, None);
     assert_eq!(refused.position, Some(1));
-    assert!(refused.remaining <= millis(200), "{:?}", refused.remaining);
-    busy(store.try_acquire(&claim("k", 30_000)).await.unwrap());
+    assert!(refused.remaining <= ms(200), "{:?}", refused.remaining);
+    refusal_of(store.try_acquire(&claim_for("k", 30_000)).await.unwrap());
     tokio::time::sleep(Duration::from_secs(3)).await;
-    busy(store.try_acquire(&rival).await.unwrap());
+    refusal_of(store.try_acquire(&rival).await.unwrap());
     transaction.commit().await.unwrap();
-    granted(store.try_acquire(&rival).await.unwrap());
+    grant_of(store.try_acquire(&rival).await.unwrap());
     store.release(&rival).await.unwrap();
 
     // It does not push in before a waiter either.
-    granted(store.try_acquire(&holder).await.unwrap());
-    let waiter = queued("k", 30_000);
-    busy(store.try_acquire(&waiter).await.unwrap());
+    grant_of(store.try_acquire(&holder).await.unwrap());
+    let waiter = queuing_for("k", 30_000);
+    refusal_of(store.try_acquire(&waiter).await.unwrap());
     store.release(&holder).await.unwrap();
     let mut transaction = connection.begin().await.unwrap();
     let refused = store.lock_in_transaction(&mut transaction, &key("k")).await;
@@ -148,7 +148,7 @@ async fn a_counter_under_a_transactions_lock_is_exact() {
                     {
                         assert!(matches!(error, Error::Busy { .. }), "{error}");
                         transaction.rollback().await.unwrap();
-                        tokio::time::sleep(millis(20)).await;
+                        tokio::time::sleep(ms(20)).await;
                         continue;
                     }
                     let sql = sqlx::AssertSqlSafe(read.clone());
@@ -156,7 +156,7 @@ async fn a_counter_under_a_transactions_lock_is_exact() {
                         .fetch_one(&mut *transaction)
                         .await
                         .unwrap();
-                    tokio::time::sleep(millis(1)).await;
+                    tokio::time::sleep(ms(1)).await;
                     let sql = sqlx::AssertSqlSafe(write.clone());
                     sqlx::query(sql)
                         .bind(n + 1)
@@ -215,7 +215,7 @@ async fn verify_in_stops_a_stale_holder() {
         guard.renew(secs(2)).await.unwrap();
 
         guard.lost().await;
-        let rival = queued("k", 30_000);
+        let rival = queuing_for("k", 30_000);
         until(secs(20), async || {
             store
                 .inspect(&key("k"))
@@ -224,9 +224,9 @@ async fn verify_in_stops_a_stale_holder() {
                 .is_none_or(|info| info.holder.is_none())
         })
         .await;
-        busy(store.try_acquire(&rival).await.unwrap());
+        refusal_of(store.try_acquire(&rival).await.unwrap());
         transaction.commit().await.unwrap();
-        granted(store.try_acquire(&rival).await.unwrap());
+        grant_of(store.try_acquire(&rival).await.unwrap());
 
         // Now the guard is stale.
         let mut transaction = connection.begin_with(begin()).await.unwrap();
@@ -253,7 +253,7 @@ async fn verify_in_checks_the_lease_of_a_member() {
     let mut connection = connection(&place).await;
     let permit = || client.semaphore("k", 2).wait(secs(20));
     let keeps_the_group = permit().await.unwrap();
-    let expired = permit().ttl(millis(500)).manual_renewal().await.unwrap();
+    let expired = permit().ttl(ms(500)).manual_renewal().await.unwrap();
     let removed = permit().await.unwrap();
     assert!(client.remove_member("k", removed.owner()).await.unwrap());
     let successor = permit().await.unwrap();
@@ -277,7 +277,7 @@ async fn verify_in_checks_the_lease_of_a_reading_writer() {
     let [here, there] = [(); 2].map(|()| LockClient::new(store.clone()));
     let mut connection = connection(&place).await;
     let read = here.read("k").await.unwrap();
-    let write = there.write("k").owner(read.owner()).ttl(millis(500));
+    let write = there.write("k").owner(read.owner()).ttl(ms(500));
     let expired = write.manual_renewal().await.unwrap();
     let successor = here.read("k").wait(secs(20)).await.unwrap();
     assert_eq!(expired.token(), successor.token());
@@ -612,12 +612,12 @@ async fn locks_take_no_part_in_the_applications_transaction() {
     let client = LockClient::new(store);
     let guard = client.acquire("k").await.unwrap();
     let other = place.store().await;
-    busy(other.try_acquire(&claim("k", 1000)).await.unwrap());
+    refusal_of(other.try_acquire(&claim_for("k", 1000)).await.unwrap());
     transaction.rollback().await.unwrap();
-    busy(other.try_acquire(&claim("k", 1000)).await.unwrap());
+    refusal_of(other.try_acquire(&claim_for("k", 1000)).await.unwrap());
     assert!(guard.is_held());
     guard.release().await.unwrap();
-    granted(other.try_acquire(&claim("k", 1000)).await.unwrap());
+    grant_of(other.try_acquire(&claim_for("k", 1000)).await.unwrap());
 }
 
 struct PostgresLockFor<'a>(&'a Place, &'a sqlx::PgPool);

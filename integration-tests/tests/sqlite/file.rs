@@ -33,9 +33,9 @@ async fn locks_and_waiters_share_two_connections() {
     let mut waiting = tokio::task::JoinSet::new();
     let mut held = Vec::new();
     for lock in 0..LOCKS {
-        let holder = claim(&format!("lock {lock}"), 600_000);
+        let holder = claim_for(&format!("lock {lock}"), 600_000);
         granted(&*store, &holder).await;
-        let (store, waiter) = (store.clone(), queued(holder.key.as_str(), 600_000));
+        let (store, waiter) = (store.clone(), queuing_for(holder.key.as_str(), 600_000));
         waiting.spawn(async move {
             acquire(&*store, &waiter).await;
             store.release(&waiter).await.unwrap();
@@ -72,7 +72,7 @@ async fn a_lease_begins_after_the_wait_for_the_file() {
         .execute(&mut *lock)
         .await
         .unwrap();
-    let late = claim("k", 1000);
+    let late = claim_for("k", 1000);
     let acquiring = tokio::spawn({
         let (store, late) = (store.clone(), late.clone());
         async move { granted(&*store, &late).await }
@@ -97,7 +97,7 @@ async fn a_new_file_is_opened_beside_a_writer() {
         writing.rollback().await.unwrap();
     };
     let (store, ()) = tokio::join!(SqliteLock::open(file.path()), ended);
-    granted(&store.unwrap(), &claim("k", 30_000)).await;
+    granted(&store.unwrap(), &claim_for("k", 30_000)).await;
 }
 
 /// If the file is locked, every call fails with a transient error within the busy timeout; reading
@@ -107,7 +107,7 @@ async fn a_locked_file_delays_nobody_for_long() {
     let file = File::new();
     let builder = SqliteLock::builder(file.path()).busy_timeout(Duration::from_millis(300));
     let store = Arc::new(builder.open().await.unwrap());
-    let held = claim("held", 600_000);
+    let held = claim_for("held", 600_000);
     granted(&*store, &held).await;
     let mut stranger = file.stranger().await;
     let lock = stranger.begin_with("BEGIN IMMEDIATE").await.unwrap();
@@ -115,7 +115,7 @@ async fn a_locked_file_delays_nobody_for_long() {
     let mut calls = tokio::task::JoinSet::new();
     for call in 0..20 {
         let store = store.clone();
-        let claim = claim(&format!("lock {call}"), 600_000);
+        let claim = claim_for(&format!("lock {call}"), 600_000);
         calls.spawn(async move { store.try_acquire(&claim).await.unwrap_err() });
     }
     for error in calls.join_all().await {
@@ -209,7 +209,7 @@ async fn a_damaged_file_is_an_error() {
     let file = File::new();
     let store = file.store().await;
     for lock in 0..300 {
-        granted(&store, &claim(&format!("lock {lock:0100}"), 600_000)).await;
+        granted(&store, &claim_for(&format!("lock {lock:0100}"), 600_000)).await;
     }
     store.close().await.unwrap();
     let mut bytes = std::fs::read(file.path()).unwrap();
@@ -244,7 +244,7 @@ async fn a_damaged_file_is_an_error() {
     // An operator can end it.
     assert!(store.force_release(&key, None).await.unwrap());
     assert_eq!(store.inspect(&key).await.unwrap(), None);
-    granted(&store, &claim(key.as_str(), 1000)).await;
+    granted(&store, &claim_for(key.as_str(), 1000)).await;
 }
 
 /// A process that closes any descriptor of the file loses SQLite's locks on it; the next process
@@ -284,7 +284,7 @@ async fn the_built_in_sqlite_loses_no_writes() {
 #[tokio::test]
 async fn a_file_of_an_earlier_version_gets_a_clock_that_every_sqlite_knows() {
     let file = File::new();
-    let held = claim("k", 600_000);
+    let held = claim_for("k", 600_000);
     granted(&file.store().await, &held).await;
     let mut stranger = file.stranger().await;
     let old = "DROP VIEW clock; CREATE VIEW clock AS
@@ -297,7 +297,7 @@ async fn a_file_of_an_earlier_version_gets_a_clock_that_every_sqlite_knows() {
         .await
         .unwrap();
     assert!(clock.contains("julianday"), "{clock}");
-    busy(&store, &claim("k", 1000)).await;
+    busy(&store, &claim_for("k", 1000)).await;
     assert_eq!(
         store.release(&held).await.unwrap(),
         Release::Released { holds: 0 }
@@ -415,14 +415,14 @@ async fn the_first_shared_lock_adds_the_tables_for_sharing() {
         tables.unwrap()
     };
     let before = tables().await;
-    let claim = claim("k", 600_000);
+    let claim = claim_for("k", 600_000);
     granted(&store, &claim).await;
     store.release(&claim).await.unwrap();
     assert_eq!(tables().await, before);
 
     let stores = join_all((0..8).map(|_| file.store())).await;
     let sharing = stores.iter().map(async |store| {
-        let claim = crate::support::claim("k", 600_000);
+        let claim = crate::support::claim_for("k", 600_000);
         let answer = store.try_acquire_shared(&claim, Mode::READ).await;
         assert!(
             matches!(answer, Ok(SharedAttempt::Admitted(_))),

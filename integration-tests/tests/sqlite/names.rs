@@ -41,10 +41,10 @@ async fn names_are_bytes() {
     ];
     let mut tokens = Vec::new();
     for name in names {
-        tokens.push(granted(&store, &claim(name, 600_000)).await.token);
+        tokens.push(granted(&store, &claim_for(name, 600_000)).await.token);
     }
     for (name, token) in names.iter().zip(tokens) {
-        let error = busy(&store, &claim(name, 1000)).await;
+        let error = busy(&store, &claim_for(name, 1000)).await;
         assert_eq!(error.holder.unwrap().token, token);
         let listed = store.list(name, Page::default()).await.unwrap().locks;
         assert!(
@@ -55,8 +55,8 @@ async fn names_are_bytes() {
         assert!(listed.iter().any(|lock| lock.key.as_str() == *name));
     }
     let longest = "\u{1f512}".repeat(63) + "abc";
-    granted(&store, &claim(&longest, 600_000)).await;
-    busy(&store, &claim(&longest, 600_000)).await;
+    granted(&store, &claim_for(&longest, 600_000)).await;
+    busy(&store, &claim_for(&longest, 600_000)).await;
 }
 
 /// The TTL is sent in whole milliseconds, rounded up, without an overflow.
@@ -65,7 +65,7 @@ async fn every_ttl_is_granted_whole() {
     let file = File::new();
     let store = file.store().await;
     for millis in [1, 10, 999, 1500, Ttl::MAX.as_millis()] {
-        let claim = claim(&format!("ttl {millis}"), millis);
+        let claim = claim_for(&format!("ttl {millis}"), millis);
         let start = Instant::now();
         let ttl = granted(&store, &claim).await.ttl;
         assert!(ttl >= claim.ttl);
@@ -80,7 +80,7 @@ async fn every_ttl_is_granted_whole() {
             assert!(holder.remaining + PATIENCE > ttl.as_duration());
             continue;
         }
-        let rival = self::claim(claim.key.as_str(), 1000);
+        let rival = claim_for(claim.key.as_str(), 1000);
         eventually("the lease ends", async || {
             matches!(
                 store.try_acquire(&rival).await.unwrap(),
@@ -113,11 +113,11 @@ async fn deleted_names_leave_nothing_but_their_tokens() {
         .execute(&mut stranger)
         .await
         .unwrap();
-    let held = claim("held", 600_000);
+    let held = claim_for("held", 600_000);
     granted(&store, &held).await;
     let names = 5000;
     for name in 0..names {
-        let name = claim(&format!("name {name}"), 600_000);
+        let name = claim_for(&format!("name {name}"), 600_000);
         granted(&store, &name).await;
         store.release(&name).await.unwrap();
     }
@@ -139,7 +139,13 @@ async fn deleted_names_leave_nothing_but_their_tokens() {
             .unwrap()
             .is_none()
     );
-    assert!(granted(&store, &claim("aaa", 1000)).await.token.as_u64() > high as u64);
+    assert!(
+        granted(&store, &claim_for("aaa", 1000))
+            .await
+            .token
+            .as_u64()
+            > high as u64
+    );
     assert!(matches!(
         store.renew(&held).await.unwrap(),
         Renewal::Renewed { .. }

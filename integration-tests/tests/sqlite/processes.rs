@@ -87,14 +87,14 @@ async fn a_process_may_be_killed_at_any_moment() {
 async fn killed_waiters_do_not_block_the_queue() {
     let file = File::new();
     let store = Arc::new(file.store().await);
-    let holder = claim("k", 600_000);
+    let holder = claim_for("k", 600_000);
     granted(&*store, &holder).await;
     let mut killed = Vec::new();
     for place in 1..=4 {
         killed.push(file.worker(&["hold", "k", "600000"]));
         claims::queued(&*store, holder.key.as_str(), place).await;
     }
-    let alive = queued("k", 600_000);
+    let alive = queuing_for("k", 600_000);
     let waiting = tokio::spawn({
         let (store, alive) = (store.clone(), alive.clone());
         async move { acquire(&*store, &alive).await }
@@ -123,7 +123,7 @@ async fn killed_waiters_do_not_block_the_queue() {
 async fn a_stopped_waiter_returns_to_its_position() {
     let file = File::new();
     let store = file.store().await;
-    let holder = claim("k", 600_000);
+    let holder = claim_for("k", 600_000);
     granted(&store, &holder).await;
     let mut first = file.worker(&["hold", "k", "600000"]);
     claims::queued(&store, holder.key.as_str(), 1).await;
@@ -147,8 +147,8 @@ async fn a_stopped_waiter_returns_to_its_position() {
 async fn a_dead_waiter_from_the_future_blocks_nobody() {
     let file = File::new();
     let store = file.store().await;
-    let dead = queued("k", 600_000);
-    let holder = claim("k", 600_000);
+    let dead = queuing_for("k", 600_000);
+    let holder = claim_for("k", 600_000);
     granted(&store, &holder).await;
     busy(&store, &dead).await;
     let mut stranger = file.stranger().await;
@@ -157,7 +157,7 @@ async fn a_dead_waiter_from_the_future_blocks_nobody() {
         .await
         .unwrap();
     store.release(&holder).await.unwrap();
-    granted(&store, &claim("k", 600_000)).await;
+    granted(&store, &claim_for("k", 600_000)).await;
 }
 
 /// Clauses 1, 4 and 8 across processes: the counter is exact, and tokens grow in its order.
@@ -213,10 +213,10 @@ async fn twenty_processes_start_on_an_empty_path() {
 async fn a_blocked_runtime_does_not_keep_the_file_locked() {
     let file = File::new();
     let store = file.store().await;
-    granted(&store, &claim("busy", 600_000)).await;
+    granted(&store, &claim_for("busy", 600_000)).await;
     for polls in 0..24 {
         let blocked = Arc::new(file.store().await);
-        let waiter = queued(if polls % 2 == 0 { "busy" } else { "free" }, 600_000);
+        let waiter = queuing_for(if polls % 2 == 0 { "busy" } else { "free" }, 600_000);
         let (ready, is_ready) = tokio::sync::oneshot::channel();
         let (go_on, goes_on) = std::sync::mpsc::channel::<()>();
         let thread = std::thread::spawn({
@@ -242,7 +242,7 @@ async fn a_blocked_runtime_does_not_keep_the_file_locked() {
             }
         });
         is_ready.await.unwrap();
-        let other = claim("other", 600_000);
+        let other = claim_for("other", 600_000);
         granted(&store, &other).await;
         store.release(&other).await.unwrap();
         go_on.send(()).unwrap();

@@ -12,7 +12,7 @@ use crate::support::*;
 async fn looking_changes_nothing() {
     let file = File::new();
     let (store, viewer) = (file.store().await, file.store().await);
-    let held = claim("k", 60_000);
+    let held = claim_for("k", 60_000);
     let grant = granted(&store, &held).await;
     let mut stranger = file.stranger().await;
     let version = "PRAGMA data_version";

@@ -5,16 +5,17 @@ use std::{
     path::PathBuf,
     process::{ChildStdout, Command, Stdio},
     sync::Arc,
-    time::Duration,
 };
 
-use integration_tests::{claims::with_ttl, process::Process};
+use integration_tests::process::Process;
 use lock_core::{Attempt, Claim, DistributedLock, Grant, LockClient};
 use lock_sqlite::SqliteLock;
 use sqlx::{ConnectOptions, SqliteConnection, sqlite::SqliteConnectOptions};
 use tempfile::TempDir;
 
-pub(crate) use integration_tests::claims::{self, busy, eventually, granted};
+pub(crate) use integration_tests::claims::{
+    self, PATIENCE, busy, claim_for, eventually, granted, queuing_for,
+};
 
 /// A dedicated file for each test.
 pub(crate) struct File(pub(crate) TempDir);
@@ -79,17 +80,6 @@ impl Worker {
     pub(crate) fn ends_well(&mut self) {
         assert!(self.process.wait().unwrap().success());
     }
-}
-
-/// How long something that must happen may take on a slow machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-
-pub(crate) fn claim(key: &str, ttl_ms: u64) -> Claim {
-    with_ttl(claims::claim(key), ttl_ms)
-}
-
-pub(crate) fn queued(key: &str, ttl_ms: u64) -> Claim {
-    with_ttl(claims::queuing(key), ttl_ms)
 }
 
 /// Waits for the turn of a claim like a client.

@@ -23,7 +23,7 @@ async fn tokens_grow_across_everything() {
         if round % 5 == 0 {
             store = file.store().await;
         }
-        let holder = claim("k", if round % 4 == 0 { 10 } else { 600_000 });
+        let holder = claim_for("k", if round % 4 == 0 { 10 } else { 600_000 });
         let token = granted(&store, &holder).await.token;
         assert_eq!(token.as_u64(), last + 1, "exact, as an integer");
         last = token.as_u64();

@@ -17,7 +17,7 @@ async fn a_release_wakes_another_process() {
     let store = file.store().await;
     let mut times = Vec::new();
     for _ in 0..5 {
-        let holder = claim("k", 600_000);
+        let holder = claim_for("k", 600_000);
         granted(&store, &holder).await;
         let mut waiter = file.worker(&["hold", "k", "600000"]);
         claims::queued(&store, holder.key.as_str(), 1).await;
@@ -40,15 +40,15 @@ async fn a_release_wakes_another_process() {
 async fn a_waiter_that_is_not_polled_delays_nobody() {
     let file = File::new();
     let (store, other) = (file.store().await, file.store().await);
-    let (idle, live) = (claim("idle", 600_000), claim("live", 600_000));
+    let (idle, live) = (claim_for("idle", 600_000), claim_for("live", 600_000));
     granted(&store, &idle).await;
     granted(&store, &live).await;
-    let idle_waiter = queued("idle", 600_000);
+    let idle_waiter = queuing_for("idle", 600_000);
     let error = busy(&store, &idle_waiter).await;
     let mut not_polled = Box::pin(store.wait(&idle_waiter, &error));
     let polled_once = tokio::time::timeout(Duration::from_millis(100), &mut not_polled).await;
     assert!(polled_once.is_err());
-    let waiter = queued("live", 600_000);
+    let waiter = queuing_for("live", 600_000);
     let (grant, ()) = tokio::join!(acquire(&other, &waiter), async {
         tokio::time::sleep(Duration::from_millis(200)).await;
         // By a program that notifies nobody.
@@ -69,12 +69,12 @@ async fn waiting_costs_next_to_nothing() {
     const WAITERS: usize = 50;
     let file = File::new();
     let store = Arc::new(file.store().await);
-    let holder = claim("k", 600_000);
+    let holder = claim_for("k", 600_000);
     granted(&*store, &holder).await;
     let mut waiting = tokio::task::JoinSet::new();
     let mut order = Vec::new();
     for place in 1..=WAITERS {
-        let (store, waiter) = (store.clone(), queued("k", 600_000));
+        let (store, waiter) = (store.clone(), queuing_for("k", 600_000));
         order.push(waiter.owner);
         waiting.spawn(async move { acquire(&*store, &waiter).await });
         claims::queued(&file.store().await, holder.key.as_str(), place).await;
@@ -114,7 +114,7 @@ async fn the_file_is_watched_only_while_there_are_waiters() {
     };
     // The second round needs a new watch.
     for _ in 0..2 {
-        let (holder, waiter) = (claim("k", 600_000), queued("k", 600_000));
+        let (holder, waiter) = (claim_for("k", 600_000), queuing_for("k", 600_000));
         granted(&store, &holder).await;
         tokio::join!(acquire(&store, &waiter), async {
             eventually("the file is watched", async || is_watched()).await;

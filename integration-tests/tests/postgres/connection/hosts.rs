@@ -8,7 +8,7 @@ use integration_tests::servers::{
 use lock_core::{DistributedLock, LockClient, LostReason, Renewal, Severity};
 use lock_postgres::{PostgresLock, PostgresLockBuilder};
 
-use crate::support::{Place, claim, granted, secs, until};
+use crate::support::{Place, claim_for, grant_of, secs, until};
 use integration_tests::claims::connected;
 
 fn builder_for(pair: &PostgresPair, role: &str) -> PostgresLockBuilder {
@@ -85,7 +85,7 @@ async fn held_locks_and_waiters_move_to_the_promoted_standby() {
     let mut error = String::new();
     until(secs(20), async || {
         error = store
-            .try_acquire(&claim("other", 1000))
+            .try_acquire(&claim_for("other", 1000))
             .await
             .unwrap_err()
             .to_string();
@@ -140,8 +140,8 @@ async fn a_lock_that_the_new_primary_does_not_know_is_lost_at_once() {
 async fn connections_to_a_former_primary_are_left() {
     let pair = PostgresPair::start();
     let store = store_of(&pair).await;
-    let held = claim("l", 60_000);
-    granted(store.try_acquire(&held).await.unwrap());
+    let held = claim_for("l", 60_000);
+    grant_of(store.try_acquire(&held).await.unwrap());
     let another = store.dedicated().await.unwrap();
     another.renew(&held).await.unwrap();
     until(secs(20), async || {
@@ -184,7 +184,7 @@ async fn a_host_that_hangs_is_tried_once() {
     let builder = place.builder_at(&url).operation_timeout(secs(6));
     let store = builder.connect().await.unwrap();
     let another = store.dedicated().await.unwrap();
-    granted(another.try_acquire(&claim("l", 1000)).await.unwrap());
+    grant_of(another.try_acquire(&claim_for("l", 1000)).await.unwrap());
     hanging.set_nonblocking(true).unwrap();
     assert_eq!(std::iter::from_fn(|| hanging.accept().ok()).count(), 1);
 }
@@ -243,7 +243,7 @@ async fn hosts_that_are_not_copies_of_each_other_are_refused() {
     one.pause();
     let mut error = String::new();
     until(secs(20), async || {
-        let refused = store.try_acquire(&claim("l", 1000)).await.unwrap_err();
+        let refused = store.try_acquire(&claim_for("l", 1000)).await.unwrap_err();
         assert!(refused.is_transient(), "{refused}");
         error = refused.to_string();
         error.contains("not a copy")
@@ -251,7 +251,7 @@ async fn hosts_that_are_not_copies_of_each_other_are_refused() {
     .await;
     one.resume();
     until(secs(20), async || {
-        store.try_acquire(&claim("m", 1000)).await.is_ok()
+        store.try_acquire(&claim_for("m", 1000)).await.is_ok()
     })
     .await;
 }
@@ -268,8 +268,8 @@ async fn a_read_only_or_former_primary_is_skipped() {
     };
     let running = connect("read-write").await;
     pair.synchronise().await;
-    let held = claim("l", 600_000);
-    granted(running.try_acquire(&held).await.unwrap());
+    let held = claim_for("l", 600_000);
+    grant_of(running.try_acquire(&held).await.unwrap());
     blue.sql("ALTER SYSTEM SET default_transaction_read_only = on")
         .await;
     blue.sql("SELECT pg_reload_conf()").await;
@@ -280,7 +280,7 @@ async fn a_read_only_or_former_primary_is_skipped() {
     let renewal = running.renew(&held).await.unwrap();
     assert!(matches!(renewal, Renewal::Renewed { .. }), "{renewal:?}");
     let new = connect("read-write").await;
-    granted(new.try_acquire(&claim("m", 1000)).await.unwrap());
+    grant_of(new.try_acquire(&claim_for("m", 1000)).await.unwrap());
     let (severity, hosts) = about(&new, "hosts").await;
     assert_eq!(severity, Severity::Ok, "{hosts}");
     // Without that parameter, the timelines decide, provided that the second host answers promptly.

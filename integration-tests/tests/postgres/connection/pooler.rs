@@ -9,7 +9,7 @@ use integration_tests::{
 use lock_core::{DistributedLock, Error, LockClient, Release, Severity, Wait};
 use lock_postgres::{Pooler, PostgresLock};
 
-use crate::support::{Place, claim, granted, key, queued, secs};
+use crate::support::{Place, claim_for, grant_of, key, queuing_for, secs};
 
 /// Acquire, release, acquire by another, over sessions that change at every transaction.
 #[tokio::test]
@@ -29,12 +29,12 @@ async fn locks_do_not_depend_on_a_session() {
         let warnings = one.capabilities().warnings;
         assert!(warnings.iter().any(|w| w.contains("poll")), "{warnings:?}");
         for _ in 0..20 {
-            let (a, b) = (claim("k", 30_000), claim("k", 30_000));
-            granted(one.try_acquire(&a).await.unwrap());
+            let (a, b) = (claim_for("k", 30_000), claim_for("k", 30_000));
+            grant_of(one.try_acquire(&a).await.unwrap());
             assert_eq!(two.release(&b).await.unwrap(), Release::NotHeld);
             let released = one.release(&a).await.unwrap();
             assert_eq!(released, Release::Released { holds: 0 });
-            granted(two.try_acquire(&b).await.unwrap());
+            grant_of(two.try_acquire(&b).await.unwrap());
             two.release(&b).await.unwrap();
         }
         let sql = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'";
@@ -131,7 +131,7 @@ async fn a_pool_that_is_taken_is_a_transient_error() {
     );
     let pool = options.await.unwrap();
     let transaction = pool.begin().await.unwrap();
-    let a = claim("k", 30_000);
+    let a = claim_for("k", 30_000);
     let error = store.try_acquire(&a).await.unwrap_err();
     assert!(error.is_transient(), "{error}");
     drop(transaction);
@@ -146,9 +146,9 @@ async fn ended_sessions_lose_nothing() {
     place.store().await;
     let pooler = PgBouncer::start(&place.server);
     let store: PostgresLock = place.builder_at(&pooler.url()).connect().await.unwrap();
-    let holder = claim("k", 60_000);
-    granted(store.try_acquire(&holder).await.unwrap());
-    let waiter = queued("k", 60_000);
+    let holder = claim_for("k", 60_000);
+    grant_of(store.try_acquire(&holder).await.unwrap());
+    let waiter = queuing_for("k", 60_000);
     store.try_acquire(&waiter).await.unwrap();
     place
         .server

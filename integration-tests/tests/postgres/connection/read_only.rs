@@ -6,7 +6,7 @@ use integration_tests::servers::{pgbouncer::PgBouncer, postgres::PostgresServer}
 use lock_core::{DistributedLock, Error, Severity, StoreError};
 use lock_postgres::PostgresLock;
 
-use crate::support::{Place, claim, granted, secs, until};
+use crate::support::{Place, claim_for, grant_of, secs, until};
 
 #[track_caller]
 fn says_why(error: &StoreError) {
@@ -46,8 +46,8 @@ async fn a_read_only_database_grants_no_lock() {
         let direct = server.url_of("postgres", database);
         // The pooler's sessions are from before, and so are the tables.
         let before = place.builder_at(&pooled(database)).connect().await.unwrap();
-        let held = claim("held", 60_000);
-        granted(before.try_acquire(&held).await.unwrap());
+        let held = claim_for("held", 60_000);
+        grant_of(before.try_acquire(&held).await.unwrap());
         server.sql(freeze).await;
         server.sql("SELECT pg_reload_conf()").await;
         until(secs(20), async || {
@@ -59,7 +59,7 @@ async fn a_read_only_database_grants_no_lock() {
         .await;
         for url in [direct, pooled(database)] {
             let store = place.builder_at(&url).connect().await.unwrap();
-            says_why(&store.try_acquire(&claim("k", 1_000)).await.unwrap_err());
+            says_why(&store.try_acquire(&claim_for("k", 1_000)).await.unwrap_err());
             says_why(&store.renew(&held).await.unwrap_err());
             let findings = store.examine().await.unwrap();
             let found = findings.iter().find(|found| found.subject == "read-only");
@@ -91,12 +91,12 @@ async fn locks_are_granted_again_when_the_database_can_be_written_again() {
     let set = "ALTER DATABASE postgres SET default_transaction_read_only = on";
     place.server.sql(set).await;
     let late = place.store().await;
-    says_why(&late.try_acquire(&claim("k", 1_000)).await.unwrap_err());
+    says_why(&late.try_acquire(&claim_for("k", 1_000)).await.unwrap_err());
     let reset =
         "BEGIN READ WRITE; ALTER DATABASE postgres RESET default_transaction_read_only; COMMIT";
     place.server.sql(reset).await;
-    let again = claim("k", 1_000);
-    granted(late.try_acquire(&again).await.unwrap());
+    let again = claim_for("k", 1_000);
+    grant_of(late.try_acquire(&again).await.unwrap());
     late.release(&again).await.unwrap();
-    granted(store.try_acquire(&claim("k", 1_000)).await.unwrap());
+    grant_of(store.try_acquire(&claim_for("k", 1_000)).await.unwrap());
 }

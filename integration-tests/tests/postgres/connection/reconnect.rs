@@ -15,7 +15,7 @@ use sqlx::{
 };
 use tokio::task::JoinSet;
 
-use crate::support::{Place, busy, claim, granted, key, millis, queued, secs, until};
+use crate::support::{Place, claim_for, grant_of, key, ms, queuing_for, refusal_of, secs, until};
 
 async fn connections(server: &PostgresServer) -> i64 {
     server
@@ -53,7 +53,7 @@ async fn renewals_do_not_wait_behind_waiters() {
         assert!(guard.is_held());
         least = least.min(guard.valid_for());
         most = most.max(connections(&place.server).await);
-        tokio::time::sleep(millis(20)).await;
+        tokio::time::sleep(ms(20)).await;
     }
     assert!(least > secs(1), "{least:?}");
     assert!(most <= 3, "{most}");
@@ -83,7 +83,7 @@ async fn lost_notices_cost_little() {
                          WHERE application_name = 'distlock' AND query ILIKE 'LISTEN%'",
                     )
                     .await;
-                tokio::time::sleep(millis(30)).await;
+                tokio::time::sleep(ms(30)).await;
                 if cut > 10_000 {
                     break;
                 }
@@ -98,9 +98,9 @@ async fn lost_notices_cost_little() {
             async move { two.lock("k").wait(secs(40)).acquire().await.unwrap() }
         });
         while one.inspect("k").await.unwrap().unwrap().waiters.is_empty() {
-            tokio::time::sleep(millis(5)).await;
+            tokio::time::sleep(ms(5)).await;
         }
-        tokio::time::sleep(millis(50)).await;
+        tokio::time::sleep(ms(50)).await;
         guard.release().await.unwrap();
         let begin = Instant::now();
         waiter.await.unwrap().release().await.unwrap();
@@ -157,7 +157,7 @@ async fn a_release_in_the_gap_of_the_listener() {
             // New connections hang from here on.
             proxy.faults().hold_requests(true);
             proxy.reset_all();
-            tokio::time::sleep(millis(500)).await;
+            tokio::time::sleep(ms(500)).await;
         }
         let begin = Instant::now();
         guard.release().await.unwrap();
@@ -183,7 +183,7 @@ async fn a_release_before_the_listener_is_up() {
         if never {
             proxy.faults().hold_requests(true)
         } else {
-            proxy.faults().delay_requests(millis(500))
+            proxy.faults().delay_requests(ms(500))
         }
         let listen = format!("postgres://postgres@{}/postgres", proxy.address());
         let store = place.builder().listen_url(&listen).unwrap().connect().await;
@@ -200,7 +200,7 @@ async fn a_release_before_the_listener_is_up() {
             one.inspect("k").await.unwrap().unwrap().waiters.len() == 1
         })
         .await;
-        tokio::time::sleep(millis(100)).await;
+        tokio::time::sleep(ms(100)).await;
         let begin = Instant::now();
         guard.release().await.unwrap();
         let guard = waiter.await.unwrap();
@@ -361,7 +361,7 @@ async fn waiting_holds_no_snapshot() {
             )
             .await;
         assert_eq!(open, 0);
-        tokio::time::sleep(millis(20)).await;
+        tokio::time::sleep(ms(20)).await;
     }
     guard.release().await.unwrap();
     while let Some(end) = waiters.join_next().await {
@@ -460,12 +460,12 @@ fn a_store_survives_the_runtime_it_was_made_on() {
     let place = Place::shared();
     let first = runtime();
     let store = first.block_on(place.store());
-    let a = claim("k", 30_000);
+    let a = claim_for("k", 30_000);
     first.block_on(async {
-        granted(store.try_acquire(&a).await.unwrap());
+        grant_of(store.try_acquire(&a).await.unwrap());
         // A waiter, so that the connection that listens is up as well.
         store
-            .try_acquire(&crate::support::queued("k", 1_000))
+            .try_acquire(&crate::support::queuing_for("k", 1_000))
             .await
             .unwrap();
         tokio::time::sleep(secs(1)).await;
@@ -490,8 +490,8 @@ async fn a_closed_handle_is_closed() {
     let place = Place::on(Arc::new(PostgresServer::start()));
     let store = place.store().await;
     let other = store.dedicated().await.unwrap();
-    let a = claim("k", 30_000);
-    granted(store.try_acquire(&a).await.unwrap());
+    let a = claim_for("k", 30_000);
+    grant_of(store.try_acquire(&a).await.unwrap());
     store.close().await.unwrap();
     let error = store.try_acquire(&a).await.unwrap_err();
     assert_eq!(error.kind(), lock_core::StoreErrorKind::Closed);
@@ -523,9 +523,9 @@ async fn connections_live_as_long_as_their_client() {
     let place = Place::on(Arc::new(PostgresServer::with(&settings)));
     let store = place.store().await;
     let second = store.dedicated().await.unwrap();
-    let holder = claim("k", 60_000);
-    granted(store.try_acquire(&holder).await.unwrap());
-    busy(store.try_acquire(&queued("k", 60_000)).await.unwrap());
+    let holder = claim_for("k", 60_000);
+    grant_of(store.try_acquire(&holder).await.unwrap());
+    refusal_of(store.try_acquire(&queuing_for("k", 60_000)).await.unwrap());
     second.renew(&holder).await.unwrap();
     let pids = "SELECT coalesce(string_agg(pid::text, ' ' ORDER BY pid), '') FROM pg_stat_activity
                 WHERE application_name = 'distlock'";
@@ -535,7 +535,7 @@ async fn connections_live_as_long_as_their_client() {
         before.split(' ').count() == 3
     })
     .await;
-    tokio::time::sleep(millis(900)).await;
+    tokio::time::sleep(ms(900)).await;
     assert_eq!(place.server.value::<String>(pids).await, before);
     let timers = keep_alive_timers(place.server.port());
     assert!(timers.len() >= 3, "{timers:?}");
@@ -550,8 +550,8 @@ async fn connections_live_as_long_as_their_client() {
 async fn a_slow_release_on_an_idle_connection_succeeds() {
     let place = Place::shared();
     let store = place.store().await;
-    let holder = claim("k", 60_000);
-    granted(store.try_acquire(&holder).await.unwrap());
+    let holder = claim_for("k", 60_000);
+    grant_of(store.try_acquire(&holder).await.unwrap());
     let (slow, locks) = (place.table("slow"), place.table("lock"));
     let sql = format!(
         "CREATE TABLE {slow} (calls integer GENERATED ALWAYS AS IDENTITY);
@@ -561,7 +561,7 @@ async fn a_slow_release_on_an_idle_connection_succeeds() {
             FOR EACH ROW EXECUTE FUNCTION {slow}()"
     );
     place.server.sql(&sql).await;
-    tokio::time::sleep(millis(5_100)).await;
+    tokio::time::sleep(ms(5_100)).await;
     let released = store.release(&holder).await.unwrap();
     assert_eq!(released, Release::Released { holds: 0 });
     // A sequence also counts transactions that were rolled back.
@@ -593,7 +593,7 @@ async fn a_waiter_stays_in_the_queue_while_its_process_reads_many_locks() {
     let waiter = tokio::spawn(lock.acquire());
     integration_tests::claims::queued(&*store, "k", 1).await;
 
-    proxy.faults().delay_replies(millis(60));
+    proxy.faults().delay_replies(ms(60));
     let key = key("k");
     let seen = try_join_all((0..100).map(|_| store.inspect(&key))).await;
     let seen = seen.unwrap().into_iter().flatten();

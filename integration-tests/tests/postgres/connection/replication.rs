@@ -8,7 +8,7 @@ use lock_postgres::PostgresLock;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use crate::support::{Place, busy, claim, granted, key, secs, until};
+use crate::support::{Place, claim_for, grant_of, key, refusal_of, secs, until};
 
 struct Pair {
     primary: Place,
@@ -92,9 +92,14 @@ async fn an_asynchronous_standby_takes_over() {
     pair.promote().await;
 
     let other = pair.standby.store().await;
-    busy(other.try_acquire(&claim("early", 30_000)).await.unwrap());
-    let rival = claim("late", 30_000);
-    let grant = granted(other.try_acquire(&rival).await.unwrap());
+    refusal_of(
+        other
+            .try_acquire(&claim_for("early", 30_000))
+            .await
+            .unwrap(),
+    );
+    let rival = claim_for("late", 30_000);
+    let grant = grant_of(other.try_acquire(&rival).await.unwrap());
     assert!(grant.token > late.token());
     let reason = tokio::time::timeout(secs(20), late.lost()).await.unwrap();
     // A renewal that comes before the rival finds the lock free, as after a forced release.
@@ -121,8 +126,8 @@ async fn an_asynchronous_standby_takes_over() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiters_keep_their_places_when_a_standby_takes_over() {
     let pair = Pair::start().await;
-    let holder = claim("k", 60_000);
-    granted(pair.store().await.try_acquire(&holder).await.unwrap());
+    let holder = claim_for("k", 60_000);
+    grant_of(pair.store().await.try_acquire(&holder).await.unwrap());
     let clients = [(); 2].map(async |()| LockClient::new(pair.store().await));
     let clients = futures_util::future::join_all(clients).await;
     let served = Arc::new(Mutex::new(Vec::new()));
@@ -163,8 +168,8 @@ async fn waiters_keep_their_places_when_a_standby_takes_over() {
 async fn a_name_that_leads_to_a_standby_is_followed() {
     let pair = Pair::start().await;
     let store = pair.store().await;
-    let a = claim("k", 60_000);
-    let first = granted(store.try_acquire(&a).await.unwrap());
+    let a = claim_for("k", 60_000);
+    let first = grant_of(store.try_acquire(&a).await.unwrap());
     pair.caught_up().await;
     pair.proxy.retarget(pair.standby.server.address());
     pair.proxy.reset_all();
@@ -178,7 +183,7 @@ async fn a_name_that_leads_to_a_standby_is_followed() {
     .await;
     pair.promote().await;
     until(secs(20), async || store.renew(&a).await.is_ok()).await;
-    let again = granted(store.try_acquire(&a).await.unwrap());
+    let again = grant_of(store.try_acquire(&a).await.unwrap());
     assert_eq!((again.token, again.holds), (first.token, 1));
     store.release(&a).await.unwrap();
 }
@@ -190,14 +195,14 @@ async fn a_name_that_leads_to_a_standby_is_followed() {
 async fn two_primaries_are_told_apart_by_their_tokens() {
     let pair = Pair::start().await;
     let old = pair.primary.store().await;
-    let holder = claim("k", 2_000);
-    let before = granted(old.try_acquire(&holder).await.unwrap());
+    let holder = claim_for("k", 2_000);
+    let before = grant_of(old.try_acquire(&holder).await.unwrap());
     pair.caught_up().await;
     pair.cut().await;
     pair.promote().await;
     let new = pair.standby.store().await;
     // The old primary renews forever; the new one lets the lease that it knows of end.
-    let rival = claim("k", 30_000);
+    let rival = claim_for("k", 30_000);
     let mut after = None;
     until(secs(20), async || {
         old.renew(&holder).await.unwrap();

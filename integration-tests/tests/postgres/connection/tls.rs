@@ -6,7 +6,7 @@ use integration_tests::servers::{authority::Authority, postgres::PostgresServer}
 use lock_core::{DistributedLock, Error, Severity, StoreErrorKind};
 use lock_postgres::PostgresLock;
 
-use crate::support::{busy, claim, granted, queued, secs, until};
+use crate::support::{claim_for, grant_of, queuing_for, refusal_of, secs, until};
 
 /// Whether each connection of the store is encrypted, and how many there are.
 async fn encrypted(server: &PostgresServer) -> (i64, i64) {
@@ -52,9 +52,9 @@ async fn servers_are_reached_over_tls() {
     };
     let full = url("127.0.0.1", "verify-full", &authority);
     let store = Arc::new(PostgresLock::connect(&full).await.unwrap());
-    let held = claim("k", 30_000);
-    granted(store.try_acquire(&held).await.unwrap());
-    busy(store.try_acquire(&queued("k", 1_000)).await.unwrap());
+    let held = claim_for("k", 30_000);
+    grant_of(store.try_acquire(&held).await.unwrap());
+    refusal_of(store.try_acquire(&queuing_for("k", 1_000)).await.unwrap());
     let second = store.dedicated().await.unwrap();
     second.renew(&held).await.unwrap();
     until(secs(20), async || encrypted(&server).await == (3, 3)).await;

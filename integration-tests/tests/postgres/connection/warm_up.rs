@@ -6,7 +6,7 @@ use integration_tests::servers::postgres::PostgresServer;
 use lock_core::DistributedLock;
 use lock_postgres::SchemaMode;
 
-use crate::support::{Place, claim, granted};
+use crate::support::{Place, claim_for, grant_of};
 
 /// Connects, and returns how often the statement that locks the row of a lock has run meanwhile.
 async fn row_lookups_while_connecting(place: &Place) -> i64 {
@@ -53,7 +53,7 @@ async fn a_role_that_may_not_use_plpgsql_acquires_locks() {
     place.server.sql(&harden).await;
     let builder = place.builder_at(&place.server.url_of("app", "postgres"));
     let store = builder.connect().await.unwrap();
-    granted(store.try_acquire(&claim("k", 30_000)).await.unwrap());
+    grant_of(store.try_acquire(&claim_for("k", 30_000)).await.unwrap());
 }
 
 #[tokio::test]
