@@ -45,7 +45,7 @@
 //! # Operations
 //!
 //! Each is a script in `lua/`, whose header documents its keys, arguments and replies. A prepended line sets `WINDOW`
-//! and `RETENTION` in milliseconds.
+//! and `RETENTION` in milliseconds, and `--include` lines insert the functions of `lua/lib/`.
 //!
 //! * *Acquire* grants the lock if it has no holder or waiter, comparing tokens as decimal strings. For the current
 //!   owner, it adds the hold and extends the lease. If there is a queue but no holder, it first performs a handover.
@@ -376,7 +376,7 @@ pub(crate) fn waiter_mode(text: &str) -> Option<Mode> {
     }
 }
 
-/// Reads `[claim, ms left, position, queued, now, notified]`, the busy reply of acquire/fast.lua.
+/// Reads `[claim, ms left, position, queued, now, notified]`, the busy reply of acquire.lua.
 pub(crate) fn busy(parts: &[Value]) -> Option<Busy> {
     let [claim, left, position, queued, now, _notified] = parts else {
         return None;
@@ -391,7 +391,7 @@ pub(crate) fn busy(parts: &[Value]) -> Option<Busy> {
     })
 }
 
-/// Reads the server's time in µs since 1970 from a busy reply of acquire/fast.lua, and whether a release will
+/// Reads the server's time in µs since 1970 from a busy reply of acquire.lua, and whether a release will
 /// notify the waiter.
 pub(crate) fn queued(reply: &Value) -> (Option<u64>, bool) {
     let Value::Array(parts) = reply else {

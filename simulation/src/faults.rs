@@ -219,7 +219,6 @@ fn apply(fleet: &Rc<Fleet>, network: &[Conditions], instance: Instance, length: 
         }
         Disturbance::Restart => restart(fleet, instance, length),
         Disturbance::DataLoss if plan.topology == Topology::Majority => {
-            check::votes_lost();
             report_bare_majorities(fleet, &server);
             if server.wipe(between(MS, plan.max_ttl()), plan.max_ttl()) > 0 {
                 count("fault: data loss");

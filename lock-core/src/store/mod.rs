@@ -78,9 +78,9 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
     /// Makes one attempt in any mode, without queueing, for a lock that other stores have granted
     /// with `token`.
     ///
-    /// A new grant gets this token, or a larger one if this store has already issued a larger one. A
-    /// new hold in an existing grant keeps that grant's token. If the hold is already granted, the
-    /// grant's token is raised to `token`, whatever other holds it has.
+    /// A new grant gets this token, or a larger one if this store has issued a larger one or may have
+    /// forgotten one. A new hold in an existing grant keeps that grant's token. If the hold is already
+    /// granted, the grant's token is raised to `token`, whatever other holds it has.
     ///
     /// Only [`Majority`](crate::Majority) needs this. The default implementation fails with
     /// [`StoreErrorKind::NotSupported`].

@@ -1,7 +1,8 @@
 //! Whether the votes of a Redlock's server count: after a restart, it may have forgotten locks.
 //!
 //! They count once it has run for the longest TTL. A server that flushes every change counts at once, but only if
-//! a marker key shows that it still has its data.
+//! a marker key shows that it still has its data. It may also have forgotten tokens, so its new grants get none from
+//! before that time.
 
 use std::{
     fmt::Display,
@@ -32,6 +33,8 @@ pub(crate) struct Standing {
     by_uptime: Instant,
     /// `None` if the server does not flush every change.
     by_data: Option<Instant>,
+    /// The Unix second since which the server's data is complete.
+    complete_since: u64,
 }
 
 impl Standing {
@@ -45,10 +48,19 @@ impl Standing {
         self.by_data.is_some() && !self.has_new_data()
     }
 
+    /// A token above all that the server may have forgotten. Tokens are Unix times in µs.
+    pub(crate) fn smallest_new_token(&self) -> u64 {
+        match self.complete_since {
+            0 => 0,
+            second => second.saturating_add(1).saturating_mul(1_000_000),
+        }
+    }
+
     /// Applies the reply to [`Voter::read_marker`].
     pub(crate) fn update(&mut self, marker: &Value) {
-        if text(marker) == Some(FOUNDER) {
-            self.by_data = self.by_data.map(|_| Instant::now());
+        if text(marker) == Some(FOUNDER) && self.by_data.is_some() {
+            self.by_data = Some(Instant::now());
+            self.complete_since = 0;
         }
     }
 }
@@ -141,7 +153,9 @@ impl Voter {
             let age = Duration::from_secs(seconds.saturating_sub(1));
             Instant::now() + self.max_ttl.saturating_sub(age)
         };
+        let complete_for = uptime.max(age).unwrap_or(0);
         Ok(Standing {
+            complete_since: now.unwrap_or(0).saturating_sub(complete_for),
             by_uptime: from(uptime.unwrap_or(0)),
             by_data: age.map(from),
         })

@@ -1,4 +1,4 @@
--- Releases and attempts for many uncontended locks, as in release/fast.lua and acquire/fast.lua. Follows lib/record.lua.
+-- Releases and attempts for many uncontended locks, as in release.lua and acquire.lua.
 --
 -- KEYS  for each release: claim; for each attempt: claim, token
 -- ARGV  1 how many releases there are
@@ -12,6 +12,8 @@
 --
 -- Each argument costs time, so there are as few as possible. Releases come first, because a server that is out of
 -- memory refuses a script at its first write, unless that write frees memory.
+
+--include lib/record.lua
 local call, pcall, KEYS, ARGV = redis.call, redis.pcall, KEYS, ARGV
 local answers = {}
 local releases = tonumber(ARGV[1])

@@ -1,4 +1,4 @@
--- Force-releases the current grant with all its holds. Follows lib/queue.lua.
+-- Force-releases the current grant with all its holds.
 --
 -- KEYS  1 claim  2 queue  3 waiters  4 token
 -- ARGV  1 the token of the grant; "" for any
@@ -7,6 +7,9 @@
 --   1           released
 --   0           the lock is free, or its grant has another token
 --   DISTLOCK …  the claim key has a foreign value
+
+--include lib/record.lua
+--include lib/queue.lua
 local claim, foreign = read_claim(redis.call('GET', CLAIM))
 if foreign then
 	return foreign

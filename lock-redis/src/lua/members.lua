@@ -1,10 +1,12 @@
--- Reads the members and the waiters of a lock, with their modes; changes nothing. Follows lib/record.lua.
+-- Reads the members and the waiters of a lock, with their modes; changes nothing.
 --
 -- KEYS  1 claim  2 queue  3 waiters  4 members  5 leases  6 limit
 --
 -- Replies with {now in µs, limit, claim, ms left, members, waiters}; missing values are "" or 0.
 --   members  {owner, expiry in ms, entry, …}; empty for an exclusive lock
 --   waiters  {entry, PERMITS/LIMIT, …}
+
+--include lib/record.lua
 local now, time = read_clock()
 local value = redis.call('GET', KEYS[1])
 local claim, members, waiters = read_claim(value), {}, {}

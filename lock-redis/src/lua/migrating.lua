@@ -1,4 +1,4 @@
--- The steps of a renewal or a release while the lock's slot is being migrated. Follows lib/record.lua.
+-- The steps of a renewal or a release while the lock's slot is being migrated.
 --
 -- ARGV  1 step  2 owner  3 hold  4 TTL, ms  5 the step's value
 --
@@ -8,6 +8,8 @@
 -- group    claim                   token    {first member, release request or ""}
 -- release  claim                            1
 -- leave    claim, members, leases           1
+
+--include lib/record.lua
 local step, owner, hold, ttl, value = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4]), ARGV[5]
 local _, time = read_clock()
 

@@ -1,11 +1,11 @@
--- Notifies the waiters that fit into the group, after one ahead of them has left the queue. Follows lib/group.lua.
+-- Notifies the waiters that fit into the group, after one ahead of them has left the queue.
 --
 -- KEYS  as in lib/group.lua
-local claim, foreign = live_claim()
-if foreign then
-	return foreign
-end
-if is_group(claim) then
-	notify_admissible(1)
-end
-return 1
+
+--include lib/guarded.lua
+return guarded(function()
+	--include lib/record.lua
+	--include lib/queue.lua
+	--include lib/group.lua
+	return notify_group()
+end)

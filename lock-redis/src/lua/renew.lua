@@ -1,4 +1,4 @@
--- Extends exclusive leases, each independently. Never shortens or creates one. Follows lib/record.lua.
+-- Extends exclusive leases, each independently. Never shortens or creates one.
 --
 -- KEYS  the claims
 -- ARGV  for each claim: owner, hold, TTL in ms
@@ -9,6 +9,8 @@
 --   0           the lock is free, or the owner does not have this hold
 --   2           another owner has the lock
 --   a string    the error for this lock
+
+--include lib/record.lua
 local function renew(key, owner, hold, ttl)
 	local value = redis.pcall('GET', key)
 	if type(value) == 'table' then

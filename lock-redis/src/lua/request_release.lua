@@ -1,4 +1,4 @@
--- Records a release request. Follows lib/record.lua.
+-- Records a release request.
 --
 -- KEYS  1 claim  2 members  3 leases
 -- ARGV  1 the token of the grant; "" for any  2 the reason
@@ -7,6 +7,8 @@
 --   1           recorded; an owner keeps its first reason
 --   0           the lock is free, or its grant has another token
 --   DISTLOCK …  the claim key has a foreign value
+
+--include lib/record.lua
 local claim, foreign = read_claim(redis.call('GET', KEYS[1]))
 if foreign then
 	return foreign

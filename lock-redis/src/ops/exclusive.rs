@@ -113,7 +113,7 @@ impl Node {
                 .arg(&record::id(claim)[..])
                 .arg(ttl.as_millis())
                 .arg(record::asker(&claim.asker, batcher.format.can_notify))
-                .arg(token.to_string());
+                .arg(&self.tokens_above(token));
         });
         Ok(self.read_attempt(sent.await?, ttl)?.0)
     }

@@ -20,7 +20,7 @@ const TAKEN_OVER: i64 = 2;
 const WITHDRAWN: i64 = -1;
 const NOT_HELD: i64 = -2;
 
-/// The reply of acquire/fast.lua.
+/// The reply of acquire.lua.
 pub(crate) fn attempt(reply: &Value, ttl: Ttl) -> Option<Attempt> {
     let parts = match reply {
         Value::Array(parts) => parts,
@@ -65,7 +65,7 @@ pub(crate) fn renewal(answer: &Value, ttl: Ttl) -> Result<Renewal, StoreError> {
     }
 }
 
-/// The reply of acquire_shared/fast.lua, for an attempt or a renewal.
+/// The reply of acquire_shared.lua, for an attempt or a renewal.
 pub(crate) fn membership(reply: &Value, ttl: Ttl) -> Option<SharedRenewal> {
     let Value::Array(parts) = reply else {
         let taken_over = int(reply)? == TAKEN_OVER;
@@ -89,7 +89,7 @@ pub(crate) fn busy(reply: &Value) -> Option<Busy> {
     }
 }
 
-/// The reply of release/fast.lua and release_shared/fast.lua, without its notification.
+/// The reply of release.lua and release_shared.lua, without its notification.
 pub(crate) fn release(reply: &Value, was_resent: bool) -> Result<Release, StoreError> {
     match int(reply) {
         Some(WITHDRAWN) => Ok(Release::Withdrawn),

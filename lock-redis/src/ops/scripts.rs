@@ -28,50 +28,46 @@ pub(crate) struct Scripts {
     pub(crate) migrating: Lua,
 }
 
-/// Concatenates files of `lua/`. They share their local variables, so the order matters; each file's header names
-/// what it follows. Fast paths come before `lib/`, because defining its functions takes time.
+/// The text of a file in `lua/`.
 macro_rules! lua {
-    ($($part:literal),+) => {
-        concat!($(include_str!(concat!("../lua/", $part, ".lua"))),+)
+    ($file:literal) => {
+        include_str!(concat!("../lua/", $file))
     };
 }
 
-const ACQUIRE: &str = lua!("acquire/fast", "lib/record", "lib/queue", "acquire/slow");
-const RELEASE: &str = lua!("release/fast", "lib/record", "lib/queue", "release/slow");
-const ACQUIRE_SHARED: &str = concat!(
-    lua!(
-        "lib/record",
-        "acquire_shared/fast",
-        "lib/queue",
-        "lib/group"
-    ),
-    "local function join()\n",
-    lua!("acquire_shared/slow"),
-    "end\nlocal function attempt_exclusive(ARGV)\n",
-    lua!("acquire/fast", "acquire/slow"),
-    "end\n",
-    lua!("acquire_shared/refused")
-);
-const RELEASE_SHARED: &str = lua!(
-    "lib/record",
-    "release_shared/fast",
-    "lib/queue",
-    "lib/group",
-    "release_shared/slow"
-);
-const LIMIT: &str = lua!("lib/record", "lib/queue", "lib/group", "limit", "notify");
-const NOTIFY: &str = lua!("lib/record", "lib/queue", "lib/group", "notify");
+/// Replaces each line `--include lib/NAME.lua` with that file, since a script cannot load modules.
+///
+/// Defining a library's functions takes time at every call, so scripts include most of them after their fast path.
+fn with_libraries(script: &str) -> String {
+    let mut parts = script.split("--include ");
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (name, rest) = part.split_once('\n').unwrap_or((part, ""));
+        text += match name.trim_end() {
+            "lib/begin_attempt.lua" => lua!("lib/begin_attempt.lua"),
+            "lib/finish_attempt.lua" => lua!("lib/finish_attempt.lua"),
+            "lib/group.lua" => lua!("lib/group.lua"),
+            "lib/guarded.lua" => lua!("lib/guarded.lua"),
+            "lib/join.lua" => lua!("lib/join.lua"),
+            "lib/queue.lua" => lua!("lib/queue.lua"),
+            "lib/record.lua" => lua!("lib/record.lua"),
+            _ => unreachable!("a script includes the unknown file {name}"),
+        };
+        text += rest;
+    }
+    text
+}
 
 impl Scripts {
     /// The times are part of the text, since they differ between applications, not between calls. They
     /// are strings, because Lua would convert numbers at each use.
     pub(crate) fn new(claim_window: Duration, token_retention: Duration) -> Self {
         let times = format!(
-            "local WINDOW, RETENTION, own_channel, given_token = '{}', '{}', nil, nil\n",
+            "local WINDOW, RETENTION = '{}', '{}'\n",
             millis(claim_window),
             millis(token_retention)
         );
-        let writing = |text: &str| script(times.clone() + text);
+        let writing = |text: &str| script(times.clone() + &with_libraries(text));
         let granting = |text: &str| Lua {
             grants: true,
             ..writing(text)
@@ -81,23 +77,22 @@ impl Scripts {
             ..writing(text)
         };
         Self {
-            acquire: granting(ACQUIRE),
-            // This attempt does not queue, so the token takes the place of the channel.
-            acquire_above: granting(&format!("given_token = ARGV[4]\n{ACQUIRE}")),
-            replace_ticket: writing(lua!("lib/record", "lib/queue", "replace_ticket")),
-            release: writing(RELEASE),
-            batch: granting(lua!("lib/record", "batch")),
-            renew: granting(lua!("lib/record", "renew")),
-            force_release: writing(lua!("lib/record", "lib/queue", "force_release")),
-            request_release: writing(lua!("lib/record", "request_release")),
-            inspect: reading(lua!("inspect")),
-            acquire_shared: granting(&guarded(ACQUIRE_SHARED)),
-            release_shared: writing(&guarded(RELEASE_SHARED)),
-            group_batch: granting(&guarded(lua!("lib/record", "group_batch"))),
-            limit: writing(&guarded(LIMIT)),
-            notify: writing(&guarded(NOTIFY)),
-            migrating: granting(lua!("lib/record", "migrating")),
-            members: reading(lua!("lib/record", "members")),
+            acquire: granting(lua!("acquire.lua")),
+            acquire_above: granting(lua!("acquire_above.lua")),
+            replace_ticket: writing(lua!("replace_ticket.lua")),
+            release: writing(lua!("release.lua")),
+            batch: granting(lua!("batch.lua")),
+            renew: granting(lua!("renew.lua")),
+            force_release: writing(lua!("force_release.lua")),
+            request_release: writing(lua!("request_release.lua")),
+            inspect: reading(lua!("inspect.lua")),
+            acquire_shared: granting(lua!("acquire_shared.lua")),
+            release_shared: writing(lua!("release_shared.lua")),
+            group_batch: granting(lua!("group_batch.lua")),
+            limit: writing(lua!("limit.lua")),
+            notify: writing(lua!("notify.lua")),
+            migrating: granting(lua!("migrating.lua")),
+            members: reading(lua!("members.lua")),
         }
     }
 }
@@ -109,11 +104,6 @@ fn script(text: String) -> Lua {
         only_reads: false,
         grants: false,
     }
-}
-
-/// Wraps a script for shared locks; see `lua/lib/guarded.lua`.
-fn guarded(text: &str) -> String {
-    format!("local function run()\n{text}\nend\n{}", lua!("lib/guarded"))
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -180,14 +180,16 @@ impl Node {
                     .arg(permits)
                     .arg(limit);
                 match action {
-                    Action::Renew => command.arg("renew").arg(""),
-                    Action::Join(None) => command.arg("join").arg(""),
-                    Action::Join(Some(token)) => command.arg("join").arg(token.to_string()),
+                    Action::Renew => command.arg("renew"),
+                    Action::Join(None) => command.arg("join"),
+                    Action::Join(Some(token)) => {
+                        command.arg("above").arg(&self.tokens_above(token))
+                    }
                     Action::Attempt {
                         channel,
                         queued_since,
                     } => {
-                        command.arg("attempt").arg("").arg(&record::id(claim)[..]);
+                        command.arg("attempt").arg(&record::id(claim)[..]);
                         command.arg(channel).arg(queued_since)
                     }
                 };
@@ -220,6 +222,9 @@ impl Node {
         mode: Mode,
         token: FencingToken,
     ) -> Result<SharedAttempt, Failure> {
+        // Connecting finds out whether the server has restarted.
+        let ready = Box::pin(self.batcher.connection.ready());
+        ready.await.map_err(Failure::broken)?;
         // A server that does not count yet still records the hold, so that a holder gets its vote back.
         self.recheck_uptime().await.ok();
         let join = || self.join_group(claim, mode, Some(token));

@@ -179,7 +179,7 @@ impl Wakeup {
     /// waiter tries first, and the others soon after, in case that it is dead.
     ///
     /// Neither does a waiter that dies. While a group holds the lock, no release may come to skip it, so the
-    /// shared waiters behind it check within the claim window; `acquire_shared/slow.lua` then removes it.
+    /// shared waiters behind it check within the claim window; `lib/join.lua` then removes it.
     fn expiry(&self, hold: HoldId, busy: &Busy) -> Duration {
         match busy.position {
             Some(position @ 1..=MAX_WATCHING) => {

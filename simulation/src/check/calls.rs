@@ -42,6 +42,8 @@ pub(super) struct CallState {
     was_refused: bool,
     /// Where it has joined a queue last.
     queued: Option<Queued>,
+    /// The first hold that a voter has granted at once, where it would otherwise have queued.
+    first_vote: Option<(LockKey, HoldId)>,
     has_returned: bool,
 }
 
@@ -66,10 +68,26 @@ impl CallState {
                     key: claim.key.clone(),
                     since: now(),
                     hold: claim.hold,
-                    has_started_over: false,
+                    has_started_over: self.has_returned_vote(claim),
                 });
             }
         }
+    }
+
+    pub(super) fn voted(&mut self, claim: &Claim) {
+        if claim.queue
+            && self
+                .first_vote
+                .as_ref()
+                .is_none_or(|(key, _)| *key != claim.key)
+        {
+            self.first_vote = Some((claim.key.clone(), claim.hold));
+        }
+    }
+
+    /// Whether this request follows one that had the vote of the server with the queue, but no majority.
+    fn has_returned_vote(&self, claim: &Claim) -> bool {
+        matches!(&self.first_vote, Some((key, hold)) if *key == claim.key && *hold != claim.hold)
     }
 
     pub(super) fn is_upgrade(&self) -> bool {
@@ -133,6 +151,7 @@ impl Job {
                 started: now(),
                 was_refused: false,
                 queued: None,
+                first_vote: None,
                 has_returned: false,
             });
             let job = self.clone();

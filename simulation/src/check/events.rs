@@ -38,6 +38,9 @@ pub(crate) fn refused(claim: &Claim) {
 pub(crate) fn voted(claim: &Claim, vote: &Membership) {
     let ticket = (vote.token, vote.founder);
     with(|history| {
+        if let Some(call) = id_of(&claim.asker).and_then(|id| history.calls.get_mut(id)) {
+            call.voted(claim);
+        }
         let key = history.key(&claim.key);
         if *key.first_votes.entry(claim.hold).or_insert(ticket) != ticket {
             key.split_at = Some(now());
@@ -77,11 +80,6 @@ pub(crate) fn failed_over(key: &LockKey, holders: &[Arc<Asker>]) {
         history.key(key).failed_over_at = Some(now());
         history.end_grants(key, holders);
     });
-}
-
-/// Records that a voter has lost its data.
-pub(crate) fn votes_lost() {
-    with(|history| history.votes_lost_at = Some(now()));
 }
 
 /// Records that a voter has failed whose vote this holder needed for its majority.

@@ -73,9 +73,6 @@ exemptions! {
     SPLIT_TICKET: "the servers have different tickets", Until("the next writer of another owner"), REDLOCK,
         "If the servers have different tickets for one grant, the next reader or reentrant acquisition can get another \
          ticket than the earlier ones.";
-    FORGOTTEN_TOKEN: "a token after a voter's data loss", Until("the requests in flight have ended"), REDLOCK,
-        "After a data loss, that relies on the servers' clocks, and a request that was in flight can get too small a \
-         token.";
     DISAGREEMENT: "errors and order after a forced release", Leases(2, Duration::ZERO), REDLOCK,
         "For up to two TTLs, calls can fail with a transient error or be overtaken.";
     REFUSED_REENTRY: "a voter refuses a reentrant call", Until("the faults are over"), REDLOCK,

@@ -63,8 +63,6 @@ struct History {
     /// Until when processes may disagree on tokens, because a failover has lost the record of a token switch.
     tokens_disagree_until: Option<Duration>,
     switch_confirmed_at: Option<Duration>,
-    /// When a voter last lost its data.
-    votes_lost_at: Option<Duration>,
     /// When the last fault of each process's requests ends.
     disturbed_until: BTreeMap<Process, Duration>,
 }

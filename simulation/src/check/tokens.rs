@@ -7,8 +7,8 @@ use lock_core::{LockGuard, Mode, Ticket};
 use super::{
     History,
     exemptions::{
-        DOWNGRADE_ACROSS_SWITCH, ENDED_GRANT, FORGOTTEN_TOKEN, LOST_SWITCH, OWN_UPGRADE,
-        REPEATED_TOKEN, REVIVED_GRANT, UNNOTICED_END,
+        DOWNGRADE_ACROSS_SWITCH, ENDED_GRANT, LOST_SWITCH, OWN_UPGRADE, REPEATED_TOKEN,
+        REVIVED_GRANT, UNNOTICED_END,
     },
     holds::Holder,
     violated,
@@ -123,7 +123,6 @@ impl History {
         };
         let joins_downgraded =
             is_reader && key.tokens.downgraded.as_ref().is_some_and(spans_switch);
-        let was_in_flight = self.votes_lost_at >= Some(self.calls[holder.call].started);
         is_same_grant
             && self.may_be_split(
                 guard.key(),
@@ -132,6 +131,5 @@ impl History {
             || REVIVED_GRANT.covers(joins_revived && key.failed_over_at >= since)
             || LOST_SWITCH.covers(self.tokens_disagree_until >= since)
             || DOWNGRADE_ACROSS_SWITCH.covers(joins_downgraded)
-            || FORGOTTEN_TOKEN.covers(was_in_flight)
     }
 }

@@ -255,6 +255,9 @@ impl Server {
         state.down_until = state.down_until.max(now().saturating_add(downtime));
         let votes_from = state.down_until.max(now() + max_ttl);
         state.data = Data::new(self.0.engine, &self.0.clock, votes_from);
+        if let Some(voter) = &state.data.voter {
+            voter.restarted();
+        }
         let lost = std::mem::take(&mut state.log).len();
         drop(state);
         self.0.failed_over.notify_waiters();

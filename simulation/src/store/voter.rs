@@ -4,13 +4,14 @@
 //! * A free lock is granted to its first waiter for a claim window, instead of being reserved (`hand_over` in
 //!   lock-redis's `lua/lib/queue.lua`).
 //! * A server that has lost its data makes no grant of its own for a while, and reports an error for the others' grants,
-//!   but records them (`Node::try_acquire_above`).
+//!   but records them (`Node::try_acquire_above`). Its new grants get no token from before its start
+//!   (`Standing::smallest_new_token`).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use lock_core::{
-    Attempt, Claim, Clock, DistributedLock, LockKey, MemoryLock, OwnerId, Ttl,
-    backend::CLAIM_WINDOW,
+    Attempt, Claim, Clock, DistributedLock, FencingToken, LockKey, MemoryLock, OwnerId, Ticket,
+    Ttl, backend::CLAIM_WINDOW,
 };
 use parking_lot::Mutex;
 
@@ -20,6 +21,8 @@ use crate::now;
 pub(super) struct Voter {
     clock: Arc<dyn Clock>,
     keys: Mutex<BTreeMap<LockKey, Key>>,
+    /// The largest token that the server may have forgotten.
+    forgotten: Mutex<Option<FencingToken>>,
 }
 
 struct Key {
@@ -31,8 +34,27 @@ struct Key {
 
 impl Voter {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
-        let keys = Mutex::default();
-        Self { clock, keys }
+        Self {
+            clock,
+            keys: Mutex::default(),
+            forgotten: Mutex::default(),
+        }
+    }
+
+    /// Records that the server has just lost its data. Redis reports its uptime in whole seconds.
+    pub(super) fn restarted(&self) {
+        let second = self.clock.now().as_nanos() / 1_000_000_000;
+        *self.forgotten.lock() = FencingToken::new((second + 1) * 1_000_000 - 1);
+    }
+
+    fn new_lock(&self, key: &LockKey) -> MemoryLock {
+        let lock = MemoryLock::with_clock(self.clock.clone());
+        if let Some(token) = *self.forgotten.lock() {
+            // For a free lock, this only sets the last token.
+            let (key, owner) = (key.clone(), OwnerId::GROUP);
+            immediately(lock.replace_ticket(token, &Ticket { key, token, owner }));
+        }
+        lock
     }
 
     /// Returns the store that has only this key.
@@ -67,7 +89,7 @@ impl Voter {
     fn with_key<T>(&self, key: &LockKey, job: impl FnOnce(&mut Key) -> T) -> T {
         let mut keys = self.keys.lock();
         job(keys.entry(key.clone()).or_insert_with(|| Key {
-            lock: Arc::new(MemoryLock::with_clock(self.clock.clone())),
+            lock: Arc::new(self.new_lock(key)),
             requests: BTreeMap::new(),
             changed_at: now(),
         }))

@@ -158,6 +158,22 @@ fn a_vote_that_is_restored_after_a_later_grant_has_no_earlier_token() {
     });
 }
 
+/// A late request has left a group in the first server, which has missed the writer.
+#[test]
+fn a_server_that_has_lost_its_data_confirms_no_token_from_before() {
+    run(async || {
+        let servers = voters();
+        set_down(&servers[0], true);
+        let written = client(&servers).run("k", async |it| it.token()).await;
+        set_down(&servers[0], false);
+        servers[1].wipe(SECOND, TTL);
+        sleep(TTL + SECOND).await;
+        vote(&servers[0], &claim(), Mode::READ, 10).await;
+        let reader = client(&servers).read("k").await.unwrap();
+        assert!(reader.token() > written.unwrap());
+    });
+}
+
 #[test]
 fn a_vote_that_is_restored_after_the_release_is_returned() {
     run(async || {

@@ -5,7 +5,7 @@ use std::{cell::RefCell, process::Command, sync::Arc, time::Instant};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use integration_tests::{
-    claims::{claim, granted},
+    claims::{claim, granted, with_ttl},
     clock::ShiftedClock,
     proxy::Proxy,
     servers::{Shared, redis::RedisServer},
@@ -339,6 +339,39 @@ async fn a_request_that_joins_a_grant_raises_its_token_to_the_largest() {
         let holder = client.inspect(key).await.unwrap().unwrap().holder.unwrap();
         assert_eq!(holder.token, tokens[0]);
         assert_eq!(holder.revocation.as_deref(), Some("please"));
+    }
+}
+
+/// A late request has left a grant in the first server, and the second has forgotten the larger token since.
+#[tokio::test]
+async fn a_restarted_server_confirms_no_token_from_before_its_start() {
+    let mut servers = [(); 3].map(|()| RedisServer::start());
+    let mut later = Vec::new();
+    for key in ["l", "shared"] {
+        for server in &servers[1..] {
+            let (store, writer) = (only(server).await, claim(key));
+            later.push(granted(&*store, &writer).await.token);
+            store.release(&writer).await.unwrap();
+        }
+    }
+    servers[1].restart();
+    servers[2].kill();
+    let url = url(&servers) + "?max_ttl=2";
+    let client = LockClient::new(RedisLock::builder(&url).unwrap().open().await.unwrap());
+    let first = only(&servers[0]).await;
+    for (key, mode) in [("l", Mode::Exclusive), ("shared", Mode::READ)] {
+        let (late, token) = (
+            with_ttl(claim(key), 600_000),
+            FencingToken::new(10).unwrap(),
+        );
+        first.try_acquire_above(&late, mode, token).await.unwrap();
+        let request = if mode.is_exclusive() {
+            client.lock(key).owner(late.owner)
+        } else {
+            client.read(key)
+        };
+        let token = request.ttl(ms(2000)).wait(PATIENCE).await.unwrap().token();
+        assert!(later.iter().all(|it| token > *it), "{token}, {later:?}");
     }
 }
 

@@ -1,4 +1,4 @@
--- The members of a shared lock, and who may join them. Follows lib/queue.lua.
+-- The members of a shared lock, and who may join them. Needs lib/queue.lua.
 --
 -- A group holds the lock under a reserved owner, so the scripts for exclusive locks need not know about it.
 --
@@ -251,4 +251,16 @@ local function settle(claim, from)
 	}
 	redis.call('SET', CLAIM, format_claim(exclusive), 'KEEPTTL')
 	redis.call('DEL', MEMBERS, LEASES)
+end
+
+-- Notifies the waiters that fit into the group, if the lock has one. Returns 1 or an error reply.
+local function notify_group()
+	local claim, foreign = live_claim()
+	if foreign then
+		return foreign
+	end
+	if is_group(claim) then
+		notify_admissible(1)
+	end
+	return 1
 end

@@ -1,17 +1,19 @@
--- Calls `run`, which is a script for shared locks. Redis keeps a script's writes after an error, so a command that
--- the user may not run could leave a new key without an expiry.
-local done, answer = pcall(run)
-if done then
-	return answer
-end
-local text = type(answer) == 'table' and answer.err or answer
-if string.find(text, 'ACL failure') or string.find(text, 'NOPERM') or string.find(text, "can't run this command") then
-	for _, key in ipairs(KEYS) do
-		-- Only a limit override has no expiry.
-		local left = string.find(key, ':limit$') and 0 or redis.pcall('PTTL', key)
-		if (left == -1 or type(left) == 'table') and type(redis.pcall('PEXPIRE', key, RETENTION)) == 'table' then
-			redis.pcall('DEL', key)
+-- Returns the reply of `run`, which works on a shared lock. Redis keeps a script's writes after an error, so a command
+-- that the user may not run could leave a new key without an expiry.
+local function guarded(run)
+	local done, answer = pcall(run)
+	if done then
+		return answer
+	end
+	local text = type(answer) == 'table' and answer.err or answer
+	if string.find(text, 'ACL failure') or string.find(text, 'NOPERM') or string.find(text, "can't run this command") then
+		for _, key in ipairs(KEYS) do
+			-- Only a limit override has no expiry.
+			local left = string.find(key, ':limit$') and 0 or redis.pcall('PTTL', key)
+			if (left == -1 or type(left) == 'table') and type(redis.pcall('PEXPIRE', key, RETENTION)) == 'table' then
+				redis.pcall('DEL', key)
+			end
 		end
 	end
+	error(answer, 0)
 end
-error(answer, 0)

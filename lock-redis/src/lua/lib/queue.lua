@@ -1,4 +1,4 @@
--- Tokens, grants, notifications and the handover. Follows lib/record.lua.
+-- Tokens, grants, notifications and the handover. Needs lib/record.lua.
 local CLAIM, QUEUE, WAITERS, TOKEN = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 
 -- Adds one to a decimal string, exactly at any length.
@@ -55,7 +55,8 @@ local function delete_waiter(hold, owner)
 	redis.call('HDEL', WAITERS, hold, 'owner:' .. owner)
 end
 
--- Notifications for `own_channel`, which are returned in the reply instead of being published.
+-- A script may set its caller's channel. Notifications for it are collected for the reply instead of being published.
+local own_channel = nil
 local own_notifications = {}
 
 -- Notifies a waiter's process. The channel "-" belongs to a waiter that polls.
