@@ -186,8 +186,12 @@ impl Node {
 
     /// The arguments 4 and 5 of acquire_above.lua, for a lock that other servers have granted with `given`.
     pub(crate) fn tokens_above(&self, given: FencingToken) -> [u64; 2] {
-        let standing = self.server().standing();
-        let smallest = standing.map_or(0, |it| it.smallest_new_token());
+        let server = self.server();
+        let smallest = match server.standing() {
+            Some(standing) if server.check_uptime().is_ok() => standing.smallest_new_token(),
+            // Until its votes count, the server learns the grants that have outlasted its restart, with their tokens.
+            _ => 0,
+        };
         [given.as_u64(), given.as_u64().max(smallest)]
     }
 

@@ -222,7 +222,7 @@ impl Node {
         mode: Mode,
         token: FencingToken,
     ) -> Result<SharedAttempt, Failure> {
-        // Connecting finds out whether the server has restarted.
+        // The token depends on what connecting finds out about the server.
         let ready = Box::pin(self.batcher.connection.ready());
         ready.await.map_err(Failure::broken)?;
         // A server that does not count yet still records the hold, so that a holder gets its vote back.

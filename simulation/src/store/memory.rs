@@ -45,6 +45,9 @@ impl Statement for Acquire {
         if let Some(voter) = data.voter.as_ref().filter(|_| claim.queue) {
             voter.remember_waiter(claim);
         }
+        if let Some(voter) = data.voter.as_ref().filter(|_| has_vote && above.is_some()) {
+            voter.skip_forgotten_tokens(&claim.key);
+        }
         let attempt = data.change(&claim.key, |locks| match above {
             Some(token) => immediately(locks.try_acquire_above(claim, *mode, *token)),
             None => immediately(locks.try_acquire_shared(claim, *mode)),

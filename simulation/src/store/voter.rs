@@ -4,8 +4,8 @@
 //! * A free lock is granted to its first waiter for a claim window, instead of being reserved (`hand_over` in
 //!   lock-redis's `lua/lib/queue.lua`).
 //! * A server that has lost its data makes no grant of its own for a while, and reports an error for the others' grants,
-//!   but records them (`Node::try_acquire_above`). Its new grants get no token from before its start
-//!   (`Standing::smallest_new_token`).
+//!   but records them (`Node::try_acquire_above`). Afterwards, its new grants get no token from before its start
+//!   (`Node::tokens_above`).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -47,14 +47,14 @@ impl Voter {
         *self.forgotten.lock() = FencingToken::new((second + 1) * 1_000_000 - 1);
     }
 
-    fn new_lock(&self, key: &LockKey) -> MemoryLock {
-        let lock = MemoryLock::with_clock(self.clock.clone());
-        if let Some(token) = *self.forgotten.lock() {
-            // For a free lock, this only sets the last token.
-            let (key, owner) = (key.clone(), OwnerId::GROUP);
-            immediately(lock.replace_ticket(token, &Ticket { key, token, owner }));
-        }
-        lock
+    /// Keeps new grants of this key above all tokens that the server may have forgotten.
+    pub(super) fn skip_forgotten_tokens(&self, key: &LockKey) {
+        let Some(token) = *self.forgotten.lock() else {
+            return;
+        };
+        // Replacing a token with itself only raises the last token.
+        let (lock, key, owner) = (self.lock(key), key.clone(), OwnerId::GROUP);
+        immediately(lock.replace_ticket(token, &Ticket { key, token, owner }));
     }
 
     /// Returns the store that has only this key.
@@ -89,7 +89,7 @@ impl Voter {
     fn with_key<T>(&self, key: &LockKey, job: impl FnOnce(&mut Key) -> T) -> T {
         let mut keys = self.keys.lock();
         job(keys.entry(key.clone()).or_insert_with(|| Key {
-            lock: Arc::new(self.new_lock(key)),
+            lock: Arc::new(MemoryLock::with_clock(self.clock.clone())),
             requests: BTreeMap::new(),
             changed_at: now(),
         }))

@@ -281,7 +281,6 @@ async fn a_holder_survives_a_rolling_restart_that_loses_all_data() {
     guard.release().await.unwrap();
 }
 
-/// The waiter must leave nothing that makes the lock look busy.
 /// A store for only one of the servers.
 async fn only(server: &RedisServer) -> Arc<dyn DistributedLock> {
     Arc::new(RedisLock::connect(&server.url()).await.unwrap())
@@ -358,6 +357,8 @@ async fn a_restarted_server_confirms_no_token_from_before_its_start() {
     servers[2].kill();
     let url = url(&servers) + "?max_ttl=2";
     let client = LockClient::new(RedisLock::builder(&url).unwrap().open().await.unwrap());
+    let probe = client.lock("votes count").ttl(ms(2000)).wait(PATIENCE);
+    probe.await.unwrap().release().await.unwrap();
     let first = only(&servers[0]).await;
     for (key, mode) in [("l", Mode::Exclusive), ("shared", Mode::READ)] {
         let (late, token) = (
