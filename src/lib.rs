@@ -256,9 +256,7 @@ mod settings;
 mod stores;
 
 pub use connect::{connect, open, store_of};
-#[doc(hidden)]
-#[allow(unused_imports, unreachable_pub, reason = "it is usually empty")]
-pub use lock_core::optional_exports::*;
+lock_core::__export_conformance!();
 pub use lock_core::{
     Acquire, AcquireAll, Asker, Both, Busy, Capabilities, Clock, DistributedLock, Durability,
     Error, Fairness, FenceGate, Fenced, FencingToken, Finding, GroupInfo, GroupWaiter, GuardSet,

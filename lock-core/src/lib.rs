@@ -39,11 +39,24 @@ pub mod testing;
 mod types;
 mod watchdog;
 
-/// What the facade re-exports if this crate's features provide it. The facade cannot test those features.
+/// Re-exports the conformance suite in the facade, which cannot test this crate's features. A hidden module with
+/// those re-exports would make cargo-semver-checks report `Subject` as sealed.
+#[cfg(feature = "conformance")]
 #[doc(hidden)]
-pub mod optional_exports {
-    #[cfg(all(feature = "conformance", not(test)))]
-    pub use crate::{conformance, conformance_tests};
+#[macro_export]
+macro_rules! __export_conformance {
+    () => {
+        #[doc(hidden)]
+        pub use $crate::{conformance, conformance_tests};
+    };
+}
+
+/// Without the feature, there is nothing to re-export.
+#[cfg(not(feature = "conformance"))]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __export_conformance {
+    () => {};
 }
 
 /// The atomics of `lease.rs`; `tests/lease.rs` replaces them with loom's.
