@@ -75,6 +75,12 @@ impl Lease<'_> {
     fn current(&self) -> String {
         format!("SUBSTRING(state,{},{DIGITS})", self.start + 1)
     }
+
+    /// The same as a number. Times are merged as numbers, because MySQL, unlike MariaDB, reads a hexadecimal literal
+    /// as an integer in a numeric context (its manual's "Hexadecimal Literals").
+    fn current_end(&self) -> String {
+        format!("CAST({} AS SIGNED)", self.current())
+    }
 }
 
 /// Finds the leases in the `state` of a group. Returns `None` for any other text.
@@ -112,14 +118,12 @@ impl Merged {
     pub(super) fn new(old: &[u8], now: i64, new: &LockRecord) -> Option<Self> {
         let old_leases = leases(old)?;
         let by_owner: HashMap<_, _> = old_leases.iter().map(|it| (it.owner, it)).collect();
-        let longer = |owner: &[u8], end: i64| {
-            let end_digits = Hex(end.to_string());
-            match by_owner.get(owner) {
-                Some(old) if old.end == end => old.current(),
-                Some(old) if old.end < end => format!("GREATEST({},{end_digits})", old.current()),
-                // The owner is new, or has left and joined again.
-                _ => end_digits.to_string(),
-            }
+        // Returns the later of `end` and the owner's lease in the current row, as a number.
+        let longer = |owner: &[u8], end: i64| match by_owner.get(owner) {
+            Some(old) if old.end == end => old.current_end(),
+            Some(old) if old.end < end => format!("GREATEST({},{end})", old.current_end()),
+            // The owner is new, or has left and joined again.
+            _ => end.to_string(),
         };
         let ended = old_leases.iter().filter(|lease| lease.end <= now);
         let conditions =
@@ -131,7 +135,7 @@ impl Merged {
             is_renewal: false,
         };
         if let Some(owner) = new.sole_owner() {
-            merged.expires = format!("CAST({} AS SIGNED)", longer(&json(&owner), new.expires));
+            merged.expires = longer(&json(&owner), new.expires);
         } else if !new.state.is_empty() {
             let new_leases = leases(&new.state)?;
             let ends = Vec::from_iter(new_leases.iter().map(|it| longer(it.owner, it.end)));
@@ -139,10 +143,10 @@ impl Merged {
             let parts = texts
                 .iter()
                 .zip(&ends)
-                .map(|(text, end)| format!("{},{end}", Hex(text)));
+                .map(|(text, end)| format!("{},CAST({end} AS BINARY)", Hex(text)));
             merged.state = format!("CONCAT({},{})", join(parts, ","), Hex(texts.last()?));
             // `GREATEST` needs two arguments.
-            merged.expires = format!("CAST(GREATEST({},X'30') AS SIGNED)", ends.join(","));
+            merged.expires = format!("GREATEST({},0)", ends.join(","));
             merged.is_renewal = texts == between(old, &old_leases)
                 && old_leases
                     .iter()
