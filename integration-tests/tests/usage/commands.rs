@@ -1,6 +1,7 @@
 //! `distlock run` on each store, as one types it: with the URL and nothing else.
 
 use std::{
+    env,
     io::{BufRead, BufReader, Read},
     process::{Command, Stdio},
     thread::sleep,
@@ -29,6 +30,12 @@ fn command(url: &str, args: &str) -> Command {
         .args(args.split_whitespace())
         .env("DISTLOCK_URL", url);
     command.stdin(Stdio::null());
+    // The program would warn that the variables of `make versions` are no settings.
+    for (name, _) in env::vars_os() {
+        if name.to_string_lossy().starts_with("DISTLOCK_TEST_") {
+            command.env_remove(name);
+        }
+    }
     command
 }
 
