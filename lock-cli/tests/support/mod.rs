@@ -43,10 +43,13 @@ impl Place {
         let mut command = Command::new(env!("CARGO_BIN_EXE_distlock"));
         command.args(args.split_whitespace());
         command.current_dir(self.0.path());
-        command.env("DISTLOCK_URL", self.url());
-        for inherited in ["KEY", "TOKEN", "OWNER", "OUTER", "EXIT_CODE_BASE"] {
-            command.env_remove(format!("DISTLOCK_{inherited}"));
+        // The program would use or warn of inherited variables, such as those of `make released`.
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().starts_with("DISTLOCK_") {
+                command.env_remove(name);
+            }
         }
+        command.env("DISTLOCK_URL", self.url());
         command
     }
 
