@@ -75,7 +75,7 @@ impl Statement for Load {
     }
 }
 
-/// A change of a lock with a single hold, and the version that it writes.
+/// A change of a lock with a single hold, and the random step by which it moves the version.
 struct AtOnce(Claim, Change, u128);
 
 impl Statement for AtOnce {
@@ -98,7 +98,7 @@ impl Statement for AtOnce {
     }
 }
 
-/// The renewal of a shared hold, and the version that it writes.
+/// The renewal of a shared hold, and the random step by which it moves the version.
 struct Extend(Claim, Mode, Ttl, u128);
 
 impl Statement for Extend {

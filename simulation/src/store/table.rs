@@ -25,6 +25,12 @@ struct Row {
     waiters: Vec<(Queued, Arc<Notify>)>,
 }
 
+/// Returns the versions before and after a write that needs no load. A copy of that request writes another one, as on
+/// MySQL (`Batch::repeat`), so a row never returns to a version that a late swap expects.
+fn advance(old: u128, step: u128) -> (u128, u128) {
+    (old, old.wrapping_add(step))
+}
+
 impl Table {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
         let rows = Mutex::default();
@@ -61,7 +67,7 @@ impl Table {
         &self,
         key: &LockKey,
         change: &Change,
-        version: u128,
+        step: u128,
     ) -> Option<Outcome> {
         let (mut state, old) = self.load(key);
         let members = state.group.iter().flat_map(|group| &group.members);
@@ -72,7 +78,7 @@ impl Table {
         }
         let outcome = state.change(change);
         let is_done = matches!(outcome, Outcome::Member(_) | Outcome::Left(_));
-        (is_done && self.swap(key, (old, version), &state.group, &[])).then_some(outcome)
+        (is_done && self.swap(key, advance(old, step), &state.group, &[])).then_some(outcome)
     }
 
     /// Renews a hold that has exactly this mode, whatever else holds or awaits the lock.
@@ -81,13 +87,13 @@ impl Table {
         claim: &Claim,
         mode: Mode,
         ttl: Ttl,
-        version: u128,
+        step: u128,
     ) -> Option<Membership> {
         let (mut state, old) = self.load(&claim.key);
         let mut members = state.group.as_ref()?.members.iter();
         members.find(|it| it.owner == claim.owner && it.holds.contains(&(claim.hold, mode)))?;
         state.change(&Change::Renew(claim.clone(), mode, ttl));
-        self.swap(&claim.key, (old, version), &state.group, &[]);
+        self.swap(&claim.key, advance(old, step), &state.group, &[]);
         state.group?.confirm(claim, mode, ttl, state.now)
     }
 
