@@ -12,7 +12,7 @@ use crate::{
     },
     wait::{subscription::Wakeup, waiters::Waiters},
 };
-use lock_core::{Busy, Capabilities, Claim, FencingToken, Finding, HoldId, StoreError, Ttl};
+use lock_core::{Busy, Capabilities, Claim, Finding, HoldId, StoreError, Ttl};
 use std::sync::{Arc, atomic::AtomicBool};
 
 /// The locks of one server, which may be a node of a cluster.
@@ -182,17 +182,6 @@ impl Node {
             self.reread_marker().await?;
         }
         Ok(server.check_uptime()?)
-    }
-
-    /// The arguments 4 and 5 of acquire_above.lua, for a lock that other servers have granted with `given`.
-    pub(crate) fn tokens_above(&self, given: FencingToken) -> [u64; 2] {
-        let server = self.server();
-        let smallest = match server.standing() {
-            Some(standing) if server.check_uptime().is_ok() => standing.smallest_new_token(),
-            // Until its votes count, the server learns the grants that have outlasted its restart, with their tokens.
-            _ => 0,
-        };
-        [given.as_u64(), given.as_u64().max(smallest)]
     }
 
     pub(crate) async fn reread_marker(&self) -> Result<(), Failure> {

@@ -17,6 +17,7 @@ use crate::{
     connection::server::Server,
     error::Failure,
     node::Node,
+    ops::given::Backing,
     record,
     topology::{
         cluster::{Cluster, Repeat},
@@ -218,8 +219,23 @@ impl DistributedLock for RedisLock {
         mode: Mode,
         token: FencingToken,
     ) -> Result<SharedAttempt, StoreError> {
-        let attempt =
-            |node: Arc<Node>| async move { node.try_acquire_above(claim, mode, token).await };
+        let attempt = |node: Arc<Node>| async move {
+            node.try_acquire_above(claim, mode, token, Backing::Unknown)
+                .await
+        };
+        self.with_node(&claim.key, Repeat::Always, attempt).await
+    }
+
+    async fn restore_vote(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        token: FencingToken,
+    ) -> Result<SharedAttempt, StoreError> {
+        let attempt = |node: Arc<Node>| async move {
+            node.try_acquire_above(claim, mode, token, Backing::Majority)
+                .await
+        };
         self.with_node(&claim.key, Repeat::Always, attempt).await
     }
 

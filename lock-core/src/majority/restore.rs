@@ -23,8 +23,7 @@ pub(super) async fn restore(voters: Voters, claim: Claim, mode: Mode, missing: V
     for &index in &missing {
         // A server that has just started reports an error, but keeps the hold.
         let store = &*voters[index].store;
-        let attempt = store.try_acquire_above(&claim, mode, ticket.token);
-        attempt.await.ok();
+        store.restore_vote(&claim, mode, ticket.token).await.ok();
         if let Ok(Some(own)) = ticket_in(store, &claim, mode).await {
             restored.push((store, own));
         }

@@ -228,6 +228,18 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         Ok(true)
     }
 
+    /// Like [`try_acquire_above`](Self::try_acquire_above), for a hold that a [majority](crate::Majority) has just
+    /// renewed. Its token is therefore current, even if this store has restarted since it was granted.
+    #[doc(hidden)]
+    async fn restore_vote(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        token: FencingToken,
+    ) -> Result<SharedAttempt, StoreError> {
+        self.try_acquire_above(claim, mode, token).await
+    }
+
     /// Gives the grant that has the token `current` this ticket, which [other stores](crate::Majority)
     /// have for it. Later grants still get larger tokens than both.
     ///

@@ -1,8 +1,8 @@
 //! Whether the votes of a Redlock's server count: after a restart, it may have forgotten locks.
 //!
 //! They count once it has run for the longest TTL. A server that flushes every change counts at once, but only if
-//! a marker key shows that it still has its data. It may also have forgotten tokens, so once its votes count, its
-//! new grants get none from before the restart.
+//! a marker key shows that it still has its data. It may also have forgotten tokens, so its new grants get none from
+//! before the restart.
 
 use std::{
     fmt::Display,

@@ -1,6 +1,6 @@
 //! Exclusive holds; each operation runs one script.
 
-use lock_core::{Attempt, Claim, FencingToken, Mode, Release, Renewal, SharedAttempt, Ttl};
+use lock_core::{Attempt, Claim, Mode, Release, Renewal, SharedAttempt, Ttl};
 use redis::Value;
 
 use crate::{
@@ -9,6 +9,7 @@ use crate::{
     node::Node,
     ops::{
         batch::{Operation, Request},
+        given::GivenToken,
         reply,
     },
     record::{self, Part, add_keys},
@@ -103,7 +104,7 @@ impl Node {
     pub(crate) async fn attempt_above(
         &self,
         claim: &Claim,
-        token: FencingToken,
+        given: GivenToken,
     ) -> Result<Attempt, Failure> {
         let ttl = self.granted(claim.ttl);
         let batcher = &self.batcher;
@@ -113,7 +114,7 @@ impl Node {
                 .arg(&record::id(claim)[..])
                 .arg(ttl.as_millis())
                 .arg(record::asker(&claim.asker, batcher.format.can_notify))
-                .arg(&self.tokens_above(token));
+                .arg(&given.arguments());
         });
         Ok(self.read_attempt(sent.await?, ttl)?.0)
     }

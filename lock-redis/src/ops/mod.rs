@@ -4,6 +4,7 @@ pub(crate) mod admin;
 pub(crate) mod batch;
 pub(crate) mod batcher;
 pub(crate) mod exclusive;
+pub(crate) mod given;
 pub(crate) mod migrating;
 pub(crate) mod reply;
 pub(crate) mod scripts;

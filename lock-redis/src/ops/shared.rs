@@ -16,6 +16,7 @@ use crate::{
     node::Node,
     ops::{
         batch::{Operation, Request},
+        given::{Backing, GivenToken},
         reply,
     },
     record::{self, Part, permits_and_limit},
@@ -25,7 +26,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action<'a> {
     /// Grants it if it fits, with the token that other servers have granted, if any.
-    Join(Option<FencingToken>),
+    Join(Option<GivenToken>),
     /// Grants it if it fits, and otherwise describes the holder. With a channel, the request then queues.
     Attempt {
         channel: Option<&'a str>,
@@ -136,7 +137,7 @@ impl Node {
         &self,
         claim: &Claim,
         mode: Mode,
-        given: Option<FencingToken>,
+        given: Option<GivenToken>,
     ) -> Result<Option<Membership>, Failure> {
         let reply = self.run_acquire_shared(claim, mode, Action::Join(given));
         self.read_join(claim, &reply.await?)
@@ -182,9 +183,7 @@ impl Node {
                 match action {
                     Action::Renew => command.arg("renew"),
                     Action::Join(None) => command.arg("join"),
-                    Action::Join(Some(token)) => {
-                        command.arg("above").arg(&self.tokens_above(token))
-                    }
+                    Action::Join(Some(given)) => command.arg("above").arg(&given.arguments()),
                     Action::Attempt {
                         channel,
                         queued_since,
@@ -221,19 +220,21 @@ impl Node {
         claim: &Claim,
         mode: Mode,
         token: FencingToken,
+        backing: Backing,
     ) -> Result<SharedAttempt, Failure> {
         // The token depends on what connecting finds out about the server.
         let ready = Box::pin(self.batcher.connection.ready());
         ready.await.map_err(Failure::broken)?;
         // A server that does not count yet still records the hold, so that a holder gets its vote back.
         self.recheck_uptime().await.ok();
-        let join = || self.join_group(claim, mode, Some(token));
+        let given = GivenToken::new(token, backing, self.server());
+        let join = || self.join_group(claim, mode, Some(given));
         if !mode.is_exclusive()
             && let Some(member) = join().await?
         {
             return Ok(SharedAttempt::Admitted(member));
         }
-        match self.attempt_above(claim, token).await? {
+        match self.attempt_above(claim, given).await? {
             granted @ Attempt::Granted(_) if mode.is_exclusive() => {
                 Ok(granted.into_shared(claim.owner))
             }

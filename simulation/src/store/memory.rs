@@ -25,7 +25,14 @@ pub(super) fn name(claim: &Claim) -> String {
     format!("{} {label}/{:04x}", claim.key, hold as u16)
 }
 
-struct Acquire(Claim, Mode, Option<FencingToken>);
+struct Acquire(Claim, Mode, Option<Given>);
+
+/// The token with which other servers have granted a lock.
+#[derive(Clone, Copy)]
+struct Given {
+    token: FencingToken,
+    restores_vote: bool,
+}
 
 impl Statement for Acquire {
     /// An error if the server has no vote yet.
@@ -45,11 +52,13 @@ impl Statement for Acquire {
         if let Some(voter) = data.voter.as_ref().filter(|_| claim.queue) {
             voter.remember_waiter(claim);
         }
-        if let Some(voter) = data.voter.as_ref().filter(|_| has_vote && above.is_some()) {
+        if let (Some(voter), Some(given)) = (&data.voter, above)
+            && (has_vote || !given.restores_vote)
+        {
             voter.skip_forgotten_tokens(&claim.key);
         }
         let attempt = data.change(&claim.key, |locks| match above {
-            Some(token) => immediately(locks.try_acquire_above(claim, *mode, *token)),
+            Some(given) => immediately(locks.try_acquire_above(claim, *mode, given.token)),
             None => immediately(locks.try_acquire_shared(claim, *mode)),
         });
         if let SharedAttempt::Admitted(vote) = &attempt
@@ -257,8 +266,30 @@ impl DistributedLock for MemoryStore {
         mode: Mode,
         token: FencingToken,
     ) -> Result<SharedAttempt, StoreError> {
-        let statement = Acquire(claim.clone(), mode, Some(token));
-        self.0.send(statement).await?.value
+        let given = Given {
+            token,
+            restores_vote: false,
+        };
+        self.0
+            .send(Acquire(claim.clone(), mode, Some(given)))
+            .await?
+            .value
+    }
+
+    async fn restore_vote(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        token: FencingToken,
+    ) -> Result<SharedAttempt, StoreError> {
+        let given = Given {
+            token,
+            restores_vote: true,
+        };
+        self.0
+            .send(Acquire(claim.clone(), mode, Some(given)))
+            .await?
+            .value
     }
 
     async fn replace_ticket(

@@ -4,8 +4,8 @@
 //! * A free lock is granted to its first waiter for a claim window, instead of being reserved (`hand_over` in
 //!   lock-redis's `lua/lib/queue.lua`).
 //! * A server that has lost its data makes no grant of its own for a while, and reports an error for the others' grants,
-//!   but records them (`Node::try_acquire_above`). Afterwards, its new grants get no token from before its start
-//!   (`Node::tokens_above`).
+//!   but records them (`Node::try_acquire_above`). Except for restored votes, its new grants get no token from before
+//!   its start (`GivenToken`).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -174,6 +174,22 @@ fn a_server_that_has_lost_its_data_confirms_no_token_from_before() {
     });
 }
 
+/// The first server has granted a request that no other has seen, and its client keeps asking the restarted ones.
+#[test]
+fn a_server_without_a_vote_records_no_token_from_before_its_start() {
+    run(async || {
+        let (servers, stale) = (voters(), claim());
+        vote(&servers[0], &stale, Mode::Exclusive, 10).await;
+        set_down(&servers[0], true);
+        let written = client(&servers).run("k", async |it| it.token()).await;
+        set_down(&servers[0], false);
+        servers[1].wipe(MS, 5 * SECOND);
+        servers[2].wipe(MS, 5 * SECOND);
+        let guard = client(&servers).lock("k").owner(stale.owner).await;
+        assert!(guard.unwrap().token() > written.unwrap());
+    });
+}
+
 #[test]
 fn a_vote_that_is_restored_after_the_release_is_returned() {
     run(async || {
