@@ -346,6 +346,17 @@ impl<D: Decorator> DistributedLock for Decorated<D> {
         self.store.adopt(claim, mode).await
     }
 
+    /// The decorator must see every attempt, and may change its token. `replace_ticket` then corrects a token that a
+    /// restarted store has raised.
+    async fn restore_vote(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        token: FencingToken,
+    ) -> Result<SharedAttempt, StoreError> {
+        self.try_acquire_above(claim, mode, token).await
+    }
+
     async fn replace_ticket(
         &self,
         current: FencingToken,
