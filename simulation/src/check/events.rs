@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use lock_core::{Asker, Claim, LockKey, Membership};
+use lock_core::{Asker, Claim, FencingToken, LockKey, Membership};
 
 use super::{History, calls::id_of, with};
 use crate::{Process, now};
@@ -72,6 +72,11 @@ pub(crate) fn force_released(key: &LockKey, holders: &[Arc<Asker>]) {
         history.key(key).force_released_at = Some(now());
         history.end_grants(key, holders);
     });
+}
+
+/// Records that a forced release has ended the grant with this token in one voter.
+pub(crate) fn vote_force_released(key: &LockKey, token: FencingToken) {
+    with(|history| history.key(key).force_released_votes.insert(token));
 }
 
 /// Records that a failover has ended, shortened or revived the grants of these holders.

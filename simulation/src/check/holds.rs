@@ -349,10 +349,11 @@ impl History {
         }
         let is_overdue =
             |at| at > hold.holder.since && now() > at + guard.ttl() * 11 / 30 + ROUND_TRIPS;
-        if self
-            .grant_ended_at(job, guard.key())
-            .is_some_and(is_overdue)
-        {
+        // One voter can have a reader in an older group than the others. Ending that group leaves its grant intact.
+        let ended_votes = &self.keys[guard.key()].force_released_votes;
+        let is_its_grant = !self.rules.has_voters || ended_votes.contains(&guard.token());
+        let ended_at = self.grant_ended_at(job, guard.key());
+        if is_its_grant && ended_at.is_some_and(is_overdue) {
             violated(
                 "loss",
                 format_args!("c{call} has not noticed its forced release"),

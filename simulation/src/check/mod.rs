@@ -77,7 +77,9 @@ struct KeyState {
     users: Vec<(usize, Mode)>,
     has_operator: bool,
     force_released_at: Option<Duration>,
-    /// When a failover last found the lock held, before or after.
+    /// The tokens of the grants that a forced release has ended in a voter.
+    force_released_votes: BTreeSet<FencingToken>,
+    /// When a failover last changed the lock's row, or found the lock held before or after.
     failed_over_at: Option<Duration>,
     /// The jobs whose grant a forced release or a failover has changed, and when.
     ended_grants: BTreeMap<usize, Duration>,

@@ -180,10 +180,13 @@ impl Statement for ForceRelease {
         })
     }
 
-    fn executed(&self, _: &Server, _: Process, holders: &Self::Output) {
+    fn executed(&self, server: &Server, _: Process, holders: &Self::Output) {
         check::leases_changed(&self.0);
         if !holders.is_empty() && check::is_operator_at(&self.0) {
             check::force_released(&self.0, holders);
+            if let (Some(_), Some(token)) = (&server.data().voter, self.1) {
+                check::vote_force_released(&self.0, token);
+            }
         }
     }
 

@@ -227,6 +227,11 @@ impl Server {
         }
     }
 
+    /// Returns the version of a lock's row; 0 if it has none.
+    pub(crate) fn row_version(&self, key: &LockKey) -> u128 {
+        self.data().table.load(key).1
+    }
+
     /// Replaces the server with a replica that lacks the changes of the last `lag`. Returns how many those are.
     pub fn fail_over(&self, lag: Duration) -> usize {
         let mut state = self.0.state.lock();
