@@ -85,6 +85,8 @@ lint: ## formatting, and clippy for everything with every feature
 features: ## clippy for each feature on its own, and what a feature brings along
 	.ci/features
 
+# As in this workspace, so that the checks reuse its macros and the output of its build scripts.
+others: export CARGO_PROFILE_DEV_DEBUG = false
 others: ## check that fuzz/ and the peers' benchmark compile; each is a workspace of its own
 	.ci/packages peers
 	$(CARGO) check --quiet --locked --all-targets --manifest-path integration-tests/peers/Cargo.toml
