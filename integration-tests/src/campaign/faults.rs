@@ -23,7 +23,7 @@ use crate::{
 pub enum Kind {
     /// one client stands still (SIGSTOP)
     PauseClient,
-    /// half of the clients stand still
+    /// half of the clients stand still until their leases have expired
     PauseClients,
     /// one client is killed, and another takes its place
     KillClient,
@@ -387,6 +387,10 @@ impl Site {
         let _ = tokio::time::timeout(Duration::from_millis(500), ready).await;
         for &victim in &victims {
             self.clients[victim].process.pause();
+        }
+        // The shortest leases of etcd and ZooKeeper outlast most faults.
+        if fault.kind == Kind::PauseClients {
+            sleep(self.longest_lease()).await;
         }
         sleep(fault.duration()).await;
         let stopped = victims

@@ -215,7 +215,7 @@ pub async fn run(options: Options, program: &Path) -> Report {
     for fault in Schedule::new(options.seed, site.clients.len(), kinds) {
         sleep(Duration::from_millis(fault.after)).await;
         // Without a stale write the run would be void: some more pauses may bring one.
-        let has_power = site.log.lock().stale > 0;
+        let has_power = resource.tally().expect("the resource answers").stale_writes > 0;
         if begin.elapsed() > if has_power { limit } else { 2 * limit } {
             break;
         }
