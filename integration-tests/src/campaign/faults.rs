@@ -388,9 +388,8 @@ impl Site {
         for &victim in &victims {
             self.clients[victim].process.pause();
         }
-        // The shortest leases of etcd and ZooKeeper outlast most faults.
         if fault.kind == Kind::PauseClients {
-            sleep(self.longest_lease()).await;
+            sleep(self.time_to_expire()).await;
         }
         sleep(fault.duration()).await;
         let stopped = victims

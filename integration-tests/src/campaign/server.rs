@@ -26,6 +26,15 @@ impl Site {
         minimum.max(TTLS[TTLS.len() - 1])
     }
 
+    /// How long a paused client keeps its locks. On etcd and ZooKeeper, that is longer than most faults last.
+    pub(super) fn time_to_expire(&self) -> Duration {
+        match self.store {
+            // The shortest session lasts two ticks of 2 s, and expires at the next tick (docs/stores/zookeeper.md).
+            Deployment::Zookeeper => Duration::from_secs(6),
+            _ => self.longest_lease(),
+        }
+    }
+
     /// How long nobody may get a lock when all faults are over: the longest lease, 2 s for a waiter
     /// that died, up to 2 s of backoff after failures, and a second.
     ///
