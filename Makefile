@@ -82,7 +82,7 @@ mutants: ## change the code, one place at a time: does a test notice? takes days
 lint: ## formatting, and clippy for everything with every feature
 	.ci/lint
 
-features: ## clippy for each feature on its own, and what a feature brings along
+features: ## clippy for each store alone and for other feature sets, and which dependencies each store adds
 	.ci/features
 
 # As in this workspace, so that the checks reuse its macros and the output of its build scripts.
