@@ -42,6 +42,7 @@ released: ## check API, flags and stored formats against all releases; needs car
 	$(SEMVER_CHECKS) --baseline-rev 67e6226 -p lock-zookeeper
 	$(SEMVER_CHECKS) --baseline-rev 949bdaf -p lock-zookeeper -p lock-mysql -p distlock
 	$(SEMVER_CHECKS) --baseline-rev f3bfe24 -p lock-zookeeper -p lock-mysql -p distlock
+	$(SEMVER_CHECKS) --baseline-rev 8e64373 -p lock-zookeeper -p lock-mysql -p distlock
 
 load: ## 16 processes x 200 runs of one lock, the full size of a test that `test` runs smaller
 	DISTLOCK_TEST_RUNS=200 $(CARGO) test --release -p lock-cli --test cli -- queue:: --nocapture

@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "released/fifth.rs"]
+mod fifth;
 #[path = "released/second.rs"]
 mod second;
 mod support;

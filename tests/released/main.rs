@@ -1,5 +1,6 @@
 //! Programs written against the releases: commit 6172af1, in `second/` commit 67e6226, in `third/` commit 949bdaf,
-//! and in `fourth/` commit f3bfe24. They use all that the crate offered then, as it was used then.
+//! in `fourth/` commit f3bfe24, and in `fifth.rs` commit 8e64373. They use all that the crate offered then, as it was
+//! used then.
 //!
 //! What does not compile or pass any more breaks somebody's program. So nothing is changed here;
 //! what is new is tested elsewhere. The contract for stores of one's own is in
@@ -9,6 +10,7 @@
 #![allow(deprecated, reason = "former names go on working")]
 
 mod client;
+mod fifth;
 mod fourth;
 mod second;
 mod settings;

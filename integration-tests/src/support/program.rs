@@ -20,15 +20,23 @@ pub enum Release {
     Third,
     /// Adds the recorded offset of a move.
     Fourth,
+    /// Adds version 4 of the Postgres schema, and the founder in a handoff.
+    Fifth,
 }
 
 impl Release {
-    /// The releases to test, from this one on. Each takes a build, so these are only the oldest and the newest
+    /// The releases to test, from this one on. Each takes a build, so this is only the newest
     /// unless `DISTLOCK_TEST_ALL_RELEASES` is set.
     pub fn and_later(self) -> impl Iterator<Item = Self> {
         let releases: &[Self] = match env::var_os("DISTLOCK_TEST_ALL_RELEASES") {
-            Some(_) => &[Self::First, Self::Second, Self::Third, Self::Fourth],
-            None => &[Self::First, Self::Fourth],
+            Some(_) => &[
+                Self::First,
+                Self::Second,
+                Self::Third,
+                Self::Fourth,
+                Self::Fifth,
+            ],
+            None => &[Self::Fifth],
         };
         releases.iter().copied().filter(move |it| *it >= self)
     }
@@ -38,6 +46,7 @@ impl Release {
             Self::First | Self::Second => "0.1.0",
             Self::Third => "0.1.1",
             Self::Fourth => "0.1.2",
+            Self::Fifth => "0.1.3",
         }
     }
 
@@ -47,6 +56,7 @@ impl Release {
             Self::Second => "67e622631f1ab67b13fb61981e6fda6d889d6a46",
             Self::Third => "949bdafb44bdd74955195c0c74cd304c64f5e77d",
             Self::Fourth => "f3bfe24184a0bacef8d4c66d267f93651c9679dc",
+            Self::Fifth => "8e643736b1622261bcf7b2026e8f6321503e34e5",
         }
     }
 

@@ -125,6 +125,16 @@ async fn migrate_while_in_use(release: Release) {
     let folder = tempfile::tempdir().unwrap();
     let [old, new] = [released(release), distlock()]
         .map(|program| Side::new(&program, &Store::at(server.url())));
+    let old = if release < Release::Fifth {
+        old
+    } else {
+        // This release has the newest step, so it gets a database without that step, and must leave it so.
+        let schema = include_str!("../../../lock-postgres/sql/schema.sql");
+        server.psql(schema.rsplit_once("\n-- Step ").unwrap().0);
+        let store = old.store.with("DISTLOCK_POSTGRES__SCHEMA_MODE", "check");
+        Side::new(&released(release), &store)
+    };
+    let newest_step = "SELECT count(*) FROM pg_proc WHERE proname = 'distlock_share_v4'";
     let run = |side: &Side, key: &str, script: &str| {
         let mut command = side.command(&format!("run {key} --ttl 6s --grace 100ms -- sh -ec"));
         command.arg(script).current_dir(&folder);
@@ -136,6 +146,7 @@ async fn migrate_while_in_use(release: Release) {
     until("a holder", || log.exists());
     let mut second = run(&old, "held", &script("second"));
     until("a waiter", || old.waiters("held") == 1);
+    assert_eq!(server.value::<i64>(newest_step).await, 0);
 
     let exclusive = "mkdir inside; sleep 0.05; rmdir inside; echo >>visits";
     let sides = [&new, &old, &new].into_iter().cycle().take(18);
@@ -145,8 +156,7 @@ async fn migrate_while_in_use(release: Release) {
     }
     let visits = fs::read_to_string(folder.path().join("visits")).unwrap();
     assert_eq!(visits.lines().count(), 18);
-    let made = "SELECT count(*) FROM pg_proc WHERE proname = 'distlock_run_v2'";
-    assert_eq!(server.value::<i64>(made).await, 1);
+    assert_eq!(server.value::<i64>(newest_step).await, 1);
 
     assert_eq!(new.waiters("held"), 1);
     for process in [&mut first, &mut second] {
