@@ -8,7 +8,7 @@ use std::{
 
 use crate::process::Process;
 
-/// A client in its own process; see `src/bin/lock-taker.rs` for what it understands.
+/// A client in its own process; see `src/bin/campaign/lock_taker.rs` for what it understands.
 #[derive(Debug)]
 pub struct Taker {
     /// The process, to pause or kill it.
@@ -18,13 +18,13 @@ pub struct Taker {
 }
 
 impl Taker {
-    /// Starts `program` on the store of a URL.
+    /// Starts `program lock-taker` on the store of a URL.
     ///
     /// # Panics
     ///
     /// When it cannot be started.
     pub fn start(program: &str, url: impl AsRef<OsStr>) -> Self {
-        Self::run(Command::new(program).arg(url))
+        Self::run(Command::new(program).arg("lock-taker").arg(url))
     }
 
     /// Starts `command`, which has to be `lock-taker`, perhaps on its own host.

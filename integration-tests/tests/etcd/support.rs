@@ -52,7 +52,7 @@ pub(crate) fn through(proxy: &Proxy) -> String {
 
 /// A client in its own process.
 pub(crate) fn taker(cluster: &EtcdCluster) -> Taker {
-    Taker::start(env!("CARGO_BIN_EXE_lock-taker"), cluster.url())
+    Taker::start(env!("CARGO_BIN_EXE_campaign"), cluster.url())
 }
 
 /// How soon after a release a waiter has the lock, in the best of a few tries.

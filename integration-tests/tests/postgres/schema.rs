@@ -20,7 +20,7 @@ use crate::support::{Place, claim_for, grant_of, key, refusal_of, secs, until};
 #[tokio::test]
 async fn twenty_processes_may_start_at_once() {
     let server = PostgresServer::start();
-    let start = || Taker::start(env!("CARGO_BIN_EXE_lock-taker"), server.url());
+    let start = || Taker::start(env!("CARGO_BIN_EXE_campaign"), server.url());
     let mut takers: Vec<_> = (0..20).map(|_| start()).collect();
     for taker in &mut takers {
         taker.send("acquire k 30000 60000");

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::support::*;
 
 fn taker(server: &RedisServer) -> Taker {
-    Taker::start(env!("CARGO_BIN_EXE_lock-taker"), server.url())
+    Taker::start(env!("CARGO_BIN_EXE_campaign"), server.url())
 }
 
 /// Subscribers to channels of ours.

@@ -36,7 +36,11 @@ async fn cut_off(scheme: &str, address: &str) {
     let host = Host::start().unwrap();
     let proxy = Proxy::start_at(host.gateway(), address).await.unwrap();
     let url = format!("{scheme}://{}", proxy.address());
-    let mut holder = Taker::run(host.command(env!("CARGO_BIN_EXE_lock-taker")).arg(url));
+    let mut holder = Taker::run(
+        host.command(env!("CARGO_BIN_EXE_campaign"))
+            .arg("lock-taker")
+            .arg(url),
+    );
     let rival = distlock::connect(&format!("{scheme}://{address}"))
         .await
         .unwrap();

@@ -315,7 +315,8 @@ async fn a_user_who_may_not_write_the_file_leaves_nothing_beside_it() {
     let (folder, path) = (file.0.path(), file.path());
     std::fs::set_permissions(folder, PermissionsExt::from_mode(0o777)).unwrap();
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o444)).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_sqlite-worker"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_campaign"));
+    command.arg("sqlite-worker");
     command.arg("try").arg(&path).arg("k");
     if rustix::process::geteuid().is_root() {
         command.uid(65_534); // root may write everything
@@ -332,13 +333,13 @@ async fn a_user_who_may_not_write_the_file_leaves_nothing_beside_it() {
 fn worker_on(prepare: &str, arguments: &str) -> (TempDir, Worker) {
     let folder = tempfile::tempdir().unwrap();
     let script = format!(
-        "mount -t tmpfs -o size=1m tmpfs \"$1\" && cd \"$1\" && {prepare} exec \"$2\" {arguments}"
+        "mount -t tmpfs -o size=1m tmpfs \"$1\" && cd \"$1\" && {prepare} exec \"$2\" sqlite-worker {arguments}"
     );
     let mut command = Command::new("unshare");
     command.args(["--map-root-user", "--mount", "sh", "-c", &script, "sh"]);
     command
         .arg(folder.path())
-        .arg(env!("CARGO_BIN_EXE_sqlite-worker"));
+        .arg(env!("CARGO_BIN_EXE_campaign"));
     let worker = Worker::start(&mut command);
     (folder, worker)
 }
@@ -379,7 +380,8 @@ fn the_default_file_belongs_to_its_user() {
     let home = tempfile::tempdir().unwrap();
     for (variable, folder) in [("XDG_STATE_HOME", "a/b"), ("HOME", "c")] {
         let folder = home.path().join(folder);
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sqlite-worker"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_campaign"));
+        command.arg("sqlite-worker");
         command
             .args(["try", "-", "k"])
             .env_remove("XDG_STATE_HOME")

@@ -44,7 +44,8 @@ impl File {
     }
 
     pub(crate) fn worker(&self, arguments: &[&str]) -> Worker {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sqlite-worker"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_campaign"));
+        command.arg("sqlite-worker");
         command.arg(arguments[0]).arg(self.path());
         Worker::start(command.args(&arguments[1..]))
     }

@@ -33,7 +33,8 @@ fn calls_work_without_async(deployment: Deployment) {
         spawned_work_stalls_no_other_call(locks);
         // ZooKeeper's client library has one timer thread per process, which a fork does not copy.
         if deployment != Deployment::Zookeeper {
-            let forked = Command::new(env!("CARGO_BIN_EXE_forking"))
+            let forked = Command::new(env!("CARGO_BIN_EXE_campaign"))
+                .arg("forking")
                 .arg(&url)
                 .status();
             assert!(forked.unwrap().success());

@@ -74,7 +74,8 @@ impl Place {
     }
 
     fn application(&self, key: &str, seconds: f32, end: &str) -> Command {
-        let mut command = self.command(env!("CARGO_BIN_EXE_application"));
+        let mut command = self.command(env!("CARGO_BIN_EXE_campaign"));
+        command.arg("application");
         command.args([key, "log", &seconds.to_string(), end]);
         command
     }

@@ -46,7 +46,7 @@ fn complaint<T: std::fmt::Debug>(result: lock_core::Result<T>) -> (StoreErrorKin
 /// sends when it goes on, without a look at its guard, is refused, and changes nothing.
 async fn a_late_write_is_refused(url: &str) {
     let mut data = Protected::open(url).await.unwrap();
-    let mut holder = Taker::start(env!("CARGO_BIN_EXE_lock-taker"), url);
+    let mut holder = Taker::start(env!("CARGO_BIN_EXE_campaign"), url);
     // Long enough that a slow machine writes in time.
     let granted = holder.ask("acquire k 3000 0");
     assert!(granted.starts_with("granted "), "{granted}");

@@ -26,7 +26,7 @@ async fn setup() -> Setup {
 }
 
 fn taker(setup: &Setup) -> Taker {
-    Taker::start(env!("CARGO_BIN_EXE_lock-taker"), &setup.url)
+    Taker::start(env!("CARGO_BIN_EXE_campaign"), &setup.url)
 }
 
 fn token(answer: &str) -> FencingToken {

@@ -210,7 +210,7 @@ async fn a_release_request_reaches_the_next_holder() {
 #[tokio::test]
 async fn a_holder_that_is_killed_loses_its_locks() {
     let ensemble = ZooKeeper::of(1);
-    let mut holder = Taker::start(env!("CARGO_BIN_EXE_lock-taker"), ensemble.url());
+    let mut holder = Taker::start(env!("CARGO_BIN_EXE_campaign"), ensemble.url());
     assert!(holder.ask("acquire l 1000 0").starts_with("granted"));
     holder.process.kill();
     let other = client(&ensemble.url()).await;

@@ -28,7 +28,7 @@ impl Place {
     }
 
     pub(crate) fn taker(&self) -> Taker {
-        Taker::start(env!("CARGO_BIN_EXE_lock-taker"), &self.url)
+        Taker::start(env!("CARGO_BIN_EXE_campaign"), &self.url)
     }
 }
 

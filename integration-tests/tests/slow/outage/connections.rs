@@ -100,7 +100,8 @@ pub(super) async fn the_first_address_is_silent(deployment: Deployment) {
 /// Starts a process that reaches the servers by `name`, and has it acquire `key`.
 fn holder_at(network: &Network, name: &str, key: &str) -> (Taker, Resolver) {
     block_in_place(|| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_lock-taker"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_campaign"));
+        command.arg("lock-taker");
         let resolver = Resolver::install(&mut command);
         let mut holder = Taker::run(command.arg(network.url().replace("127.0.0.1", name)));
         let answer = holder.ask(&format!("acquire {key} 30000 30000"));

@@ -9,8 +9,8 @@ use std::{env, error::Error, fs::OpenOptions, io::Write, process, time::Duration
 use distlock::LockConfig;
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let arguments: Vec<String> = env::args().skip(1).collect();
+pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
+    let arguments: Vec<String> = env::args().skip(2).collect();
     let [key, log, seconds, end] = &arguments[..] else {
         return Err("usage: application KEY LOG SECONDS END".into());
     };

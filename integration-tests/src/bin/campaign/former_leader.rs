@@ -2,7 +2,7 @@
 //! nothing but the bare client. docs/stores/etcd.md says what that means for locks.
 //!
 //! ```console
-//! $ cargo run --release -p integration-tests --bin former-leader
+//! $ cargo run --release -p integration-tests --bin campaign former-leader
 //! ```
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ const TTL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(1400);
 
 #[tokio::main]
-async fn main() -> Result<(), Error> {
+pub(crate) async fn main() -> Result<(), Error> {
     let cluster = EtcdCluster::three();
     let version = cluster.admin().await.status().await?.version().to_owned();
     let mut all = 0;

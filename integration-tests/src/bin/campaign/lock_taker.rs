@@ -21,8 +21,8 @@ use integration_tests::protected::Protected;
 use lock_core::{Error, LockClient, LockGuard, Ticket};
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> io::Result<()> {
-    let store = env::args().nth(1).unwrap_or_default();
+pub(crate) async fn main() -> io::Result<()> {
+    let store = env::args().nth(2).unwrap_or_default();
     let client = distlock::connect(&store).await.map_err(io::Error::other)?;
     let mut guard = None;
     for line in io::stdin().lines() {

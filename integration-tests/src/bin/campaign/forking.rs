@@ -6,8 +6,8 @@ use std::{env, error::Error, process};
 use distlock::blocking::Block;
 use fork::Fork;
 
-fn main() -> Result<(), Box<dyn Error>> {
-    let url = env::args().nth(1).ok_or("the argument is a store's URL")?;
+pub(crate) fn main() -> Result<(), Box<dyn Error>> {
+    let url = env::args().nth(2).ok_or("the argument is a store's URL")?;
     let locks = distlock::connect(&url).block()?;
     let guard = locks.lock("forked").manual_renewal().block()?;
     match fork::fork()? {

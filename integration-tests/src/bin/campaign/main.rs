@@ -7,8 +7,23 @@
 //!
 //! Exit codes: 0 when everything held, 1 when something did not, 3 when the run is void because
 //! it could not have shown it.
+//!
+//! The small programs that tests start are further subcommands, so that the stores are linked only once.
 
-use std::{env, error::Error, fs, net::Ipv4Addr, path::PathBuf, process::ExitCode};
+mod application;
+mod forking;
+mod former_leader;
+mod lock_taker;
+mod sqlite_worker;
+
+use std::{
+    env,
+    error::Error,
+    fs,
+    net::Ipv4Addr,
+    path::PathBuf,
+    process::{ExitCode, Termination},
+};
 
 use clap::{Parser, Subcommand};
 use integration_tests::{
@@ -49,7 +64,18 @@ enum Part {
     },
 }
 
-fn main() -> Result<ExitCode, Box<dyn Error + Send + Sync>> {
+fn main() -> ExitCode {
+    match env::args().nth(1).as_deref() {
+        Some("application") => application::main().report(),
+        Some("forking") => forking::main().report(),
+        Some("former-leader") => former_leader::main().report(),
+        Some("lock-taker") => lock_taker::main().report(),
+        Some("sqlite-worker") => sqlite_worker::main().report(),
+        _ => run().report(),
+    }
+}
+
+fn run() -> Result<ExitCode, Box<dyn Error + Send + Sync>> {
     match Arguments::parse() {
         Arguments {
             part: Some(Part::Maintenance(options)),

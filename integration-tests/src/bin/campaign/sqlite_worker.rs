@@ -8,8 +8,8 @@ use lock_sqlite::{SqliteLock, SqliteLockBuilder};
 type Failure = Box<dyn std::error::Error>;
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Failure> {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
+pub(crate) async fn main() -> Result<(), Failure> {
+    let arguments: Vec<String> = std::env::args().skip(2).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
         ["hold", path, key, ttl] => hold(path, key, ttl.parse()?).await,
