@@ -2,10 +2,10 @@ CARGO ?= cargo
 
 DEPLOYMENTS = redis sentinel cluster redlock postgres pair mysql mysqlpair etcd etcd3 zookeeper sqlite
 
-.PHONY: help demo test simulate versions proofs released load campaign maintenance evidence fuzz endurance mutants lint features others msrv doc bench peers
+.PHONY: help demo test simulate versions proofs release-check released load campaign maintenance evidence fuzz endurance mutants lint features others msrv doc bench peers
 
 help: ## what there is to make
-	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 13
+	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 15
 
 demo: ## sell 100 items without and with a lock, then run a rush, on the embedded store
 	$(CARGO) run --features sqlite --example flash_sale
@@ -25,24 +25,17 @@ versions: ## the stores' tests on other servers: REDIS_SERVER=, VALKEY_SERVER=, 
 	.ci/packages
 	.ci/versions
 
-proofs: ## the slow tier: server failures, other topologies, lost replies, scale, fault injection, the releases
+proofs: ## the slow tier: server failures, other topologies, lost replies, scale, fault injection, the newest release
 	.ci/packages
 	.ci/test proofs
 
-# The tool does not follow re-exports from other crates. Since 949bdaf, `distlock` re-exports the stores' settings, so only
-# tests/released checks it against the first two releases.
-SEMVER_CHECKS = $(CARGO) semver-checks --release-type minor --all-features \
-	-p lock-core -p lock-sqlite -p lock-redis -p lock-postgres -p lock-etcd
+release-check: ## every check that .ci/run leaves out, with a line for each; ONLY='msrv api' selects
+	.ci/release-check
 
-released: ## check API, flags and stored formats against all releases; needs cargo-semver-checks
+released: ## check API, flags and stored formats against all releases
 	.ci/packages
-	DISTLOCK_TEST_ALL_RELEASES=1 $(CARGO) test --workspace --all-features --test released --test beside_released \
-		-- --include-ignored --test-threads 2
-	$(SEMVER_CHECKS) --baseline-rev 6172af1
-	$(SEMVER_CHECKS) --baseline-rev 67e6226 -p lock-zookeeper
-	$(SEMVER_CHECKS) --baseline-rev 949bdaf -p lock-zookeeper -p lock-mysql -p distlock
-	$(SEMVER_CHECKS) --baseline-rev f3bfe24 -p lock-zookeeper -p lock-mysql -p distlock
-	$(SEMVER_CHECKS) --baseline-rev 8e64373 -p lock-zookeeper -p lock-mysql -p distlock
+	$(CARGO) test --workspace --all-features --test released
+	ONLY='releases api' .ci/release-check
 
 load: ## 16 processes x 200 runs of one lock, the full size of a test that `test` runs smaller
 	DISTLOCK_TEST_RUNS=200 $(CARGO) test --release -p lock-cli --test cli -- queue:: --nocapture

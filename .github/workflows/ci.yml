@@ -5,6 +5,7 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_dispatch:
   schedule:
     - cron: "17 2 * * *"
 
@@ -26,36 +27,38 @@ jobs:
           # The compatibility tests build the released commits.
           fetch-depth: 0
       - run: git config --global --add safe.directory '*'
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
       - run: .ci/run
 
-  msrv:
+  checks:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
-    container: rust:1.95-bookworm
+    outputs:
+      names: ${{ steps.list.outputs.names }}
     steps:
       - uses: actions/checkout@v4
-      - run: make msrv
+      - id: list
+        run: echo "names=$(.ci/release-check --list | jq -Rnc '[inputs]')" >>"$GITHUB_OUTPUT"
 
-  dependencies:
-    runs-on: ubuntu-latest
-    container: rust:1.95-bookworm
-    steps:
-      - uses: actions/checkout@v4
-      - run: .ci/deny
-
-  nightly:
-    if: github.event_name == 'schedule'
+  release-check:
+    needs: checks
     strategy:
       fail-fast: false
       matrix:
-        check: [simulation, histories, released]
+        check: ${{ fromJSON(needs.checks.outputs.names) }}
     runs-on: ubuntu-latest
     container:
       image: rust:1.95-bookworm
-      options: --shm-size 6g
-    timeout-minutes: 180
+      options: --privileged --shm-size 6g
+    timeout-minutes: 40
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
       - run: git config --global --add safe.directory '*'
-      - run: .ci/nightly ${{ matrix.check }}
+      - run: make release-check ONLY=${{ matrix.check }}

@@ -61,7 +61,17 @@ fn block<'a>(page: &'a str, language: &str) -> &'a str {
 
 #[test]
 #[ignore = "slow"]
-fn the_first_examples_run_in_an_empty_folder() {
+fn the_example_of_the_readme_runs_in_an_empty_directory() {
+    run_first_example("README.md");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_quick_start_runs_in_an_empty_directory() {
+    run_first_example("docs/quick-start.md");
+}
+
+fn run_first_example(page: &str) {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);
     fs::create_dir(at("src")).unwrap();
@@ -74,7 +84,6 @@ fn the_first_examples_run_in_an_empty_folder() {
         cargo.env("CARGO_NET_GIT_FETCH_WITH_CLI", "true");
         cargo.env("GIT_CONFIG_GLOBAL", at("gitconfig"));
     };
-    for page in ["README.md", "docs/quick-start.md"] {
         let page = fs::read_to_string(sources().join(page)).unwrap();
         let package = "[package]\nname = \"first\"\nversion = \"0.1.0\"\nedition = \"2024\"\n\n";
         let manifest = format!("{package}{}", block(&page, "toml"));
@@ -82,9 +91,8 @@ fn the_first_examples_run_in_an_empty_folder() {
         fs::write(at("src/main.rs"), block(&page, "rust,no_run")).unwrap();
         let said = run(folder.path(), from_here);
         assert!(said.contains("with fencing token "), "{said}");
-    }
 
-    // They have no other stores; the URLs of those lead to the features.
+    // It has no other stores; the URLs of those lead to the features.
     fs::write(at("src/main.rs"), OTHER_STORES).unwrap();
     let said = run(folder.path(), from_here);
     for (line, feature) in said.lines().zip(["postgres", "etcd"]) {
