@@ -12,12 +12,12 @@ pub(crate) mod systemd;
 pub(crate) mod terminal;
 
 use std::{
-    io, mem,
+    io,
     time::{Duration, Instant},
 };
 
 use distlock::{Acquire, Error, LockClient, LockGuard, OwnerId, Wait};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     args::{OnLost, Run},
@@ -152,9 +152,19 @@ pub(crate) async fn connect(store: &Store, wait: Wait) -> Result<(LockClient, Wa
         Wait::Forever => STORE_TIMEOUT,
     };
     let mut pause = Duration::from_millis(50);
-    let mut is_told = wait == Wait::No;
+    // As in an acquisition, a wait below a second does not cut off the first attempt.
+    let cutoff = match wait {
+        Wait::AtMost(limit) if limit >= Duration::from_secs(1) => limit,
+        Wait::AtMost(limit) => limit + store.settings.config.operation_timeout,
+        Wait::No | Wait::Forever => Duration::MAX,
+    };
+    let mut last_error = None;
     loop {
-        let connected = store.connect().await;
+        let attempt = timeout(cutoff.saturating_sub(started.elapsed()), store.connect());
+        let Ok(connected) = attempt.await else {
+            let message = format!("cannot connect within {}", output::rounded(cutoff));
+            return Err(last_error.unwrap_or(Failure::new(Kind::StoreUnavailable, message)));
+        };
         let left = limit.saturating_sub(started.elapsed());
         let error = match connected {
             Ok(client) => {
@@ -170,12 +180,13 @@ pub(crate) async fn connect(store: &Store, wait: Wait) -> Result<(LockClient, Wa
             }
             Err(error) => error,
         };
-        if !mem::replace(&mut is_told, true) {
+        if last_error.is_none() {
             warn(
                 store.json,
                 format!("{}; waiting for the store", error.message()),
             );
         }
+        last_error = Some(error);
         sleep(pause.min(left)).await;
         pause = (2 * pause).min(Duration::from_secs(1));
     }
