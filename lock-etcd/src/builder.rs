@@ -226,7 +226,7 @@ impl EtcdLockBuilder {
                     .with_connect_timeout(limit)
                     .with_require_leader(true)
                     // The server allows a ping every five seconds, and only on streams.
-                    .with_keep_alive(Duration::from_secs(6), Duration::from_secs(3))
+                    .with_keep_alive(Duration::from_secs(6), limit.max(Duration::from_secs(3)))
                     .with_keep_alive_while_idle(false);
                 // With `tls`, tonic falls back on ring without installing it (`service/tls.rs` of tonic 0.14).
                 #[cfg(all(feature = "tls-no-provider", not(feature = "tls")))]

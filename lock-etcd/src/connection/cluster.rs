@@ -164,6 +164,11 @@ impl Cluster {
         BTreeSet::from_iter(members.all.iter().map(Member::name)).len()
     }
 
+    /// The id of the cluster, or 0 before the first connection.
+    pub(super) fn id(&self) -> u64 {
+        self.members.lock().id.unwrap_or(0)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.members.lock().all.len()
     }
@@ -201,6 +206,16 @@ impl Cluster {
         if members.all[members.current].address == member.address {
             members.current = (members.current + 1) % members.all.len();
         }
+    }
+
+    /// Uses this member from now on, since it has answered before the others.
+    pub(super) fn prefer(&self, member: &Member) {
+        let mut members = self.members.lock();
+        let index = members
+            .all
+            .iter()
+            .position(|it| it.address == member.address);
+        members.current = index.unwrap_or(members.current);
     }
 
     /// Reads the list of members in the background, every few seconds while there are requests.
@@ -255,7 +270,7 @@ impl Cluster {
     /// lease ends.
     pub(super) fn hedge_delay(&self) -> Duration {
         match self.len() {
-            // The same member, on a new connection.
+            // The same member, after a check of its connection.
             1 => self.operation_timeout / 2,
             _ => (self.operation_timeout / 10).min(Duration::from_millis(300)),
         }
@@ -282,6 +297,7 @@ impl Cluster {
                 client,
                 keepers: Mutex::default(),
                 idle: IdleCheck::default(),
+                replacement: Arc::default(),
             }));
         }
         let (other, all) = (&member.address, self.names());

@@ -9,7 +9,7 @@ mod reply;
 use std::{
     collections::{BTreeMap, HashMap},
     fmt,
-    future::Future,
+    future::{Future, ready},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -26,7 +26,7 @@ use lock_core::{
     StoreError,
     backend::{
         self,
-        connection::{Attempts, IdleCheck, LOOKUP_TIMEOUT, Liveness, NextRequest, none_usable},
+        connection::{Attempts, IdleCheck, LOOKUP_TIMEOUT, NextRequest, none_usable},
         timeout,
         tls::is_about_certificate,
     },
@@ -53,6 +53,8 @@ pub(crate) struct Link {
     /// Idle streams for keep-alives.
     pub(crate) keepers: Mutex<Vec<(LeaseKeeper, LeaseKeepAliveStream)>>,
     idle: IdleCheck,
+    /// The connection that competes with this one while its ping is late.
+    replacement: LazyLink,
 }
 
 /// The connections of a handle, one for each member that it has used. They are opened on the runtime
@@ -168,29 +170,52 @@ impl Connection {
         T: Reply,
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
-        self.check_idle(NextRequest::Other).await;
+        self.check_ahead(NextRequest::Other).await?;
+        self.send_as(NextRequest::Other, request).await
+    }
+
+    async fn send_as<T, F>(
+        &self,
+        next: NextRequest,
+        request: impl Fn(&Arc<Link>) -> F,
+    ) -> Result<(T, bool), Failure>
+    where
+        T: Reply,
+        F: Future<Output = Result<T, etcd_client::Error>>,
+    {
         let limit = self.cluster.operation_timeout();
         let permit = timeout(limit, self.in_flight.acquire()).await;
         let _permit = permit.map_err(|_| self.cluster.no_answer())?;
-        match timeout(limit, self.exchange(request)).await {
+        match timeout(limit, self.exchange(next, request)).await {
             Ok(answer) => answer,
             Err(_) => {
-                // The connection may be half-open, so the next request opens a new one.
+                // A connection without any reply in that time may be half-open, so the next request opens a new one.
                 let member = self.cluster.current();
-                self.links.lock().remove(&member.address);
+                if self
+                    .link(&member)
+                    .is_none_or(|link| link.idle.silence() >= limit)
+                {
+                    self.links.lock().remove(&member.address);
+                }
                 self.cluster.leave(&member);
                 Err(self.cluster.no_answer().into())
             }
         }
     }
 
-    /// Leaves the current member if its connection has died while idle.
-    pub(crate) async fn check_idle(&self, next: NextRequest) {
-        let member = self.cluster.current();
-        let lazy = self.links.lock().get(&member.address).cloned();
-        let Some(link) = lazy.and_then(|lazy| lazy.get().cloned()) else {
-            return;
-        };
+    /// Finds a connection that works, if the current one may have died while idle. This has a timeout of its own, so
+    /// that a slow ping leaves the request all of its time.
+    pub(crate) async fn check_ahead(&self, next: NextRequest) -> Result<(), Failure> {
+        let link = self.link(&self.cluster.current());
+        if link.is_some_and(|link| link.idle.is_due(next)) {
+            let id = self.cluster.id();
+            Box::pin(self.send_as(next, |_| ready(Ok(((), id))))).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the connection, or its replacement if it has died while idle.
+    async fn check(&self, link: Arc<Link>, next: NextRequest) -> Result<Arc<Link>, Failure> {
         let ping = || {
             let mut client = link.client.cluster_client();
             // Any outcome will do: a user may lack the right, and the driver replaces a closed connection.
@@ -199,16 +224,35 @@ impl Connection {
                 true
             }) as _
         };
-        if link.idle.run(next, ping).await != Liveness::Alive {
-            self.discard(&link);
-            self.discard_silent();
-            self.cluster.leave(&member);
+        let replace = || {
+            link.replacement
+                .get_or_try_init(|| self.connect(&link.member))
+        };
+        let checked = link
+            .idle
+            .run(next, self.cluster.operation_timeout(), ping, replace);
+        let Some(new) = checked.await.inspect_err(|_| self.discard(&link))? else {
+            return Ok(link);
+        };
+        if let Some(lazy) = self.links.lock().get_mut(&link.member.address)
+            && lazy.get().is_some_and(|now| Arc::ptr_eq(now, &link))
+        {
+            *lazy = link.replacement.clone();
         }
+        Ok(new.clone())
+    }
+
+    fn link(&self, member: &Member) -> Option<Arc<Link>> {
+        self.links.lock().get(&member.address)?.get().cloned()
     }
 
     /// Asks one member, and also the next one when there is no reply for a while. Returns the first
     /// answer.
-    async fn exchange<T, F>(&self, request: impl Fn(&Arc<Link>) -> F) -> Result<(T, bool), Failure>
+    async fn exchange<T, F>(
+        &self,
+        next: NextRequest,
+        request: impl Fn(&Arc<Link>) -> F,
+    ) -> Result<(T, bool), Failure>
     where
         T: Reply,
         F: Future<Output = Result<T, etcd_client::Error>>,
@@ -216,8 +260,8 @@ impl Connection {
         let members = self.cluster.len() as u32;
         let ask = async || {
             let member = self.cluster.current();
-            let answer = self.ask_member(&member, &request).await;
-            answer.map_err(|failure| (member, failure))
+            let answer = self.ask_member(&member, next, &request).await;
+            (member, answer)
         };
         // In tests that pause tokio's clock, it runs ahead of the real one, and connections time out while
         // the server is answering. Then only the operation timeout ends the tries.
@@ -233,14 +277,18 @@ impl Connection {
                 Ok(Some(answer)) => answer,
                 // The earlier request goes on: it may still be applied, and answered.
                 _ => {
-                    self.discard_silent();
                     self.cluster.leave(&self.cluster.current());
                     continue;
                 }
             };
             let (member, failure) = match answer {
-                Ok(answer) => return Ok((answer, tries > 1)),
-                Err(failed) => failed,
+                (member, Ok(answer)) => {
+                    if tries > 1 {
+                        self.cluster.prefer(&member);
+                    }
+                    return Ok((answer, tries > 1));
+                }
+                (member, Err(failure)) => (member, failure),
             };
             match failure.recovery {
                 Recovery::Authenticate if !authenticated => authenticated = true,
@@ -274,13 +322,14 @@ impl Connection {
     async fn ask_member<T, F>(
         &self,
         member: &Member,
+        next: NextRequest,
         request: &impl Fn(&Arc<Link>) -> F,
     ) -> Result<T, Failure>
     where
         T: Reply,
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
-        let link = self.open(member).await?;
+        let link = self.check(self.open(member).await?, next).await?;
         let mut answer = self.ask(&link, request(&link)).await;
         // The driver reconnects with the certificates of the first connection, so only a new one can tell whether the
         // member refuses the current ones.
@@ -364,15 +413,6 @@ impl Connection {
         if now.is_some_and(|now| Arc::ptr_eq(now, link)) {
             links.remove(&link.member.address);
         }
-    }
-
-    /// Discards the connections without a recent answer: a firewall may have forgotten all of them while they were
-    /// idle. Requests in flight keep theirs.
-    fn discard_silent(&self) {
-        let limit = self.cluster.operation_timeout() / 4;
-        let is_silent = |link: &Arc<Link>| link.idle.silence() >= limit;
-        let mut links = self.links.lock();
-        links.retain(|_, lazy| !lazy.get().is_some_and(is_silent));
     }
 }
 

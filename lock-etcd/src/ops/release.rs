@@ -51,7 +51,7 @@ impl Handle {
     /// Releases a held or queued request. That is one transaction if this process knows the key and it is
     /// unchanged.
     pub(crate) async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.connection.check_idle(NextRequest::Release).await;
+        self.connection.check_ahead(NextRequest::Release).await?;
         let claims = &self.shared.claims;
         let id = self.shared.names.of(claim).id;
         let mut known = match claims.find(&id) {

@@ -10,7 +10,7 @@ use std::{
 use lock_core::{
     LockKey, StoreError,
     backend::{
-        connection::{Liveness, NextRequest, check_idle},
+        connection::{NextRequest, check_idle},
         timeout,
     },
 };
@@ -77,15 +77,19 @@ impl Task {
         batches: &mut VecDeque<Batch>,
         next: NextRequest,
     ) -> Result<(), StoreError> {
-        if let Some(mut session) = self.session.take() {
-            let ping = async { session.ping().await.is_ok() };
-            if check_idle(self.answered_at.elapsed(), next, ping).await == Liveness::Alive {
-                self.session = Some(session);
-            }
-        }
+        let limit = self.connector.options.operation_timeout;
         // One new connection at most: the callers pause between their tries.
-        let mut may_reconnect = self.session.is_some();
-        let mut end = Instant::now() + self.connector.options.operation_timeout;
+        let mut may_reconnect = false;
+        if let Some(mut session) = self.session.take() {
+            let (silence, connector) = (self.answered_at.elapsed(), &self.connector);
+            let ping = async { session.ping().await.is_ok() };
+            let replacement =
+                async { Box::pin(connector.connect(connector.look_up().await?, limit)).await };
+            let replaced = check_idle(silence, next, limit, ping, replacement).await?;
+            may_reconnect = replaced.is_none();
+            self.session = Some(replaced.unwrap_or(session));
+        }
+        let mut end = Instant::now() + limit;
         while !batches.is_empty() {
             let mut session = match self.session.take() {
                 Some(session) => session,

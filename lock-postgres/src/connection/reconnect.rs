@@ -1,12 +1,18 @@
 //! A connection that is replaced when it breaks.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use lock_core::{
     StoreError,
     backend::{
         Elapsed,
-        connection::{Liveness, NextRequest, check_idle},
+        connection::{NextRequest, check_idle},
         jitter, timeout,
     },
 };
@@ -73,24 +79,36 @@ impl Reconnecting {
         &mut self,
         next: NextRequest,
     ) -> Result<(&mut Session, Duration), Failure> {
-        let session = match self.take_usable(next).await {
-            Some(session) => session,
-            None => self.connect().await.map_err(Failure::Connection)?,
+        let session = match self
+            .session
+            .take()
+            .filter(|it| self.connector.is_current(it))
+        {
+            Some(session) => self.check(session, next).await,
+            None => self.connect().await,
         };
+        let session = session.map_err(Failure::Connection)?;
         self.sent = Instant::now();
         Ok((self.session.insert(session), self.connector.request_timeout))
     }
 
-    async fn take_usable(&mut self, next: NextRequest) -> Option<Session> {
-        let session = self.session.take();
-        let mut session = session.filter(|session| self.connector.is_current(session))?;
-        let ping = async { session.connection.ping().await.is_ok() };
-        match check_idle(self.answered.elapsed(), next, ping).await {
-            Liveness::Alive => return Some(session),
-            Liveness::Broken => {}
-            Liveness::Silent => self.connector.primary.try_others_first(session.changes),
-        }
-        None
+    /// Returns the session, or its replacement if it has died while idle.
+    async fn check(&self, mut session: Session, next: NextRequest) -> Result<Session, StoreError> {
+        let is_silent = AtomicBool::new(true);
+        let ping = async {
+            let answer = session.connection.ping().await;
+            is_silent.store(false, Ordering::Relaxed);
+            answer.is_ok()
+        };
+        let replacement = async {
+            if is_silent.load(Ordering::Relaxed) {
+                self.connector.primary.try_others_first(session.changes);
+            }
+            Box::pin(self.connector.connect()).await
+        };
+        let limit = self.connector.request_timeout;
+        let replaced = check_idle(self.answered.elapsed(), next, limit, ping, replacement).await?;
+        Ok(replaced.unwrap_or(session))
     }
 
     /// Evaluates the reply to an attempt. `None` means: try again, the connection was replaced.

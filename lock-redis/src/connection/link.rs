@@ -1,6 +1,6 @@
 //! Sending a command over a connection.
 
-use lock_core::backend::connection::{Liveness, NextRequest};
+use lock_core::backend::Boxed;
 use redis::{Cmd, RedisError, Value};
 use tokio::select;
 
@@ -15,15 +15,18 @@ impl Link {
         master.is_some_and(|master| sentinels.is_latest(master))
     }
 
-    /// Whether the connection can carry the next command; an idle one is checked first.
-    pub(crate) async fn is_alive(&self, next: NextRequest) -> bool {
-        let ping = || {
-            let mut connection = self.connection.clone();
+    /// Returns whether the server answers, and is still the master.
+    pub(crate) fn ping(&self, server: &Server) -> Boxed<bool> {
+        let (mut connection, master) = (self.connection.clone(), self.master.clone());
+        let server = server.clone();
+        Box::pin(async move {
             // Unlike PING, the ACL rule in the manual allows TIME.
             let time = redis::cmd("TIME");
-            Box::pin(async move { connection.send_packed_command(&time).await.is_ok() }) as _
-        };
-        self.idle.run(next, ping).await == Liveness::Alive
+            select! {
+                answer = connection.send_packed_command(&time) => answer.is_ok(),
+                () = server.replaced(master.as_ref()) => false,
+            }
+        })
     }
 
     /// Sends a command, and waits until `acks` replicas have acknowledged it. Returns how many have.

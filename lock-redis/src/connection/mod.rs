@@ -188,22 +188,61 @@ impl Connection {
 
     /// Replaces the connection if it has died while idle. Call this before a release.
     pub(crate) async fn check_before_release(&self) {
-        let current = self.current.lock().clone();
-        if let Some(open) = current
-            && !open.link.is_alive(NextRequest::Release).await
-        {
-            self.discard(open.number);
+        // The release itself reports a server that cannot be reached.
+        drop(self.check_ahead(NextRequest::Release).await);
+    }
+
+    /// Runs a check that is due with a timeout of its own, so that a slow ping leaves the command all of its time.
+    async fn check_ahead(&self, next: NextRequest) -> Result<(), StoreError> {
+        let due = self
+            .current
+            .lock()
+            .as_ref()
+            .filter(|it| it.link.idle.is_due(next))
+            .cloned();
+        let Some(open) = due else {
+            return Ok(());
+        };
+        let check = timeout(self.server.operation_timeout(), self.check(&open, next));
+        check
+            .boxed()
+            .await
+            .map_err(|_| self.server.no_answer())?
+            .map(drop)
+    }
+
+    /// Checks a connection that may have died while idle. Returns whether it is kept.
+    async fn check(&self, open: &Open, next: NextRequest) -> Result<bool, StoreError> {
+        let (link, limit) = (&open.link, self.server.operation_timeout());
+        let is_competing = AtomicBool::new(false);
+        let replace = || {
+            is_competing.store(true, Ordering::Relaxed);
+            self.reopen(open.number).boxed()
+        };
+        let checked = link
+            .idle
+            .run(next, limit, || link.ping(&self.server), replace);
+        let replaced = checked.await.inspect_err(|_| self.discard(open.number))?;
+        if replaced.is_none() && is_competing.into_inner() {
+            self.attempts.cancel();
         }
+        Ok(replaced.is_none())
     }
 
     async fn send(&self, command: &Cmd, acks: u32) -> Result<Reply, Failure> {
+        self.check_ahead(NextRequest::Other)
+            .await
+            .map_err(Failure::broken)?;
         let used = AtomicU64::new(0);
         let limit = self.server.operation_timeout();
         if let Ok(answer) = timeout(limit, self.exchange(command, acks, &used)).await {
             return answer;
         }
-        // The connection may be half-open, so the next command opens a new one.
-        self.discard(used.into_inner());
+        // A connection without any reply in that time may be half-open, so the next command opens a new one.
+        let used = used.into_inner();
+        self.current
+            .lock()
+            .take_if(|it| it.number == used && it.link.idle.silence() >= limit);
         Err(Failure::broken(self.server.no_answer()))
     }
 
@@ -265,11 +304,10 @@ impl Connection {
             let open = match self.usable()? {
                 Some(open) => open,
                 // Boxed, so that the future of every request stays small.
-                None => self.reopen().boxed().await?,
+                None => self.reopen(0).boxed().await?,
             };
             used.store(open.number, Ordering::Relaxed);
-            if !open.link.is_alive(NextRequest::Other).await {
-                self.discard(open.number);
+            if !self.check(&open, NextRequest::Other).await? {
                 continue;
             }
             match self.server.sentinels() {
@@ -281,10 +319,11 @@ impl Connection {
         }
     }
 
-    async fn reopen(&self) -> Result<Open, StoreError> {
+    /// Returns a connection with a larger number than `suspect`.
+    async fn reopen(&self, suspect: u64) -> Result<Open, StoreError> {
         let started = Instant::now();
         let mut failures = self.connecting.lock().await;
-        if let Some(open) = self.usable()? {
+        if let Some(open) = self.usable()?.filter(|it| it.number > suspect) {
             return Ok(open);
         }
         if let Some((at, error)) = &failures.last

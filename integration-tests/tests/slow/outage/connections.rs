@@ -8,7 +8,7 @@ use integration_tests::{
     resolver::{NAME_WITH_TWO_ADDRESSES, Resolver, SLOW_NAME, SilentPort},
     taker::Taker,
 };
-use lock_core::LockClient;
+use lock_core::{LockClient, backend::connection::MAX_SILENCE};
 use tokio::{
     task::block_in_place,
     time::{Instant, sleep},
@@ -72,6 +72,25 @@ pub(super) async fn each_dies_silently(deployment: Deployment) {
     blocking.release().await.unwrap();
     waiter.await.unwrap().unwrap().release().await.unwrap();
     held.release().await.unwrap();
+}
+
+/// A reply takes two thirds of the shortest store timeout, so no new connection could be opened in time.
+pub(super) async fn the_link_gets_slow(deployment: Deployment) {
+    let servers = deployment.shared();
+    let network = Network::to(&servers).await;
+    let store = distlock::open(network.url()).await.unwrap();
+    let client = LockClient::builder(store).operation_timeout(PATIENCE);
+    let client = client.build().unwrap();
+    let guard = client.lock("slow").manual_renewal().await.unwrap();
+    let ttl = Duration::from_secs(30);
+    guard.renew(ttl).await.unwrap();
+    sleep(MAX_SILENCE).await;
+
+    let connections = network.connections();
+    network.faults().delay_replies(ms(2000));
+    guard.renew(ttl).await.unwrap();
+    guard.release().await.unwrap();
+    assert!(!connections.iter().any(|it| it.is_closed()));
 }
 
 /// A new process connects, and keeps its lock when all its connections break.

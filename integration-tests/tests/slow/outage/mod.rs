@@ -24,6 +24,8 @@ test_deployments! {
     waiters_that_gave_up_meanwhile_leave_the_queue, except Sqlite: "it has no network",
         except MysqlPair: "its replica changes nothing here";
     each_connection_may_die_silently, except Sqlite: "it has no network";
+    a_slow_connection_is_kept, except Sqlite: "it has no network",
+        except Zookeeper: "its driver has a single timeout; see docs/stores/zookeeper.md";
     lookups_may_be_slow, except Sqlite: "it has no network",
         except Zookeeper: "its driver prevents that; see docs/stores/zookeeper.md";
     one_address_of_a_name_may_be_silent, except Sqlite: "it has no network",
@@ -36,6 +38,11 @@ test_deployments! {
 #[tokio::main(worker_threads = 2)]
 async fn each_connection_may_die_silently(deployment: Deployment) {
     connections::each_dies_silently(deployment).await;
+}
+
+#[tokio::main(worker_threads = 2)]
+async fn a_slow_connection_is_kept(deployment: Deployment) {
+    connections::the_link_gets_slow(deployment).await;
 }
 
 #[tokio::main(worker_threads = 2)]

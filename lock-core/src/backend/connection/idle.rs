@@ -1,10 +1,10 @@
 //! Checks a connection that may have died without notice.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::Shared};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::{select, sync::oneshot};
 
 use crate::{
     backend::Boxed,
@@ -20,8 +20,8 @@ pub const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// The shortest idle timeout of MySQL (`wait_timeout`) and Redis (`timeout`).
 const MAX_SILENCE_BEFORE_RELEASE: Duration = Duration::from_secs(1);
 
-/// How long the server has to answer a ping.
-const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a request may be unanswered before its connection is pinged, and a ping before a replacement is opened.
+const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 
 /// What an idle connection is about to carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,37 +42,53 @@ impl NextRequest {
     }
 }
 
-/// The result of a check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Liveness {
-    /// The connection can be used.
-    Alive,
-    /// The connection was closed or reset.
-    Broken,
-    /// The server or the network does not answer.
-    Silent,
-}
-
-/// Checks a connection that one task owns, given the time since its last reply. `ping` returns whether the server
-/// has answered, and runs only after a long silence.
+/// Checks a connection that one task owns, given the time since its last reply. Returns its replacement if it needs
+/// one. `ping` returns whether the server has answered. It runs only after a long silence, and for `limit` at most.
 ///
 /// The next request cannot serve as the check, because a write may be slow on a healthy connection.
-pub async fn check_idle(
+///
+/// # Errors
+///
+/// That of `replacement`, if the connection is dead.
+pub async fn check_idle<T, E>(
     silence: Duration,
     next: NextRequest,
+    limit: Duration,
     ping: impl Future<Output = bool>,
-) -> Liveness {
+    replacement: impl Future<Output = Result<T, E>>,
+) -> Result<Option<T>, E> {
     if !next.needs_check(silence) {
-        return Liveness::Alive;
+        return Ok(None);
     }
-    await_ping(ping).await
+    Box::pin(keep_or_replace(Instant::now(), limit, ping, replacement)).await
 }
 
-async fn await_ping(ping: impl Future<Output = bool>) -> Liveness {
-    match host::timeout(PING_TIMEOUT, ping).await {
-        Ok(true) => Liveness::Alive,
-        Ok(false) => Liveness::Broken,
-        Err(_) => Liveness::Silent,
+/// A late reply to a ping may mean a dead connection, or a link so slow that no new one can be opened. So the
+/// connection competes with its replacement, and the first that works is used.
+async fn keep_or_replace<T, E>(
+    pinged: Instant,
+    limit: Duration,
+    ping: impl Future<Output = bool>,
+    replacement: impl Future<Output = Result<T, E>>,
+) -> Result<Option<T>, E> {
+    let mut ping = pin!(host::timeout(limit, ping).map(|it| it.unwrap_or(false)));
+    let mut replacement = pin!(replacement);
+    let head_start = SUSPECT_AFTER.saturating_sub(pinged.elapsed());
+    let is_alive = match host::timeout(head_start, &mut ping).await {
+        Ok(is_alive) => is_alive,
+        Err(_) => select! {
+            biased;
+            is_alive = &mut ping => is_alive,
+            replaced = &mut replacement => {
+                let is_kept = replaced.is_err() && ping.await;
+                return if is_kept { Ok(None) } else { replaced.map(Some) };
+            }
+        },
+    };
+    if is_alive {
+        Ok(None)
+    } else {
+        replacement.await.map(Some)
     }
 }
 
@@ -83,8 +99,12 @@ async fn await_ping(ping: impl Future<Output = bool>) -> Liveness {
 #[derive(Clone)]
 pub struct IdleCheck(Arc<Mutex<State>>);
 
-/// The result of a check, which runs in a task.
-type Check = Shared<oneshot::Receiver<Liveness>>;
+/// A ping, which runs in a task.
+#[derive(Clone)]
+struct Check {
+    began: Instant,
+    is_alive: Shared<oneshot::Receiver<bool>>,
+}
 
 struct State {
     answered: Instant,
@@ -92,14 +112,24 @@ struct State {
     asked: Option<Instant>,
     /// The check that is running or has failed.
     check: Option<Check>,
+    /// Dropping this passes the running check. On a busy connection, the ping waits behind other requests, whose
+    /// replies count as well.
+    awaits_reply: Option<oneshot::Sender<()>>,
 }
 
 impl State {
+    fn is_due(&self, next: NextRequest) -> bool {
+        self.check.is_some()
+            || next.needs_check(self.answered.elapsed())
+            || self.asked.is_some_and(|it| it.elapsed() >= SUSPECT_AFTER)
+    }
+
     fn new() -> Self {
         Self {
             answered: Instant::now(),
             asked: None,
             check: None,
+            awaits_reply: None,
         }
     }
 }
@@ -121,8 +151,10 @@ impl IdleCheck {
     /// Records a reply.
     pub fn answered(&self) {
         let mut state = self.0.lock();
-        state.answered = Instant::now();
-        state.asked = None;
+        *state = State {
+            check: state.check.take(),
+            ..State::new()
+        };
     }
 
     /// The time since the last reply.
@@ -130,45 +162,59 @@ impl IdleCheck {
         self.0.lock().answered.elapsed()
     }
 
+    /// Whether [`run`](Self::run) would wait for a ping.
+    pub fn is_due(&self, next: NextRequest) -> bool {
+        self.0.lock().is_due(next)
+    }
+
     /// Call this before each request. All requests wait for a running check, so that they keep their order.
-    pub async fn run(&self, next: NextRequest, ping: impl FnOnce() -> Boxed<bool>) -> Liveness {
+    ///
+    /// # Errors
+    ///
+    /// That of `replace`, if the connection is dead.
+    pub async fn run<T, E, F: Future<Output = Result<T, E>>>(
+        &self,
+        next: NextRequest,
+        limit: Duration,
+        ping: impl FnOnce() -> Boxed<bool>,
+        replace: impl FnOnce() -> F,
+    ) -> Result<Option<T>, E> {
         let check = {
             let mut state = self.0.lock();
-            let unanswered = state.asked.get_or_insert_with(Instant::now).elapsed();
-            let is_due = next.needs_check(state.answered.elapsed()) || unanswered >= PING_TIMEOUT;
-            if is_due && state.check.is_none() {
-                state.check = Some(self.start(ping()));
+            state.asked.get_or_insert_with(Instant::now);
+            if state.check.is_none() && state.is_due(next) {
+                self.start(&mut state, limit, ping());
             }
             state.check.clone()
         };
-        let Some(check) = check else {
-            return Liveness::Alive;
+        let Some(Check { began, is_alive }) = check else {
+            return Ok(None);
         };
-        // The task may be on a runtime that is blocked or has ended.
-        match host::timeout(2 * PING_TIMEOUT, check).await {
-            Ok(Ok(found)) => found,
-            _ => Liveness::Silent,
-        }
+        let ping = is_alive.map(|it| it.unwrap_or(false));
+        // Boxed, so that the future of every request stays small.
+        Box::pin(keep_or_replace(began, limit, ping, replace())).await
     }
 
-    fn start(&self, ping: Boxed<bool>) -> Check {
+    fn start(&self, state: &mut State, limit: Duration, ping: Boxed<bool>) {
         let (sender, result) = oneshot::channel();
-        let this = self.clone();
-        host::spawn(async move {
-            let found = await_ping(ping).await;
-            sender.send(this.finish(found)).ok();
+        let (awaits_reply, reply) = oneshot::channel();
+        state.awaits_reply = Some(awaits_reply);
+        state.check = Some(Check {
+            began: Instant::now(),
+            is_alive: result.shared(),
         });
-        result.shared()
-    }
-
-    fn finish(&self, found: Liveness) -> Liveness {
-        let mut state = self.0.lock();
-        // On a busy connection, the ping waits behind other requests, whose replies count as well.
-        let is_busy = found == Liveness::Silent && state.answered.elapsed() < PING_TIMEOUT;
-        if found != Liveness::Alive && !is_busy {
-            return found;
-        }
-        *state = State::new();
-        Liveness::Alive
+        // The ping must not keep a connection open that was replaced.
+        let state = Arc::downgrade(&self.0);
+        host::spawn(async move {
+            let is_alive = select! {
+                biased;
+                _ = reply => true,
+                answer = host::timeout(limit, ping) => answer.unwrap_or(false),
+            };
+            if let Some(state) = state.upgrade().filter(|_| is_alive) {
+                *state.lock() = State::new();
+            }
+            sender.send(is_alive).ok();
+        });
     }
 }

@@ -7,7 +7,7 @@ mod idle;
 pub use self::{
     addresses::{Addresses, LOOKUP_TIMEOUT},
     attempts::Attempts,
-    idle::{IdleCheck, Liveness, MAX_SILENCE, NextRequest, check_idle},
+    idle::{IdleCheck, MAX_SILENCE, NextRequest, check_idle},
 };
 use crate::{StoreError, StoreErrorKind};
 
