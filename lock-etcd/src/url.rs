@@ -1,6 +1,11 @@
 //! Parses `etcd://[user:password@]host[:port],…`.
 
-use lock_core::backend::{parameter::advice_for_query, tls::NEEDS_FEATURE, url::Parts};
+use lock_core::backend::{
+    parameter::advice_for_query,
+    security::{needs_tls, without_tls_requests},
+    tls::NEEDS_FEATURE,
+    url::Parts,
+};
 use url::Url;
 
 const DEFAULT_PORT: u16 = 2379;
@@ -20,13 +25,13 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
     let parts =
         Parts::split_with_raw_password(url.trim_end_matches('/')).ok_or("it has no `://`")?;
     let transport = match parts.scheme.to_ascii_lowercase().as_str() {
-        "etcd" => "http",
-        "etcds" if cfg!(feature = "tls-no-provider") => "https",
-        "etcds" => return Err(format!("`etcds://` {NEEDS_FEATURE}")),
+        "etcd" if !needs_tls(parts.query) => "http",
+        "etcd" | "etcds" if cfg!(feature = "tls-no-provider") => "https",
+        "etcd" | "etcds" => return Err(format!("TLS {NEEDS_FEATURE}")),
         _ => return Err("it begins with neither `etcd://` nor `etcds://`".into()),
     };
-    if let Some(query) = parts.query {
-        let advice = advice_for_query("etcd", query);
+    if let Some(query) = without_tls_requests(parts.query) {
+        let advice = advice_for_query("etcd", &query);
         return Err(format!("it takes no parameters{advice}"));
     }
     if !parts.path.is_empty() || parts.fragment.is_some() {

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use lock_core::{
     Error, Result,
-    backend::{Boxed, DEFAULT_PREFIX, parameter::warn_ignored},
+    backend::{Boxed, DEFAULT_PREFIX, certificates::Certificates, parameter::warn_ignored},
 };
 use serde::Deserialize;
 use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
@@ -34,6 +34,8 @@ pub struct MySqlLockBuilder {
     schema: Option<String>,
     /// The parameters of the URL that have no effect.
     pub(crate) ignored: Vec<String>,
+    /// The files of the `tls` settings.
+    pub(crate) certificates: Option<Certificates>,
     pub(crate) prefix: String,
     pub(crate) schema_mode: SchemaMode,
     /// Whether to create nothing, and to read a database without the tables as empty.
@@ -69,6 +71,7 @@ impl MySqlLockBuilder {
             server,
             schema: None,
             ignored: Vec::new(),
+            certificates: None,
             prefix: DEFAULT_PREFIX.to_owned(),
             schema_mode: SchemaMode::Ensure,
             only_reads: false,

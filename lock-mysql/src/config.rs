@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lock_core::{
     Result,
+    backend::certificates::Certificates,
     backend::config::{
         Descriptor, InvalidSetting, Key, Opening, Range, StoreConfig, Target, TlsConfig, duration,
         opening,
@@ -94,11 +95,14 @@ impl StoreConfig for MySqlConfig {
     }
 
     fn open(&self, target: Target<'_>) -> Result<Opening> {
-        let mut options = url::parse(target.url)?;
-        // This reports a missing file before anything is sent.
-        target.read_certificates()?;
+        let (mut options, ignored) = url::parse(target.url)?;
+        let mut certificates = None;
         if let Some(files) = target.tls {
             options = with_certificates(options, files)?;
+            // This reports a missing file before anything is sent. The URL may name those that the section does not.
+            let mut files = files.clone();
+            [files.ca, files.certificate, files.key] = url::certificate_files(&options);
+            certificates = Some(Certificates::read(&files)?);
         }
         let mut builder = MySqlLock::builder_with(options)
             .prefix(target.prefix)
@@ -107,7 +111,8 @@ impl StoreConfig for MySqlConfig {
             .poll_interval(self.poll_interval)
             .sweep_interval(self.sweep_interval)
             .keep_idle(self.keep_idle);
-        builder.ignored = url::ignored(target.url);
+        builder.ignored = ignored;
+        builder.certificates = certificates;
         builder.only_reads = self.only_reads && self.schema_mode == SchemaMode::Ensure;
         if let Some(schema) = &self.schema {
             builder = builder.schema(schema);

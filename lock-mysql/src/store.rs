@@ -44,8 +44,9 @@ impl MySqlLock {
     /// Returns [`Error::InvalidConfig`](lock_core::Error::InvalidConfig) if `url` is malformed or
     /// has an unknown option.
     pub fn builder(url: &str) -> Result<MySqlLockBuilder> {
-        let mut builder = Self::builder_with(url::parse(url)?);
-        builder.ignored = url::ignored(url);
+        let (options, ignored) = url::parse(url)?;
+        let mut builder = Self::builder_with(options);
+        builder.ignored = ignored;
         Ok(builder)
     }
 

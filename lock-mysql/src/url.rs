@@ -1,9 +1,12 @@
 //! Checks a URL and passes it to sqlx.
 
+use std::path::PathBuf;
+
 use lock_core::{
     Error, Result,
     backend::{
         parameter::{advice, shown_name},
+        security::{Demand, Demands, Protection},
         url::{Parts, has_scheme, redact},
     },
 };
@@ -74,8 +77,8 @@ const IGNORED: [&str; 32] = [
     "allowNativePasswords",
 ];
 
-/// Parses a URL. It may contain a password, so no error repeats it.
-pub(crate) fn parse(url: &str) -> Result<MySqlConnectOptions> {
+/// Parses a URL, and also returns its parameters that have no effect. It may contain a password, so no error repeats it.
+pub(crate) fn parse(url: &str) -> Result<(MySqlConnectOptions, Vec<String>)> {
     let parts = Parts::split(url).filter(|_| has_scheme(url, SCHEMES));
     let parts = parts.ok_or_else(|| invalid("it does not start with mysql:// or mariadb://"))?;
     let url = &parts.with_host(&host(&parts)?);
@@ -83,28 +86,70 @@ pub(crate) fn parse(url: &str) -> Result<MySqlConnectOptions> {
     if redact(url) == "…" || parts.fragment.is_some() {
         return Err(malformed());
     }
-    let url = Url::parse(url).map_err(|_| malformed())?;
-    for (name, value) in url.query_pairs() {
-        if !PARAMETERS.contains(&&*name) && !IGNORED.contains(&&*name) {
-            let name = shown_name(&name, parts.query);
-            return Err(invalid(&format!(
-                "the parameter `{name}` is unknown; remove it, or use one of {}{}",
-                PARAMETERS[..6].join(", "),
-                advice("MySQL", &name)
-            )));
-        }
-        if matches!(&*name, "ssl-mode" | "sslmode") && value.parse::<MySqlSslMode>().is_err() {
+    let mut url = Url::parse(url).map_err(|_| malformed())?;
+    let (mut known, mut demands) = (Vec::new(), Demands::default());
+    for (name, value) in url.query_pairs().into_owned() {
+        let (shown, demand) = (shown_name(&name, parts.query), demand(&name, &value));
+        let is_foreign_mode =
+            matches!(&*name, "ssl-mode" | "sslmode") && value.parse::<MySqlSslMode>().is_err();
+        if is_foreign_mode && !matches!(demand, Some(Demand::Tls(_))) {
             return Err(invalid(
                 "ssl-mode must be disabled, preferred, required, verify_ca or verify_identity",
             ));
+        } else if PARAMETERS.contains(&&*name) && !is_foreign_mode {
+            known.push((name, value));
+        } else if let Some(demand) = demand {
+            demands
+                .add(demand, shown, &value)
+                .map_err(|it| invalid(&it))?;
+        } else if IGNORED.contains(&&*name) {
+            demands.ignored.push(name);
+        } else {
+            return Err(invalid(&format!(
+                "the parameter `{shown}` is unknown; remove it, or use one of {}{}",
+                PARAMETERS[..6].join(", "),
+                advice("MySQL", &shown)
+            )));
         }
     }
+    // The last value counts, so sqlx's own parameter takes precedence.
+    known.splice(..0, demands.ca.take().map(|ca| ("ssl-ca".to_owned(), ca)));
+    url.query_pairs_mut().clear().extend_pairs(&known);
     let options = MySqlConnectOptions::from_url(&url).map_err(|_| malformed())?;
-    let mut names = url.query_pairs().map(|(name, _)| name);
-    if names.any(|name| name == "ssl-ca" || name == "sslca") {
-        return Ok(verifying(options, MySqlSslMode::VerifyCa));
+    let mut options = raised(options, &demands)?;
+    if known
+        .iter()
+        .any(|(name, _)| name == "ssl-ca" || name == "sslca")
+    {
+        options = verifying(options, MySqlSslMode::VerifyCa);
     }
-    Ok(options)
+    Ok((options, demands.ignored))
+}
+
+fn demand(name: &str, value: &str) -> Option<Demand> {
+    match (name, value) {
+        // Go's driver verifies the server unless the value is `skip-verify` or `preferred` ("tls" in its README).
+        ("tls", "1" | "true" | "TRUE" | "True") => Some(Demand::Tls(Protection::Verified)),
+        _ => Demand::of(name, value),
+    }
+}
+
+/// Raises the mode as far as other drivers' parameters demand.
+fn raised(options: MySqlConnectOptions, demands: &Demands) -> Result<MySqlConnectOptions> {
+    let mode = options.get_ssl_mode();
+    let current = match mode {
+        MySqlSslMode::Disabled | MySqlSslMode::Preferred => None,
+        MySqlSslMode::Required => Some(Protection::Encrypted),
+        MySqlSslMode::VerifyCa => Some(Protection::TrustedCa),
+        MySqlSslMode::VerifyIdentity => Some(Protection::Verified),
+    };
+    let raised = demands.above(current, matches!(mode, MySqlSslMode::Disabled));
+    Ok(options.ssl_mode(match raised.map_err(|it| invalid(&it))? {
+        None => mode,
+        Some((Protection::Encrypted, _)) => MySqlSslMode::Required,
+        Some((Protection::TrustedCa, _)) => MySqlSslMode::VerifyCa,
+        Some((Protection::Verified, _)) => MySqlSslMode::VerifyIdentity,
+    }))
 }
 
 /// Returns the only host, in a form that the `url` crate accepts.
@@ -129,19 +174,6 @@ fn host(parts: &Parts<'_>) -> Result<String> {
     .to_owned())
 }
 
-/// Returns the parameters of a valid URL that have no effect.
-pub(crate) fn ignored(url: &str) -> Vec<String> {
-    let query = Parts::split(url).and_then(|parts| parts.query);
-    let names = query
-        .unwrap_or_default()
-        .split('&')
-        .filter_map(|it| it.split('=').next());
-    names
-        .filter(|name| IGNORED.contains(name))
-        .map(String::from)
-        .collect()
-}
-
 /// Turns on verification for options that have a CA. sqlx would ignore the CA in the weaker modes.
 pub(crate) fn verifying(options: MySqlConnectOptions, mode: MySqlSslMode) -> MySqlConnectOptions {
     match options.get_ssl_mode() {
@@ -161,6 +193,15 @@ pub(crate) fn tls_parameters(options: &MySqlConnectOptions) -> Vec<(String, Opti
         .filter(|(name, _)| matches!(&**name, "ssl-ca" | "ssl-cert" | "ssl-key"))
         .map(|(name, value)| (name.into(), value.strip_prefix("file: ").map(String::from)))
         .collect()
+}
+
+/// Returns the paths of the CA, certificate and key.
+pub(crate) fn certificate_files(options: &MySqlConnectOptions) -> [Option<PathBuf>; 3] {
+    let parameters = tls_parameters(options);
+    ["ssl-ca", "ssl-cert", "ssl-key"].map(|parameter| {
+        let (_, path) = parameters.iter().find(|(name, _)| name == parameter)?;
+        path.as_ref().map(Into::into)
+    })
 }
 
 fn invalid(error: &str) -> Error {
@@ -187,7 +228,7 @@ mod tests {
             "mysql://u:p@tcp(h:1)/d",
             "MariaDB://u@h:1/d?charset=utf8mb4",
         ] {
-            let options = parse(url).expect(url);
+            let (options, _) = parse(url).expect(url);
             let server = (options.get_host(), options.get_port());
             assert_eq!((server, options.get_database()), (("h", 1), Some("d")));
         }
@@ -195,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_ca_turns_verification_on() {
-        let options = parse("mysql://h/d?ssl-ca=ca.pem").expect("a URL");
+        let (options, _) = parse("mysql://h/d?ssl-ca=ca.pem").expect("a URL");
         assert!(matches!(options.get_ssl_mode(), MySqlSslMode::VerifyCa));
     }
 
@@ -208,11 +249,7 @@ mod tests {
             ("mysql://u:1/hunter2@h/d", "percent-encoded"),
             ("mysql://u:1?hunter2@h/d", "percent-encoded"),
             ("mysql://u:1#hunter2@h/d", "percent-encoded"),
-            ("mysql://u:hunter2@h/d?ssl_mode=required", "`ssl_mode`"),
-            (
-                "mysql://u:hunter2@tcp(h:1)/d?parseTime=true&tls=true",
-                "`tls`",
-            ),
+            ("mysql://u:hunter2@h/d?sl-mode=required", "`sl-mode`"),
             ("mysql://u:hunter2@h/d?unix_socket=/s", "`unix_socket`"),
             ("mysql://u@h/d?schema=hunter2", "DISTLOCK_MYSQL__SCHEMA"),
             ("mysql://u@h/d?password=hunter2", "`password`"),

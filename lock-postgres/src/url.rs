@@ -5,7 +5,8 @@ use std::time::Duration;
 use lock_core::{
     Error, Result,
     backend::{
-        parameter::{advice, asks_for_security, normalize, shown_name},
+        parameter::shown_name,
+        security::{Demand, Demands, Protection},
         url::Parts,
     },
 };
@@ -31,6 +32,8 @@ pub(crate) struct Hosts {
     pub(crate) connect_timeout: Option<Duration>,
     /// Whether a primary that is set to read-only is skipped, as with libpq's `read-write`.
     pub(crate) read_write: bool,
+    /// The parameter that has raised `sslmode`.
+    pub(crate) raised_by: Option<String>,
 }
 
 impl From<PgConnectOptions> for Hosts {
@@ -39,6 +42,7 @@ impl From<PgConnectOptions> for Hosts {
             each: vec![options],
             connect_timeout: None,
             read_write: false,
+            raised_by: None,
         }
     }
 }
@@ -82,74 +86,73 @@ pub(crate) fn parse(url: &str) -> Result<Target> {
         each: Vec::with_capacity(count),
         connect_timeout: None,
         read_write: false,
+        raised_by: None,
     };
     let (mut known, mut ignored) = (Vec::new(), Vec::new());
-    let mut demands = Vec::new();
+    let mut demands = Demands::default();
     for (name, value) in urls[0].query_pairs().into_owned() {
-        if is_known(&name) {
-            check_value(&name, &value)?;
+        let (shown, demand) = (shown_name(&name, parts.query), Demand::of(&name, &value));
+        let is_foreign_mode = is_mode(&name) && value.parse::<PgSslMode>().is_err();
+        if is_foreign_mode && !matches!(demand, Some(Demand::Tls(_))) {
+            return Err(invalid(
+                "sslmode must be disable, allow, prefer, require, verify-ca or verify-full",
+            ));
+        } else if is_known(&name) && !is_foreign_mode {
             known.push((name, value));
-        } else if asks_for_security(&name, &value) {
-            demands.push((name, value));
+        } else if let Some(demand) = demand {
+            demands
+                .add(demand, shown, &value)
+                .map_err(|it| invalid(&it))?;
         } else if !hosts.apply(&name, &value, count)? {
-            ignored.push(shown_name(&name, parts.query));
+            ignored.push(shown);
         }
     }
-    // `ssl=true` is short for `sslmode=require` (`conninfo_uri_parse_params` in libpq), which a later mode overrides.
-    if let Some(mode) = demands
-        .iter()
-        .find_map(|(name, value)| ssl_mode_for(name, value))
-    {
-        known.insert(0, ("sslmode".to_owned(), mode.to_owned()));
-    }
+    // The last value counts, so libpq's own parameter takes precedence.
+    known.splice(
+        ..0,
+        demands.ca.take().map(|ca| ("sslrootcert".to_owned(), ca)),
+    );
+    let is_ca = |name: &str| ["sslrootcert", "ssl-root-cert", "ssl-ca"].contains(&name);
+    let ca = known.iter().rfind(|(name, _)| is_ca(name));
+    let has_mode = known.iter().any(|(name, _)| is_mode(name));
     for (index, url) in urls.into_iter().enumerate() {
-        hosts.each.push(host_options(url, &known, index, count)?);
-    }
-    for (name, value) in demands {
-        let shown = shown_name(&name, parts.query);
-        match (ssl_mode_for(&name, &value), hosts.each[0].get_ssl_mode()) {
-            (Some("require"), PgSslMode::Require | PgSslMode::VerifyCa)
-            | (Some("verify-ca"), PgSslMode::VerifyCa)
-            | (Some(_), PgSslMode::VerifyFull) => {}
-            (Some(_), _) => {
-                return Err(invalid(&format!(
-                    "its parameter {shown:?} asks for more than its sslmode"
-                )));
-            }
-            // The server is authenticated, which is what parameters such as `channel_binding` are for.
-            (None, PgSslMode::VerifyFull) if !name.starts_with("sslcrl") => ignored.push(shown),
-            (None, _) => {
-                return Err(invalid(&format!(
-                    "its parameter {shown:?} asks for a protection that the driver lacks; remove it, and verify \
-                     the server with sslmode=verify-full{}",
-                    advice("Postgres", &shown)
-                )));
-            }
+        let mut options = host_options(url, &known, index, count)?;
+        // Without a mode in the URL, this is the one of PGSSLMODE.
+        let mode = options.get_ssl_mode();
+        let raised = demands.above(
+            protection(mode),
+            has_mode && matches!(mode, PgSslMode::Disable),
+        );
+        if let Some((protection, parameter)) = raised.map_err(|it| invalid(&it))? {
+            options = options.ssl_mode(mode_for(*protection));
+            hosts.raised_by = Some(parameter.clone());
         }
+        hosts
+            .each
+            .push(with_ca(options, ca.map(|(_, value)| value.as_str())));
     }
+    ignored.extend(demands.ignored);
     Ok(Target { hosts, ignored })
 }
 
-/// Refuses an `sslmode` that sqlx does not know, which it would report like a malformed URL.
-fn check_value(name: &str, value: &str) -> Result<()> {
-    if matches!(name, "sslmode" | "ssl-mode") && value.parse::<PgSslMode>().is_err() {
-        return Err(invalid(
-            "sslmode must be disable, allow, prefer, require, verify-ca or verify-full",
-        ));
-    }
-    Ok(())
+fn is_mode(parameter: &str) -> bool {
+    matches!(parameter, "sslmode" | "ssl-mode")
 }
 
-/// Returns the `sslmode` that another driver's parameter stands for, if it only turns TLS on.
-fn ssl_mode_for(name: &str, value: &str) -> Option<&'static str> {
-    if !["ssl", "tls", "usessl", "requiressl", "sslmode"].contains(&&*normalize(name)) {
-        return None;
+fn protection(mode: PgSslMode) -> Option<Protection> {
+    match mode {
+        PgSslMode::Disable | PgSslMode::Allow | PgSslMode::Prefer => None,
+        PgSslMode::Require => Some(Protection::Encrypted),
+        PgSslMode::VerifyCa => Some(Protection::TrustedCa),
+        PgSslMode::VerifyFull => Some(Protection::Verified),
     }
-    match &*normalize(value) {
-        "1" | "true" | "yes" | "on" | "require" | "required" | "noverify" => Some("require"),
-        "verifyca" => Some("verify-ca"),
-        "verifyfull" => Some("verify-full"),
-        _ => None,
+}
+
+fn mode_for(protection: Protection) -> PgSslMode {
+    match protection {
+        Protection::Encrypted => PgSslMode::Require,
+        Protection::TrustedCa => PgSslMode::VerifyCa,
+        Protection::Verified => PgSslMode::VerifyFull,
     }
 }
 
@@ -228,9 +231,7 @@ fn host_options(
             "PGHOST names several hosts; write them into the URL",
         ));
     }
-    let is_ca = |name: &str| ["sslrootcert", "ssl-root-cert", "ssl-ca"].contains(&name);
-    let ca = known.iter().rfind(|(name, _)| is_ca(name));
-    Ok(with_ca(options, ca.map(|(_, value)| value.as_str())))
+    Ok(options)
 }
 
 /// Applies `sslrootcert` as libpq does ("Parameter Key Words" in its manual): a CA is there to check the server,
@@ -350,23 +351,18 @@ mod tests {
     }
 
     #[test]
-    fn a_protection_that_the_driver_lacks_is_refused() {
+    fn a_refusal_names_its_parameter() {
         for (parameters, expected) in [
-            ("channel_binding=require", "\"channel_binding\""),
-            ("sslmode=require&channel_binding=require", "verify-full"),
-            ("sslmode=require&sslaccept=strict", "\"sslaccept\""),
-            ("gssencmode=require", "\"gssencmode\""),
             ("sslmode=verify-full&sslcrl=revoked.pem", "\"sslcrl\""),
-            ("ssl=true&sslmode=disable", "more than its sslmode"),
-            ("ssl=verify-full&sslmode=require", "more than its sslmode"),
-            ("sslmode=no-verify", "sslmode must be"),
+            ("ssl=true&sslmode=disable", "\"ssl\""),
+            ("sslmode=verifi-full", "sslmode must be"),
         ] {
             let error = parse(&format!("postgres://h/d?{parameters}")).map(drop);
             let error = error.expect_err(parameters).to_string();
             assert!(error.contains(expected), "{parameters}: {error}");
         }
-        let verified = parse("postgres://h/d?sslmode=verify-full&channel_binding=require");
-        assert_eq!(verified.unwrap().ignored, ["channel_binding"]);
+        let verified = parse("postgres://h/d?channel_binding=require&require_auth=md5");
+        assert_eq!(verified.unwrap().ignored, ["require_auth"]);
     }
 
     #[test]

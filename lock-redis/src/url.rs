@@ -3,7 +3,8 @@
 use std::{collections::BTreeSet, fmt, time::Duration};
 
 use lock_core::backend::{
-    parameter::{advice, asks_for_security, shown_name},
+    parameter::{advice, shown_name},
+    security::{needs_tls, without_tls_requests},
     tls::NEEDS_FEATURE,
     url::{Parts, split_port},
 };
@@ -84,14 +85,26 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
     let Some(parts) = Parts::split_with_host_fragments(url) else {
         return single(url, false);
     };
-    let with_scheme = |scheme| Parts { scheme, ..parts };
-    match &*parts.scheme.to_ascii_lowercase().replace('+', "-") {
-        "redis-sentinel" => sentinels(with_scheme("redis")),
-        "rediss-sentinel" => sentinels(with_scheme("rediss")),
-        "redis-cluster" => cluster(with_scheme("redis")),
-        "rediss-cluster" => cluster(with_scheme("rediss")),
-        "redlock" => redlock(with_scheme("redis")),
-        "redlocks" => redlock(with_scheme("rediss")),
+    let scheme = parts.scheme.to_ascii_lowercase().replace('+', "-");
+    let is_secure = scheme.starts_with("rediss") || matches!(&*scheme, "redlocks" | "valkeys");
+    let query = without_tls_requests(parts.query);
+    let server = Parts {
+        scheme: if is_secure || needs_tls(parts.query) {
+            "rediss"
+        } else {
+            "redis"
+        },
+        query: query.as_deref(),
+        ..parts
+    };
+    match &*scheme {
+        "redis-sentinel" | "rediss-sentinel" => sentinels(server),
+        "redis-cluster" | "rediss-cluster" => cluster(server),
+        "redlock" | "redlocks" => redlock(server),
+        "redis" | "rediss" | "valkey" | "valkeys" => single(
+            &server.with_host(&Vec::from_iter(server.hosts()).join(",")),
+            false,
+        ),
         _ => single(url, false),
     }
 }
@@ -103,6 +116,9 @@ fn single(url: &str, is_redlock: bool) -> Result<Target, String> {
     let is_socket = matches!(target.info.addr(), ConnectionAddr::Unix(_));
     let uses_tls = matches!(target.info.addr(), ConnectionAddr::TcpTls { .. });
     let query = url.split_once('?').map(|(_, query)| query);
+    if !uses_tls && needs_tls(query.and_then(|it| it.split('#').next())) {
+        return Err("a parameter asks for TLS, which a Unix socket does not have".to_owned());
+    }
     for (name, value) in pairs(query) {
         let has_effect = match &*name {
             "acks" => {
@@ -119,12 +135,6 @@ fn single(url: &str, is_redlock: bool) -> Result<Target, String> {
             // Ignoring this typo would leave locks unprotected.
             _ if matches!(&*name.to_ascii_lowercase(), "ack" | "acks") => {
                 return Err(format!("its parameter {name:?} is unknown; write `acks`"));
-            }
-            _ if !uses_tls && asks_for_security(&name, &value) => {
-                return Err(format!(
-                    "its parameter {:?} asks for TLS, which only a scheme such as `rediss://` turns on",
-                    shown_name(&name, query)
-                ));
             }
             _ => false,
         };
@@ -384,17 +394,6 @@ mod tests {
             ("redis://me:12?hunter2@h", &["…"]),
         ] {
             assert_eq!(parse(url).unwrap().ignored, ignored, "{url}");
-        }
-    }
-
-    #[test]
-    fn a_parameter_that_asks_for_tls_is_refused_without_it() {
-        for url in [
-            "redis://h?ssl=true",
-            "redis-cluster://h?tls=1",
-            "redlock://a,b,c?ssl_cert_reqs=required",
-        ] {
-            assert!(parse(url).unwrap_err().contains("`rediss://`"), "{url}");
         }
     }
 

@@ -2,6 +2,7 @@
 
 use lock_core::backend::{
     parameter::advice_for_query,
+    security::{needs_tls, without_tls_requests},
     tls::NEEDS_FEATURE,
     url::{Parts, decode},
 };
@@ -52,9 +53,9 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
     const WRONG_SCHEME: &str = "it must begin with `zk://`, or `zks://` for TLS";
     let parts = Parts::split(url).ok_or(WRONG_SCHEME)?;
     let uses_tls = match parts.scheme.to_ascii_lowercase().as_str() {
-        "zk" => false,
-        "zks" if cfg!(feature = "tls-no-provider") => true,
-        "zks" => return Err(format!("`zks://` {NEEDS_FEATURE}")),
+        "zk" if !needs_tls(parts.query) => false,
+        "zk" | "zks" if cfg!(feature = "tls-no-provider") => true,
+        "zk" | "zks" => return Err(format!("TLS {NEEDS_FEATURE}")),
         _ => return Err(WRONG_SCHEME.to_owned()),
     };
     if parts.fragment.is_some() {
@@ -66,7 +67,7 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
     }
     let members = parts.hosts().map(|host| member(host, uses_tls));
     let members = members.collect::<Result<_, _>>()?;
-    let auth = match parts.query {
+    let auth = match without_tls_requests(parts.query).as_deref() {
         None | Some("") => None,
         Some("auth=digest") => Some(Auth::Digest),
         Some("auth=sasl") => Some(Auth::Sasl),

@@ -228,10 +228,10 @@ fn check_tls(config: &LockConfig) -> Result<(), InvalidSetting> {
         return Err(InvalidSetting::new("tls", format!("it {NEEDS_FEATURE}")));
     }
     // `None` for a store that is not compiled in.
-    let tls_schemes = |url| Some(Store::of(url)?.descriptor()?.tls_schemes);
-    let may_use_tls = |url| tls_schemes(url).is_none_or(|schemes| has_scheme(url, schemes));
+    let descriptor = |url| Store::of(url)?.descriptor();
+    let may_use_tls = |url| descriptor(url).is_none_or(|it| it.may_use_tls(url));
     if !config.urls().any(may_use_tls) {
-        let schemes = tls_schemes(config.url.expose()).unwrap_or_default();
+        let schemes = descriptor(config.url.expose()).map_or(&[][..], |it| it.tls_schemes);
         let message = match schemes {
             [] => "the store of `url` does not use TLS".to_owned(),
             _ => format!(

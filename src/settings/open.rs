@@ -5,7 +5,6 @@ use std::sync::Arc;
 use lock_core::backend::{
     DEFAULT_PREFIX,
     config::{Opening, StoreUrl, Target},
-    url::has_scheme,
 };
 
 use super::{LockConfig, check};
@@ -84,7 +83,7 @@ impl LockConfig {
         let url = url.expose();
         let store = Store::of(url);
         let descriptor = store.and_then(Store::descriptor);
-        let uses_tls = descriptor.is_some_and(|it| has_scheme(url, it.tls_schemes));
+        let uses_tls = descriptor.is_some_and(|it| it.may_use_tls(url));
         let tls = self.tls.as_ref().filter(|_| uses_tls);
         let section = self.sections().find(|(name, section)| {
             store.is_some_and(|store| store.name == *name) && section.conflict_with(url).is_none()

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use config::{Map, Value, ValueKind};
 use lock_core::backend::{
     config::{Key, Range, Value as KeyValue},
-    url::{has_scheme, redact},
+    url::redact,
 };
 
 use super::{
@@ -146,7 +146,7 @@ fn use_with(name: &str, url: &StoreUrl) -> Use {
     let fits = match name.split('.').next().unwrap_or(name) {
         "url" | "also" | "also_prefix" | "move" | "token_offset" | "ttl" => true,
         "prefix" => descriptor.is_none_or(|it| it.prefix.is_ok()),
-        "tls" => descriptor.is_none_or(|it| has_scheme(url, it.tls_schemes)),
+        "tls" => descriptor.is_none_or(|it| it.may_use_tls(url)),
         section if keys::store_of_section(section).is_some() => {
             store_of(url) == Some(section)
                 && defaults.is_none_or(|it| it.conflict_with(url).is_none())

@@ -1,4 +1,4 @@
-// Resolves two host names, in place of the system's resolver.
+// Resolves the names under `.test`, in place of the system's resolver.
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <netdb.h>
@@ -23,6 +23,13 @@ int getaddrinfo(const char *name, const char *service, const struct addrinfo *hi
             last = last->ai_next;
         }
         return real("127.0.0.1", service, hints, &last->ai_next);
+    }
+    while (name && strcmp(name, "hung.test") == 0) {
+        pause();
+    }
+    const char *domain = name ? strrchr(name, '.') : NULL;
+    if (domain && strcmp(domain, ".test") == 0) {
+        return real("127.0.0.1", service, hints, found);
     }
     return real(name, service, hints, found);
 }

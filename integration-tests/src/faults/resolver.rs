@@ -17,7 +17,10 @@ pub const SLOW_NAME: &str = "slow.test";
 /// A name for 127.0.0.2 and 127.0.0.1, in this order.
 pub const NAME_WITH_TWO_ADDRESSES: &str = "twice.test";
 
-/// Lets programs resolve the names of this module, until it is dropped.
+/// A name whose lookup never ends.
+pub const HUNG_NAME: &str = "hung.test";
+
+/// Lets programs resolve the names of this module, and any other under `.test` to 127.0.0.1, until it is dropped.
 #[derive(Debug)]
 pub struct Resolver(TempDir);
 

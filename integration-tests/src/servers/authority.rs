@@ -20,8 +20,16 @@ impl Authority {
 
     /// The certificate of a server that is 127.0.0.1, and its key.
     pub fn sign(&self) -> (Vec<u8>, Vec<u8>) {
-        std::fs::write(self.0.path().join("names"), "subjectAltName=IP:127.0.0.1")
-            .expect("a temporary file");
+        self.sign_for("IP:127.0.0.1")
+    }
+
+    /// A certificate for these alternative names, in the syntax of OpenSSL, and its key.
+    pub fn sign_for(&self, names: &str) -> (Vec<u8>, Vec<u8>) {
+        std::fs::write(
+            self.0.path().join("names"),
+            format!("subjectAltName={names}"),
+        )
+        .expect("a temporary file");
         self.openssl("req -new -nodes -subj /CN=server -keyout server.key -out server.csr");
         let sign = "x509 -req -days 2 -in server.csr -CA ca.pem -CAkey ca.key -set_serial 2";
         self.openssl(&format!("{sign} -extfile names -out server.pem"));

@@ -1,18 +1,27 @@
-//! Certificate files that change while a lock is held, as they do under cert-manager or Vault.
+//! Certificate files that change while a lock is held, as they do under cert-manager or Vault, and those that can
+//! be read only once.
 
-use std::{fs, time::Duration};
+use std::{fs, process::Command, time::Duration};
 
 use distlock::LockConfig;
 use integration_tests::{
     claims::eventually,
+    program::distlock,
     servers::{authority::Authority, tls::TlsServer},
 };
 
 macro_rules! test_stores {
     ($($store:ident),+) => {$(
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $store() {
-            a_holder_survives_a_rotation(stringify!($store)).await;
+        mod $store {
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn a_holder_survives_a_rotation() {
+                super::a_holder_survives_a_rotation(stringify!($store)).await;
+            }
+
+            #[test]
+            fn the_files_may_be_pipes() {
+                super::the_files_may_be_pipes(stringify!($store));
+            }
         }
     )+};
 }
@@ -47,4 +56,23 @@ async fn a_holder_survives_a_rotation(store: &str) {
     new.issue_into(files.path());
     restart_with(&new, "it reconnects with the new files").await;
     guard.release().await.unwrap();
+}
+
+/// The watchdog opens a second connection while the command runs.
+fn the_files_may_be_pipes(store: &str) {
+    let (authority, files) = (Authority::new(), tempfile::tempdir().unwrap());
+    let server = TlsServer::start(store, &authority);
+    authority.issue_into(files.path());
+    let script = r#"env DISTLOCK_TLS__CA=<(cat ca.pem) DISTLOCK_TLS__CERTIFICATE=<(cat certificate.pem) \
+        DISTLOCK_TLS__KEY=<(cat key.pem) "$0" run k --ttl 6s -- sleep 7"#;
+    let mut bash = Command::new("bash");
+    bash.args(["-c", script])
+        .arg(distlock())
+        .current_dir(&files);
+    let ended = bash.env("DISTLOCK_URL", server.url()).output().unwrap();
+    let warnings = String::from_utf8_lossy(&ended.stderr);
+    assert!(
+        ended.status.success() && !warnings.contains("certificate"),
+        "{ended:?}"
+    );
 }

@@ -84,13 +84,13 @@ fn run_first_example(page: &str) {
         cargo.env("CARGO_NET_GIT_FETCH_WITH_CLI", "true");
         cargo.env("GIT_CONFIG_GLOBAL", at("gitconfig"));
     };
-        let page = fs::read_to_string(sources().join(page)).unwrap();
-        let package = "[package]\nname = \"first\"\nversion = \"0.1.0\"\nedition = \"2024\"\n\n";
-        let manifest = format!("{package}{}", block(&page, "toml"));
-        fs::write(at("Cargo.toml"), manifest).unwrap();
-        fs::write(at("src/main.rs"), block(&page, "rust,no_run")).unwrap();
-        let said = run(folder.path(), from_here);
-        assert!(said.contains("with fencing token "), "{said}");
+    let page = fs::read_to_string(sources().join(page)).unwrap();
+    let package = "[package]\nname = \"first\"\nversion = \"0.1.0\"\nedition = \"2024\"\n\n";
+    let manifest = format!("{package}{}", block(&page, "toml"));
+    fs::write(at("Cargo.toml"), manifest).unwrap();
+    fs::write(at("src/main.rs"), block(&page, "rust,no_run")).unwrap();
+    let said = run(folder.path(), from_here);
+    assert!(said.contains("with fencing token "), "{said}");
 
     // It has no other stores; the URLs of those lead to the features.
     fs::write(at("src/main.rs"), OTHER_STORES).unwrap();

@@ -4,6 +4,7 @@
 
 mod blocking;
 mod commands;
+mod connection_strings;
 mod everyday;
 mod fence;
 mod layers;

@@ -39,7 +39,7 @@ impl Certificates {
     /// Names the file that cannot be read.
     pub fn read(files: &TlsConfig) -> Result<Self, InvalidSetting> {
         Ok(Self {
-            last_good: Arc::new(Mutex::new(read(files)?)),
+            last_good: Arc::new(Mutex::new(read(files, None)?)),
             files: Arc::new(files.clone()),
             is_failing: Arc::default(),
         })
@@ -71,7 +71,7 @@ impl Certificates {
     }
 
     fn reload(&self) -> Result<(), String> {
-        let pem = read(&self.files).map_err(|error| error.to_string())?;
+        let pem = read(&self.files, Some(self.last_good())).map_err(|error| error.to_string())?;
         if pem != *self.last_good.lock() {
             #[cfg(feature = "_tls-no-provider")]
             check(&pem)?;
@@ -88,6 +88,11 @@ impl Certificates {
 pub struct NamedCertificates(Mutex<Vec<Certificates>>);
 
 impl NamedCertificates {
+    /// Starts with files that have been read, which may be pipes.
+    pub fn new(read: Option<Certificates>) -> Self {
+        Self(Mutex::new(Vec::from_iter(read)))
+    }
+
     /// Returns the current contents of the CA, certificate and key files. Returns `None` if there are none, or if they
     /// have never been readable, which the driver then reports.
     pub async fn current(&self, [ca, certificate, key]: [Option<PathBuf>; 3]) -> Option<Pem> {
@@ -119,17 +124,26 @@ impl std::fmt::Debug for NamedCertificates {
     }
 }
 
-fn read(files: &TlsConfig) -> Result<Pem, InvalidSetting> {
-    let read = |key: &str, path: &Path| {
-        fs::read(path).map_err(|error| {
+/// Reads the files. A pipe, such as that of the shell's `<(…)`, can be read only once, and keeps its `former` contents.
+fn read(files: &TlsConfig, former: Option<Pem>) -> Result<Pem, InvalidSetting> {
+    let read = |key: &str, path: &Path, former: Option<Vec<u8>>| match former {
+        Some(former) if fs::metadata(path).is_ok_and(|it| !it.is_file()) => Ok(former),
+        _ => fs::read(path).map_err(|error| {
             InvalidSetting::new(key, format!("{} cannot be read: {error}", path.display()))
-        })
+        }),
     };
-    let ca = files.ca.as_ref().map(|ca| read("tls.ca", ca)).transpose()?;
+    let (former_ca, former_identity) = former.map_or((None, None), |it| (it.ca, it.identity));
+    let (former_certificate, former_key) = former_identity.unzip();
+    let ca = files
+        .ca
+        .as_ref()
+        .map(|ca| read("tls.ca", ca, former_ca))
+        .transpose()?;
     let identity = match (&files.certificate, &files.key) {
-        (Some(certificate), Some(key)) => {
-            Some((read("tls.certificate", certificate)?, read("tls.key", key)?))
-        }
+        (Some(certificate), Some(key)) => Some((
+            read("tls.certificate", certificate, former_certificate)?,
+            read("tls.key", key, former_key)?,
+        )),
         _ => None,
     };
     Ok(Pem { ca, identity })

@@ -14,6 +14,7 @@ pub mod parameter;
 mod queue;
 mod rotation;
 mod rows;
+pub mod security;
 mod setting;
 mod state;
 mod sweep;

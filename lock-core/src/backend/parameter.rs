@@ -1,4 +1,4 @@
-//! URL parameters that a store does not know: which of them must be refused, and what to use instead.
+//! URL parameters that a store does not know, and what to use instead.
 
 /// The keys of the settings, which users try as URL parameters. A test of the `distlock` crate keeps this complete.
 pub const SETTINGS: &[(&str, &str)] = &[
@@ -85,58 +85,6 @@ fn setting(store: &str, parameter: &str) -> Option<String> {
     None
 }
 
-/// Whether a parameter, as other drivers understand it, asks for encryption or for a check of the server.
-///
-/// A store that cannot honor it must refuse it, unless the connection verifies the server anyway.
-pub fn asks_for_security(name: &str, value: &str) -> bool {
-    const TOPICS: [&str; 8] = [
-        "ssl",
-        "tls",
-        "encrypt",
-        "secure",
-        "channelbinding",
-        "gssencmode",
-        "requireauth",
-        "requirepeer",
-    ];
-    /// Parts of names that tune TLS or weaken it.
-    const TUNING: [&str; 10] = [
-        "sni",
-        "negotiation",
-        "compression",
-        "factory",
-        "keylog",
-        "maxprotocol",
-        "password",
-        "timeout",
-        "insecure",
-        "skip",
-    ];
-    /// Values that demand nothing. rustls speaks no version before TLS 1.2.
-    const UNDEMANDING: [&str; 16] = [
-        "",
-        "0",
-        "false",
-        "no",
-        "off",
-        "none",
-        "certnone",
-        "disable",
-        "disabled",
-        "allow",
-        "prefer",
-        "preferred",
-        "acceptinvalidcerts",
-        "tlsv1",
-        "tlsv11",
-        "tlsv12",
-    ];
-    let name = normalize(name);
-    TOPICS.iter().any(|topic| name.contains(topic))
-        && !TUNING.iter().any(|part| name.contains(part))
-        && !UNDEMANDING.contains(&&*normalize(value))
-}
-
 /// Returns the letters and digits of `name` in lowercase, so that `sslMode` equals `ssl_mode`.
 pub fn normalize(name: &str) -> String {
     let kept = name.chars().filter(char::is_ascii_alphanumeric);
@@ -171,24 +119,5 @@ mod tests {
         }
         let advice = advice("Postgres", "schema");
         assert!(advice.contains("DISTLOCK_POSTGRES__SCHEMA"), "{advice}");
-    }
-
-    #[test]
-    fn only_a_demand_asks_for_security() {
-        let asks = |parameter: &str| {
-            let (name, value) = parameter.split_once('=').unwrap();
-            asks_for_security(name, value)
-        };
-        let demands = "ssl=true useSSL=1 tls=skip-verify ssl_mode=require channel_binding=require \
-            gssencmode=require require_auth=scram-sha-256 sslaccept=strict sslcrl=revoked.pem \
-            ssl_cert_reqs=CERT_REQUIRED ssl_min_protocol_version=TLSv1.3";
-        for parameter in demands.split_whitespace() {
-            assert!(asks(parameter), "{parameter}");
-        }
-        let others = "ssl=False ssl= channel_binding=prefer gssencmode=disable sslsni=1 sslnegotiation=direct \
-            ssl_cert_reqs=CERT_NONE tlsInsecure=true ssl_min_protocol_version=TLSv1.2 timeout=5";
-        for parameter in others.split_whitespace() {
-            assert!(!asks(parameter), "{parameter}");
-        }
     }
 }

@@ -24,7 +24,7 @@ use crate::{
     error::{login_error, read_only, store_error},
     record::Row,
     statements::Statements,
-    url::tls_parameters,
+    url::certificate_files,
 };
 
 /// The largest `group_concat_max_len` that MariaDB accepts. A queue is read as one value.
@@ -73,7 +73,7 @@ impl Connector {
         Self {
             statements: Statements::new(&options.prefix),
             rotation: Rotation::new(options.has_pool()),
-            certificates: NamedCertificates::default(),
+            certificates: NamedCertificates::new(options.certificates.clone()),
             options,
             server_changes: watch::Sender::new(()),
             server: Mutex::new(None),
@@ -154,11 +154,7 @@ impl Connector {
         &self,
         mut options: MySqlConnectOptions,
     ) -> MySqlConnectOptions {
-        let parameters = tls_parameters(&options);
-        let files = ["ssl-ca", "ssl-cert", "ssl-key"].map(|parameter| {
-            let (_, path) = parameters.iter().find(|(name, _)| name == parameter)?;
-            path.as_ref().map(Into::into)
-        });
+        let files = certificate_files(&options);
         if let Some(pem) = self.certificates.current(files).await {
             if let Some(ca) = pem.ca {
                 options = options.ssl_ca_from_pem(ca);

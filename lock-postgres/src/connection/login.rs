@@ -31,10 +31,21 @@ impl From<sqlx::Error> for LoginError {
 }
 
 impl LoginError {
-    pub(super) fn at(self, host: &PgConnectOptions) -> StoreError {
-        match self {
-            Self::Driver(error) => refused(host, error),
-            Self::Unfit(error) => error,
+    /// `raised_by` is the parameter that has raised `sslmode`, which would otherwise surprise the user.
+    pub(super) fn at(self, host: &PgConnectOptions, raised_by: Option<&str>) -> StoreError {
+        let cause = match self {
+            Self::Driver(cause) => cause,
+            Self::Unfit(error) => return error,
+        };
+        let is_tls = matches!(cause, sqlx::Error::Tls(_))
+            || cause.to_string().contains("invalid peer certificate");
+        let error = refused(host, cause);
+        match raised_by.filter(|_| is_tls) {
+            Some(name) => StoreError::new(
+                error.kind(),
+                format!("{error}; the URL's parameter {name:?} makes this necessary"),
+            ),
+            None => error,
         }
     }
 }

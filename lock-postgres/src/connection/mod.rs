@@ -239,7 +239,7 @@ impl Connector {
     ) -> Result<(Session, Option<Timeline>), StoreError> {
         let host = self.options(host, address).await;
         let session = self.log_in(&host).await;
-        let session = session.map_err(|error| error.at(&host));
+        let session = session.map_err(|error| error.at(&host, self.primary.server().raised_by()));
         let mut session = self.rotation.login(session)?;
         let log = if self.primary.can_move() {
             Timeline::read(&mut session.connection).await

@@ -17,6 +17,14 @@ pub(crate) enum Server {
 }
 
 impl Server {
+    /// The parameter of the URL that has raised `sslmode`.
+    pub(crate) fn raised_by(&self) -> Option<&str> {
+        match self {
+            Self::At(hosts) => hosts.raised_by.as_deref(),
+            Self::Of(_) => None,
+        }
+    }
+
     /// The options for each of its hosts; at least one.
     pub(crate) fn hosts(&self) -> Cow<'_, [PgConnectOptions]> {
         match self {

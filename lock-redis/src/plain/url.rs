@@ -1,6 +1,9 @@
 //! The URL of the plain store.
 
-use lock_core::{Error, Result};
+use lock_core::{
+    Error, Result,
+    backend::security::{needs_tls, without_tls_requests},
+};
 
 use super::template::Template;
 
@@ -21,6 +24,12 @@ pub(crate) fn split(url: &str) -> Result<(String, String)> {
         }
     };
     let (server, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let scheme = if needs_tls(Some(query)) {
+        "rediss"
+    } else {
+        scheme
+    };
+    let query = without_tls_requests(Some(query)).unwrap_or_default();
     // A `+` in a key is meant literally, and a `#` would silently cut it short.
     let query = format!(
         "redis://host/?{}",

@@ -13,7 +13,11 @@ use std::{fmt, sync::Arc};
 pub use key::{Key, Range, Value};
 pub use target::{StoreUrl, Target, TlsConfig};
 
-use super::{Boxed, NameRule};
+use super::{
+    Boxed, NameRule,
+    security::needs_tls,
+    url::{Parts, has_scheme},
+};
 use crate::{DistributedLock, Error, Result};
 
 /// A future that opens a store. It does no I/O before it is polled.
@@ -65,6 +69,19 @@ pub struct Descriptor {
     pub prefix: Result<NameRule, &'static str>,
     /// Whether a password in the URL may contain a `#` that is not percent-encoded.
     pub allows_raw_password: bool,
+}
+
+impl Descriptor {
+    /// Whether certificates apply to this URL of the store.
+    pub fn may_use_tls(&self, url: &str) -> bool {
+        let parts = if self.allows_raw_password {
+            Parts::split_with_raw_password(url)
+        } else {
+            Parts::split_with_host_fragments(url)
+        };
+        has_scheme(url, self.tls_schemes)
+            || !self.tls_schemes.is_empty() && needs_tls(parts.and_then(|it| it.query))
+    }
 }
 
 /// Erases the type of a future that opens a store.
