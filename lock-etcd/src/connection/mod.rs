@@ -217,6 +217,8 @@ impl Connection {
     /// Returns the connection, or its replacement if it has died while idle.
     async fn check(&self, link: Arc<Link>, next: NextRequest) -> Result<Arc<Link>, Failure> {
         let ping = || {
+            // A replacement that lost to an earlier ping has been idle as well.
+            self.attempts.lock().remove(&link.member.address);
             let mut client = link.client.cluster_client();
             // Any outcome will do: a user may lack the right, and the driver replaces a closed connection.
             Box::pin(async move {

@@ -214,18 +214,15 @@ impl Connection {
     /// Checks a connection that may have died while idle. Returns whether it is kept.
     async fn check(&self, open: &Open, next: NextRequest) -> Result<bool, StoreError> {
         let (link, limit) = (&open.link, self.server.operation_timeout());
-        let is_competing = AtomicBool::new(false);
-        let replace = || {
-            is_competing.store(true, Ordering::Relaxed);
-            self.reopen(open.number).boxed()
+        let ping = || {
+            // A replacement that lost to an earlier ping has been idle as well.
+            self.attempts.cancel();
+            link.ping(&self.server)
         };
         let checked = link
             .idle
-            .run(next, limit, || link.ping(&self.server), replace);
+            .run(next, limit, ping, || self.reopen(open.number).boxed());
         let replaced = checked.await.inspect_err(|_| self.discard(open.number))?;
-        if replaced.is_none() && is_competing.into_inner() {
-            self.attempts.cancel();
-        }
         Ok(replaced.is_none())
     }
 
