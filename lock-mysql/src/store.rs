@@ -101,6 +101,7 @@ impl Operations for MySqlLock {
         let release = self.engine.leave(claim).await?;
         // The watchdog releases the guards that were dropped.
         if let Some(origin) = &self.origin {
+            origin.remove(&claim.key, [id(claim)]);
             origin.poll_now(&claim.key);
         }
         Ok(release)

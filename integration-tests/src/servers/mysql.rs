@@ -149,6 +149,13 @@ impl MySqlServer {
         self.sql(statement).await[0].parse().expect("a number")
     }
 
+    /// A global status variable.
+    pub async fn status(&self, name: &str) -> u64 {
+        let show = sqlx::raw_sql(AssertSqlSafe(format!("SHOW GLOBAL STATUS LIKE '{name}'")));
+        let row = show.fetch_one(&mut self.admin().await).await.expect(name);
+        row.get_unchecked::<String, _>(1).parse().expect("a number")
+    }
+
     /// Kills the connections of all other clients, and returns how many there were.
     pub async fn end_sessions(&self) -> u64 {
         let others = "SELECT ID FROM information_schema.PROCESSLIST WHERE DB IS NOT NULL AND ID <> CONNECTION_ID()";

@@ -67,14 +67,9 @@ async fn a_renewal_that_loses_a_deadlock_is_repeated() {
         &format!("BEGIN; INSERT INTO ballast VALUES {ballast}; {}", lock("b")),
     )
     .await;
-    let count = async |status: &str| {
-        let rows = sqlx::raw_sql(AssertSqlSafe(format!("SHOW GLOBAL STATUS LIKE '{status}'")));
-        let row = rows.fetch_one(&mut server.admin().await).await.unwrap();
-        sqlx::Row::get_unchecked::<String, _>(&row, 1)
-    };
     let close_the_cycle = async {
         eventually("the renewal waits", async || {
-            count("Innodb_row_lock_waits").await != "0"
+            server.status("Innodb_row_lock_waits").await != 0
         })
         .await;
         run(&mut foreign, &format!("{}; ROLLBACK", lock("a"))).await;

@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use integration_tests::{
-    claims::{busy, claim, granted, queuing, with_ttl},
+    claims::{busy, claim, granted, ms, queuing, with_ttl},
     proxy::Proxy,
+    servers::mysql::MySqlServer,
 };
 use lock_core::{DistributedLock, LockClient, Release, Renewal};
+use tokio::time::sleep;
 
-use crate::support::Place;
+use crate::support::{Place, builder};
 
 #[tokio::test]
 async fn a_thousand_locks_and_waiters_need_two_connections() {
@@ -59,4 +61,32 @@ async fn concurrent_requests_share_one_statement() {
         assert_eq!(release.unwrap(), Release::Released { holds: 0 });
     }
     assert_eq!(statements().await, 1);
+}
+
+/// The lock is shared, so that every poll reads its waiters.
+#[tokio::test]
+async fn a_poll_reads_a_few_rows_of_a_long_queue() {
+    let server = MySqlServer::start();
+    let store = Arc::new(builder(&server.url()).connect().await.unwrap());
+    let _held = LockClient::new(store.clone()).read("k").await.unwrap();
+    let ahead = Vec::from_iter((0..200).map(|_| queuing("k")));
+    join_all(ahead.iter().map(|claim| busy(&*store, claim))).await;
+    let last = builder(&server.url()).connect().await.unwrap();
+    assert_eq!(busy(&last, &queuing("k")).await.position, Some(201));
+
+    let before = server.status("Com_select").await;
+    let (scanned, sent) = (
+        server.status("Handler_read_next").await,
+        server.status("Bytes_sent").await,
+    );
+    let polls = async || server.status("Com_select").await - before;
+    while polls().await < 30 {
+        sleep(ms(500)).await;
+    }
+    let scanned = server.status("Handler_read_next").await - scanned;
+    let (sent, polls) = (server.status("Bytes_sent").await - sent, polls().await);
+    assert!(
+        scanned < 10 * polls && sent < 3000 * polls,
+        "{scanned} rows and {sent} bytes for {polls} polls"
+    );
 }

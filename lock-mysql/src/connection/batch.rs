@@ -15,7 +15,7 @@ use super::{Executed, Execution, Output, Shortcut, Snapshot};
 use crate::{
     error::read_only,
     record::LockRecord,
-    statements::{NOW, QueueChange, Statements, new_version},
+    statements::{Detail, NOW, QueueChange, Statements, new_version},
 };
 
 /// The most holds in one group that a statement extends, since it searches the group for each. For more, one load and
@@ -29,8 +29,7 @@ type LoadRequest = (Vec<LockKey>, Reply<Arc<Snapshot>>);
 #[derive(Debug)]
 pub(super) enum Request {
     Shortcut(Shortcut, ShortcutRequest),
-    /// With or without the askers of waiters.
-    Load(bool, LoadRequest),
+    Load(Detail, LoadRequest),
     Queue(QueueChange, Reply<Executed>),
     Script(Option<LockKey>, Vec<String>, Reply<Executed>),
 }
@@ -88,7 +87,7 @@ pub(super) fn merge(
                 let _ = reply.send(Ok(Tried::Missed));
             }
             Request::Shortcut(shortcut, request) => add(&mut shortcuts, shortcut, request),
-            Request::Load(with_askers, request) => add(&mut loads, with_askers, request),
+            Request::Load(detail, request) => add(&mut loads, detail, request),
             Request::Queue(change, reply) => queues.push((change, reply)),
             Request::Script(row, statements, reply) => {
                 let probe = row
@@ -115,9 +114,9 @@ pub(super) fn merge(
         .into_iter()
         .filter(|(_, requests)| !requests.is_empty())
         .map(|(shortcut, requests)| Batch::shortcut(sql, shortcut, requests));
-    let loads = loads.into_iter().map(|(with_askers, requests)| {
+    let loads = loads.into_iter().map(|(detail, requests)| {
         let keys = requests.iter().flat_map(|(keys, _)| keys);
-        Batch::new(vec![sql.load(keys, with_askers)], Callers::Load(requests))
+        Batch::new(vec![sql.load(keys, &detail)], Callers::Load(requests))
     });
     let queues = (!queues.is_empty()).then(|| Batch::queues(sql, queues));
     shortcuts

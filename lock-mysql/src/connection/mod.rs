@@ -20,7 +20,7 @@ use self::{
 };
 use crate::{
     record::{Loaded, Row},
-    statements::QueueChange,
+    statements::{Detail, QueueChange},
 };
 
 /// A change that takes one statement for any number of locks, provided that each has at most one hold.
@@ -103,9 +103,9 @@ impl Connection {
     pub(crate) async fn load(
         &self,
         keys: Vec<LockKey>,
-        with_askers: bool,
+        detail: Detail,
     ) -> Result<Arc<Snapshot>, StoreError> {
-        self.send(|reply| Request::Load(with_askers, (keys, reply)))
+        self.send(|reply| Request::Load(detail, (keys, reply)))
             .await
     }
 

@@ -2,7 +2,7 @@
 
 use lock_core::{GroupInfo, LockInfo, LockKey, LockPage, Page, StoreError, backend::LockState};
 
-use crate::connection::Connection;
+use crate::{connection::Connection, statements::Detail};
 
 /// The most locks in one page.
 const MAX_PAGE: usize = 1000;
@@ -23,7 +23,7 @@ pub(crate) async fn inspect_group(
 
 async fn read(connection: &Connection, key: &LockKey) -> Result<LockState, StoreError> {
     Ok(connection
-        .load(vec![key.clone()], true)
+        .load(vec![key.clone()], Detail::Requesters)
         .await?
         .lock(key)?
         .state)
@@ -51,7 +51,7 @@ pub(crate) async fn list(
         .collect();
     let mut locks = Vec::with_capacity(keys.len());
     if !keys.is_empty() {
-        let snapshot = connection.load(keys.clone(), true).await?;
+        let snapshot = connection.load(keys.clone(), Detail::Requesters).await?;
         for key in &keys {
             locks.extend(snapshot.lock(key)?.state.lock_info(key));
         }

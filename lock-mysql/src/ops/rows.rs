@@ -17,7 +17,7 @@ use lock_core::{
 use crate::{
     connection::{Connection, Execution, Shortcut},
     record::{LockRecord, OldRow},
-    statements::{QueueChange, WAITER_LEASE},
+    statements::{Detail, QueueChange, WAITER_LEASE},
     wait::{HEARTBEAT, Waiters},
 };
 
@@ -83,7 +83,7 @@ impl Rows for Tables {
         let read_at = Instant::now();
         let loaded = self
             .connection
-            .load(vec![key.clone()], false)
+            .load(vec![key.clone()], Detail::Waiters)
             .await?
             .lock(key)?;
         let seen = Seen {

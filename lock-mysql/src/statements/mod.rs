@@ -77,6 +77,16 @@ pub(crate) struct QueueChange {
     pub(crate) joining: Vec<Queued>,
 }
 
+/// What a read returns of the queues.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Detail {
+    /// Only these waiters.
+    Sample(Vec<(LockKey, Vec<Id>)>),
+    Waiters,
+    /// All waiters with their requesters, for operators.
+    Requesters,
+}
+
 /// The statements for one pair of tables.
 #[derive(Debug)]
 pub(crate) struct Statements {
@@ -248,17 +258,29 @@ impl Statements {
     pub(crate) fn load<'a>(
         &self,
         keys: impl Iterator<Item = &'a LockKey>,
-        with_askers: bool,
+        detail: &Detail,
     ) -> String {
         let Self { locks, waiters } = self;
         let names = join(keys.map(name), ",");
         let is_alive = is_alive();
-        let details = if with_askers { ",since,HEX(asker)" } else { "" };
+        let details = if *detail == Detail::Requesters {
+            ",since,HEX(asker)"
+        } else {
+            ""
+        };
+        let selected = match detail {
+            Detail::Sample(samples) => {
+                let samples = samples.iter().filter(|(_, ids)| !ids.is_empty());
+                let rows = samples.map(|(key, ids)| waiter_rows(key, ids));
+                join(rows.chain(["FALSE".to_owned()]), " OR ")
+            }
+            _ => format!("name IN ({names})"),
+        };
         format!(
             "SELECT {COLUMNS} FROM {locks} WHERE name IN ({names}) \
              UNION ALL SELECT name,NULL,0,0,0,0,NULL,\
              GROUP_CONCAT(CONCAT_WS(',',HEX(id),HEX(mode),place,alive_until{details}) SEPARATOR ' ') \
-             FROM {waiters} WHERE name IN ({names}) AND {is_alive} GROUP BY name \
+             FROM {waiters} FORCE INDEX (PRIMARY) WHERE ({selected}) AND {is_alive} GROUP BY name \
              UNION ALL SELECT NULL,{NOW_MICROS},{WRITABLE},0,0,0,NULL,NULL"
         )
     }

@@ -1,6 +1,7 @@
 //! The waiters of a handle. The order of the queue is in the database; this tracks who is notified, and when each lock
 //! is read next.
 
+mod known;
 mod poller;
 
 use std::{
@@ -17,12 +18,15 @@ use lock_core::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, task::JoinHandle};
 
+use self::known::KnownQueue;
 use crate::{connection::Connection, record::Id};
 
 /// The interval between heartbeats. A waiter outlives two that are missed.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(600);
 /// The shortest pause between two reads of a lock.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
+/// About the least time for which an exclusive waiter occupies a lock: a poll, a read and two commits.
+const MIN_TURN: Duration = Duration::from_millis(3);
 /// How long an exclusive hold lasts before polls only check that it still does. That is more than the longest poll
 /// interval, so no new holder goes unnoticed.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
@@ -46,7 +50,12 @@ struct State {
 #[derive(Debug)]
 struct Watched {
     waiters: HashMap<Id, Waiter>,
+    queue: KnownQueue,
+    /// When the read of the whole queue began.
+    queue_read_at: Instant,
     due: Instant,
+    /// The longest pause between two reads, at the position of the first local waiter.
+    max_pause: Duration,
     /// The token and the number of members at the last read.
     holders: Option<(FencingToken, usize)>,
     changed_at: Instant,
@@ -158,6 +167,7 @@ impl Waiters {
             });
             (waiter.refused_at, waiter.notified_at) = (read_at, None);
         }
+        (watched.queue, watched.queue_read_at) = (KnownQueue(lock.waiters().to_vec()), read_at);
         watched.observe(lock, read_at, self.poll_interval());
         // A poller also ends with its runtime.
         if state.poller.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -184,7 +194,10 @@ impl Watched {
         let held_for = lock.group.as_ref().map(|group| lock.now.since(group.since));
         Self {
             waiters: HashMap::new(),
+            queue: KnownQueue::default(),
+            queue_read_at: read_at,
             due: read_at,
+            max_pause: Duration::ZERO,
             holders: holders(lock),
             changed_at: held_for
                 .and_then(|it| read_at.checked_sub(it))
@@ -199,7 +212,8 @@ impl Watched {
     ///
     /// A lock whose queue moves quickly is read often: the pause is an eighth of the time since it last did, times
     /// the position of the first local waiter. One that is further back sleeps for half the time that it expects to wait.
-    fn observe(&mut self, lock: &LockState, read_at: Instant, max_pause: Duration) {
+    /// The pause exceeds `poll_interval` only if the exclusive waiters ahead cannot be served in that time.
+    fn observe(&mut self, lock: &LockState, read_at: Instant, poll_interval: Duration) {
         for queued in lock.next() {
             if let Some(waiter) = self.waiters.get_mut(&(queued.owner, queued.hold)) {
                 waiter.notify(read_at);
@@ -221,13 +235,55 @@ impl Watched {
                 .checked_div(moved as u32);
             self.pace = pace.unwrap_or_default();
         }
+        let writers = lock.waiters()[..ahead]
+            .iter()
+            .filter(|it| it.permits.is_none());
+        self.max_pause = poll_interval.max((MIN_TURN * writers.count() as u32).min(HEARTBEAT));
         let step = (self.changed_at.elapsed() / 8).max(MIN_PAUSE);
         let expected = self.pace.saturating_mul(ahead.saturating_sub(1) as u32);
         let pause = step
             .saturating_mul(ahead as u32 + 1)
             .max(expected / 2)
-            .min(max_pause);
+            .min(self.max_pause);
         self.due = Instant::now() + pause.min(lock.next_change().unwrap_or(pause));
+    }
+
+    /// The waiters that the next poll reads.
+    fn sample(&self) -> Vec<Id> {
+        self.queue.sample(|id| {
+            self.waiters
+                .get(&id)
+                .is_some_and(|it| it.notified_at.is_none())
+        })
+    }
+
+    /// Applies the result of a poll, whose only waiters are those of `sample`.
+    fn polled(
+        &mut self,
+        sample: &[Id],
+        read: LockState,
+        read_at: Instant,
+        poll_interval: Duration,
+    ) {
+        if read_at < self.queue_read_at {
+            return;
+        }
+        self.queue.update(sample, read.waiters());
+        // All of the sample have left but this handle's waiter, so the rest may have, too.
+        let may_be_next = read.waiters().len() == 1 && sample.len() > 1;
+        let lock = LockState::new(
+            read.now,
+            read.next_token,
+            read.group,
+            self.queue.0.clone(),
+            0,
+            read.limit,
+        );
+        self.notify_missing(&lock, read_at);
+        self.observe(&lock, read_at, poll_interval);
+        if may_be_next && self.ahead > 0 {
+            self.due = Instant::now();
+        }
     }
 
     /// Notifies the waiters that are no longer in the queue, so that they join it again.

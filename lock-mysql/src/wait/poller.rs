@@ -7,7 +7,8 @@ use std::{
 
 use lock_core::{LockKey, StoreError, backend::timeout};
 
-use super::{HEARTBEAT, SETTLED_AFTER, Waiters};
+use super::{HEARTBEAT, SETTLED_AFTER, Waiters, Watched};
+use crate::statements::Detail;
 
 /// The most locks in one statement.
 const MAX_LOCKS: usize = 500;
@@ -74,14 +75,21 @@ impl Waiters {
         }
         for keys in due.chunks(MAX_LOCKS) {
             let read_at = Instant::now();
-            let snapshot = self.connection.load(keys.to_vec(), false).await?;
-            for key in keys {
+            let sample = |key: &LockKey| {
+                let sample = self.state.lock().locks.get(key).map(Watched::sample);
+                (key.clone(), sample.unwrap_or_default())
+            };
+            let samples = Vec::from_iter(keys.iter().map(sample));
+            let snapshot = self
+                .connection
+                .load(keys.to_vec(), Detail::Sample(samples.clone()))
+                .await?;
+            for (key, sample) in &samples {
                 // The waiters of a row that cannot be parsed get that error from their next attempt.
                 if let Ok(loaded) = snapshot.lock(key)
                     && let Some(watched) = self.state.lock().locks.get_mut(key)
                 {
-                    watched.notify_missing(&loaded.state, read_at);
-                    watched.observe(&loaded.state, read_at, self.poll_interval());
+                    watched.polled(sample, loaded.state, read_at, self.poll_interval());
                 }
             }
         }
@@ -95,7 +103,7 @@ impl Waiters {
         let (mut changing, mut settled) = (Vec::new(), Vec::new());
         for (key, lock) in &mut self.state.lock().locks {
             if lock.due <= now + interval / 4 {
-                lock.due = now + interval;
+                lock.due = now + lock.max_pause;
                 let list = if lock.is_settled {
                     &mut settled
                 } else {

@@ -3,7 +3,8 @@
 //! A release notifies the next waiter, in another process through the kernel. The check is for everything else: leases
 //! that end, releases by version 0.1, systems without events. It reads the file's version, which needs no table; only
 //! after a change it reads whose turn it is, and notifies that waiter alone. While the file changes, it is checked
-//! every few milliseconds; otherwise the kernel reports the next write. All this runs in the futures that wait; the
+//! every few milliseconds, and less often behind a long hold; otherwise
+//! the kernel reports the next write. All this runs in the futures that wait; the
 //! only thread is that of [`inotify`](crate::wait::inotify).
 
 use std::time::{Duration, Instant};
@@ -24,6 +25,8 @@ struct Seen {
     version: Option<i64>,
     /// When the end of a lease, or of a silent waiter, may change whose turn it is.
     next_change: Option<Instant>,
+    /// The owners in the last read and since when they are the same, if all locks are exclusive.
+    owners: Option<(Vec<Option<String>>, Instant)>,
 }
 
 impl SqliteLock {
@@ -62,6 +65,10 @@ impl SqliteLock {
             }
         };
         let mut pause = self.settings.poll_interval;
+        // The heartbeats of many processes change the file all the time, and each would check it after every one.
+        if let Some((_, since)) = seen.owners.as_ref().filter(|_| changed) {
+            pause = pause.max((since.elapsed() / 8).min(TAKE_OVER / 4));
+        }
         if self.waiters.reports_next_change(changed) {
             pause = pause.max(self.waiters.heartbeat_interval().min(TAKE_OVER / 2));
         }
@@ -115,13 +122,15 @@ impl SqliteLock {
         if keys.is_empty() {
             return Ok(changed);
         }
-        let read_at = Instant::now();
+        let (read_at, mut owners, mut is_shared) = (Instant::now(), Vec::new(), false);
         for row in self
             .reader
             .rows(query(WHOSE_TURN).bind(self.json(&keys)?))
             .await?
         {
             let shared = self.shared(&row).map_err(|error| self.foreign(error))?;
+            is_shared |= shared.is_some();
+            owners.push(get(&row, "owner").map_err(|error| self.foreign(error))?);
             let change = match shared {
                 Some(key) => self.notify_next(&key).await?,
                 None => self
@@ -133,6 +142,8 @@ impl SqliteLock {
                 seen.next_change = Some(seen.next_change.map_or(at, |other| other.min(at)));
             }
         }
+        let unchanged = seen.owners.take().filter(|(known, _)| *known == owners);
+        seen.owners = (!is_shared).then(|| unchanged.unwrap_or((owners, read_at)));
         Ok(changed)
     }
 
