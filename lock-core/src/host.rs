@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::runtime;
+use tokio::{runtime, sync::oneshot};
 
 #[cfg(feature = "simulation")]
 pub use simulated::{Host, enter};
@@ -143,6 +143,64 @@ pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(task);
 }
 
+/// Returns a task that runs `work`, and the receiver of its output. Dropping the receiver ends the task.
+pub(crate) fn cancelable<F: Future>(
+    work: F,
+) -> (impl Future<Output = ()>, oneshot::Receiver<F::Output>) {
+    let (mut sender, receiver) = oneshot::channel();
+    let task = async move {
+        tokio::select! {
+            biased;
+            () = sender.closed() => {}
+            output = work => drop(sender.send(output)),
+        }
+    };
+    (task, receiver)
+}
+
+/// The runtime of a call. A simulated one has no handle.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Runtime {
+    handle: Option<runtime::Handle>,
+    only_thread: Option<thread::ThreadId>,
+}
+
+impl Runtime {
+    pub(crate) fn current() -> Option<Self> {
+        if_simulated!(|_| Some(Self::default()));
+        let handle = runtime::Handle::try_current().ok()?;
+        let has_workers = handle.runtime_flavor() == runtime::RuntimeFlavor::MultiThread;
+        Some(Self {
+            handle: Some(handle),
+            only_thread: (!has_workers).then(|| thread::current().id()),
+        })
+    }
+
+    /// The thread that runs its tasks, unless it has worker threads.
+    pub(crate) fn only_thread(&self) -> Option<thread::ThreadId> {
+        self.only_thread
+    }
+
+    /// Runs `task`, or drops it if the runtime has shut down. Any thread may call this.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if_simulated!(|host| host.spawn(Box::pin(task)));
+        if let Some(handle) = &self.handle {
+            handle.spawn(task);
+        }
+    }
+}
+
+/// Returns whether a label only identifies its call to the simulator's checks.
+pub(crate) fn is_call_id(_label: &str) -> bool {
+    if_simulated!(|host| host.is_call_id(_label));
+    false
+}
+
+/// Tells the simulator's checks that the call with the label `heir` continues a request for `key`.
+pub(crate) fn inherited(_key: &str, _from: Option<&str>, _heir: Option<&str>) {
+    if_simulated!(|host| host.inherited(_key, _from, _heir));
+}
+
 /// Runs `task` on a new thread with its own runtime. Returns once that exists, which needs file descriptors.
 pub(crate) fn spawn_thread(
     name: &str,
@@ -198,6 +256,8 @@ mod simulated {
         fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
         fn spawn(&self, task: BoxFuture<'static, ()>);
         fn spawn_thread(&self, task: BoxFuture<'static, ()>) -> io::Result<()>;
+        fn is_call_id(&self, label: &str) -> bool;
+        fn inherited(&self, key: &str, from: Option<&str>, heir: Option<&str>);
         fn random_fraction(&self) -> f64;
         fn fill_random(&self, bytes: &mut [u8]);
     }

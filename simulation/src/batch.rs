@@ -9,6 +9,12 @@ const ENOUGH_RUNS: u64 = 40;
 /// Fewer grants in an average run would check too little.
 const ENOUGH_GRANTS: u64 = 50;
 
+const INHERITANCE: &[&str] = &[
+    "inherited places under faults",
+    "inherited places of shared locks",
+    "inherited places of sets",
+];
+
 /// The results of many runs.
 #[derive(Debug, Default)]
 pub struct Batch {
@@ -56,6 +62,7 @@ impl Batch {
         let count = |event| self.counts.get(event).copied().unwrap_or(0);
         for kind in FAULT_KINDS
             .iter()
+            .chain(INHERITANCE)
             .chain(moves)
             .chain(voters)
             .filter(|kind| count(**kind) == 0)

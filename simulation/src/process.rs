@@ -12,6 +12,7 @@ use lock_core::backend::{Host, enter_host};
 use tokio::sync::oneshot;
 
 use crate::{
+    check,
     executor::{self, now},
     random,
 };
@@ -221,6 +222,14 @@ impl Host for Thread {
     fn spawn_thread(&self, task: BoxFuture<'static, ()>) -> io::Result<()> {
         executor::spawn_on(self.process.thread(true), task);
         Ok(())
+    }
+
+    fn is_call_id(&self, label: &str) -> bool {
+        check::call_of_label(label).is_some()
+    }
+
+    fn inherited(&self, key: &str, from: Option<&str>, heir: Option<&str>) {
+        check::inherited(key, from, heir);
     }
 
     fn random_fraction(&self) -> f64 {

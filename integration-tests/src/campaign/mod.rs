@@ -14,6 +14,7 @@ mod fleet;
 mod long_holds;
 pub mod maintenance;
 mod report;
+pub mod sale;
 mod schedule;
 mod server;
 mod store_faults;

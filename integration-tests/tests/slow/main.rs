@@ -14,3 +14,4 @@ mod packets;
 mod planted;
 mod rolling_restarts;
 mod round_trips;
+mod sale;

@@ -225,9 +225,14 @@ fn the_warnings_of_the_library_are_printed() {
     );
 
     // The server has no TLS.
-    for (parameter, code) in [("ssl=true", 204), ("channel_binding=require", 205)] {
+    for parameter in ["ssl=true", "channel_binding=require"] {
         let ended = command(&format!("{}?{parameter}", postgres.url()), "list").output();
-        assert_eq!(ended.unwrap().status.code(), Some(code), "{parameter}");
+        let (ended, (name, _)) = (ended.unwrap(), parameter.split_once('=').unwrap());
+        assert_eq!(ended.status.code(), Some(204), "{parameter}");
+        assert!(
+            String::from_utf8_lossy(&ended.stderr).contains(&format!("{name:?}")),
+            "{ended:?}"
+        );
     }
 }
 

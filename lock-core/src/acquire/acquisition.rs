@@ -205,10 +205,9 @@ impl<'a> Acquisition<'a> {
     pub(super) fn granted(
         &self,
         pending: &mut Pending<'_>,
-        sent: Moment,
         grant: Membership,
     ) -> Result<Option<LockGuard>> {
-        let inner = self.inner;
+        let (inner, sent) = (self.inner, pending.place.sent);
         let granted = LeaseStart {
             sent,
             ttl: grant.ttl,

@@ -1,6 +1,6 @@
 //! Competing for a lock: performs the actions that [`Retry`] decides on, and reports what happens.
 
-use std::time::Duration;
+use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use crate::{
     Busy, Error, LockGuard, Moment, OwnerId, Result, SharedAttempt, StoreError, Wait,
@@ -9,8 +9,12 @@ use crate::{
         pending::Pending,
         retry::{Action, Event, Retry, Until, extra_delay, safety_retry},
     },
-    admission::{Call, Pass, Turn},
+    admission::{
+        Call, Pass, Turn,
+        place::{Kind, Step, Wakeup},
+    },
     client::reentry::AcquirePermit,
+    host::Runtime,
 };
 
 /// The result of an attempt.
@@ -33,8 +37,26 @@ impl<'a> Acquisition<'a> {
         started.map_err(|error| self.failed(error))?;
         if pass.is_none() && self.deadlines.wait != Wait::No {
             let is_holder = permit.is_some_and(|permit| permit.is_holder);
-            pass = Some(self.arrive(is_holder, begin)?);
+            pass = Some(self.arrive(is_holder, self.kind(), begin)?);
         }
+        let pulse = pass.as_ref().map(Pass::pulse);
+        let mut steps = pin!(self.take_steps(owner, begin, pass, permit));
+        poll_fn(|context| {
+            if let Some(pulse) = &pulse {
+                pulse.beat(context.waker());
+            }
+            steps.as_mut().poll(context)
+        })
+        .await
+    }
+
+    async fn take_steps(
+        &self,
+        owner: OwnerId,
+        begin: Moment,
+        pass: Option<Pass<'a>>,
+        permit: Option<&AcquirePermit>,
+    ) -> Result<LockGuard> {
         let is_held_back = pass.as_ref().is_some_and(Pass::is_held_back);
         let mut event = if is_held_back {
             Event::HeldBack
@@ -64,9 +86,6 @@ impl<'a> Acquisition<'a> {
                     let last = retry
                         .last_refusal
                         .or_else(|| pending.pass()?.last_refusal());
-                    if let Some(pass) = pending.take_pass() {
-                        pass.timed_out();
-                    }
                     Box::pin(pending.give_up(limit)).await;
                     return Err(
                         self.refused(last.or_else(|| self.deadlines.presumed_refusal(begin)))
@@ -92,8 +111,9 @@ impl<'a> Acquisition<'a> {
 
     /// Waits for admission ahead of the acquisition. Returns no pass if the wait is short and over.
     pub(super) async fn wait_for_admission(&self) -> Result<Option<Pass<'a>>> {
-        let mut pass = self.arrive(false, self.inner.clock.now())?;
-        match self.until(self.deadlines.wait_end(), pass.turn()).await {
+        let mut pass = self.arrive(false, None, self.inner.clock.now())?;
+        let turn = self.until(self.deadlines.wait_end(), pass.turn()).await;
+        match turn.map(|(turn, _)| turn) {
             Ok(Turn::Admitted { .. }) => Ok(Some(pass)),
             Ok(Turn::TooMany) => Err(self.turned_away(Some(pass))),
             // The acquisition then decides whether the call is still owed an attempt.
@@ -103,21 +123,34 @@ impl<'a> Acquisition<'a> {
             }
             Ok(Turn::Refused) | Err(_) => {
                 let error = self.refused(pass.last_refusal());
-                pass.timed_out();
                 self.metrics.acquiring(&self.key).failed(&error);
                 Err(error)
             }
         }
     }
 
-    fn arrive(&self, is_holder: bool, now: Moment) -> Result<Pass<'a>> {
+    /// Only a call that makes up its owner can continue with the owner of another.
+    fn kind(&self) -> Option<Kind> {
+        if self.owner.is_some() || self.holds_others {
+            return None;
+        }
+        Some(Kind {
+            mode: self.mode,
+            ttl: self.first_ttl,
+            asker: self.asker.clone(),
+            runtime: Runtime::current()?,
+        })
+    }
+
+    fn arrive(&self, is_holder: bool, kind: Option<Kind>, now: Moment) -> Result<Pass<'a>> {
         let call = Call {
             started: self.deadlines.started,
-            deadline: self.deadlines.wait_end(),
             mode: self.mode,
             owner: self.owner,
             is_holder: is_holder || self.is_holder,
             holds_others: self.holds_others,
+            kind,
+            pulse: Arc::default(),
         };
         let pass = self.inner.admission.arrive(&self.key, call, now);
         pass.map_err(|busy| {
@@ -142,17 +175,19 @@ impl<'a> Acquisition<'a> {
         &self,
         pending: &mut Pending<'_>,
         retry: &Retry,
-        sent: Moment,
+        now: Moment,
         limit: Duration,
         is_repeat: bool,
     ) -> Result<Reply> {
-        self.metrics.attempt();
-        let error = match pending.attempt(sent, limit).await {
+        if pending.place.request.is_none() {
+            self.metrics.attempt();
+        }
+        let error = match pending.attempt(now, limit).await {
             // The same request again gets the full lease, before there is a guard.
             Ok(SharedAttempt::Admitted(grant)) if grant.ttl < self.first_ttl && !is_repeat => {
                 return Ok(Reply::Other(Event::ShortLease));
             }
-            Ok(SharedAttempt::Admitted(grant)) => match self.granted(pending, sent, grant)? {
+            Ok(SharedAttempt::Admitted(grant)) => match self.granted(pending, grant)? {
                 Some(guard) => return Ok(Reply::Granted(guard)),
                 None => StoreError::transient("the reply came after the lease had ended"),
             },
@@ -226,7 +261,16 @@ impl<'a> Acquisition<'a> {
             match (&until, pending.pass_mut()) {
                 (Until::Elapsed(pause), _) => self.inner.sleep(*pause).await,
                 (Until::Turn(busy), _) => return self.turn(pending, busy).await,
-                (_, Some(pass)) => return Event::Decided(pass.turn().await),
+                (_, Some(pass)) => {
+                    let (turn, inherited) = pass.turn().await;
+                    if let Some(place) = inherited {
+                        pending.place = place;
+                    }
+                    return match &pending.place.turn {
+                        Some((busy, _)) => Event::Refused(Ok(Busy::clone(busy))),
+                        None => Event::Decided(turn),
+                    };
+                }
                 (_, None) => {}
             }
             Event::Due
@@ -236,23 +280,47 @@ impl<'a> Acquisition<'a> {
 
     /// Returns when another attempt is worthwhile: on a notification, or when the lock may have
     /// become free without one.
-    async fn turn(&self, pending: &Pending<'_>, busy: &Busy) -> Event {
-        let Some(pass) = pending.pass() else {
+    async fn turn(&self, pending: &mut Pending<'_>, busy: &Busy) -> Event {
+        if pending.place.turn.is_none() {
+            let wakeup = self.wakeup(pending, busy.clone());
+            pending.place.turn = wakeup.map(|it| (Box::new(busy.clone()), it));
+        }
+        let Some((_, wakeup)) = &mut pending.place.turn else {
             return Event::Due;
         };
-        let timer = async {
-            if let Some(delay) = extra_delay(busy) {
-                pass.is_first_within(delay).await;
-            }
-            let locks = self.inner.admission.locks();
-            self.inner.sleep(safety_retry(busy, locks)).await;
-        };
-        tokio::select! {
-            biased;
-            () = pass.is_next() => Event::Due,
-            () = self.inner.store.wait(pending.claim(), busy) => Event::Notified,
-            () = timer => Event::Unnotified,
+        let wakeup = wakeup.output().await;
+        pending.place.turn = None;
+        match wakeup {
+            Some(Wakeup::OwnRelease) | None => Event::Due,
+            Some(Wakeup::Notification) => Event::Notified,
+            Some(Wakeup::Timer) => Event::Unnotified,
         }
+    }
+
+    /// This future belongs to the place, so an heir neither misses a notification nor restarts the timer.
+    fn wakeup(&self, pending: &Pending<'_>, busy: Busy) -> Option<Step<Wakeup>> {
+        let (signals, claim) = (pending.pass()?.signals()?, pending.claim().clone());
+        let (store, clock) = (self.inner.store.clone(), self.inner.clock.clone());
+        let admission = self.inner.admission.clone();
+        Some(Step::Polled(Box::pin(async move {
+            let timer = async {
+                if let Some(delay) = extra_delay(&busy) {
+                    tokio::select! {
+                        biased;
+                        () = signals.first.notified() => {}
+                        () = clock.sleep_until(clock.now() + delay) => {}
+                    }
+                }
+                let pause = safety_retry(&busy, admission.locks());
+                clock.sleep_until(clock.now() + pause).await;
+            };
+            tokio::select! {
+                biased;
+                () = signals.next.notified() => Wakeup::OwnRelease,
+                () = store.wait(&claim, &busy) => Wakeup::Notification,
+                () = timer => Wakeup::Timer,
+            }
+        })))
     }
 
     /// Awaits `future` until `end`, and while the client is open.

@@ -82,7 +82,7 @@ impl<'a> Progress<'a> {
     }
 
     /// Waits for admission to a congested lock before it takes the free ones ahead of it. Otherwise every arrival
-    /// would acquire and release those. If one of them is busy, the slot goes back, because the call has to wait.
+    /// would acquire and release those. If one of them is busy, the place goes back, because the call has to wait.
     async fn approach_congested(&mut self) -> Result<Option<Pass<'a>>> {
         let Some(index @ 1..) = self.first_congested() else {
             return Ok(None);

@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     Claim, Mode, Moment, SharedAttempt, StoreError, StoreErrorKind,
-    admission::Pass,
+    admission::{
+        Pass,
+        place::{Place, State, Step},
+    },
     client::{
         Inner,
         shutdown::{Activity, Phase},
@@ -13,30 +16,17 @@ use crate::{
     watchdog::{Earlier, Withdrawal},
 };
 
-/// A lock request without a guard. Dropping it cancels the request at the store.
+/// A lock request without a guard. Dropping it leaves the request to an heir, or cancels it at the store.
 #[derive(Debug)]
 pub(crate) struct Pending<'a> {
     inner: &'a Arc<Inner>,
-    claim: Claim,
+    pub(super) place: Place,
     mode: Mode,
-    state: State,
     attempts: u32,
-    /// Whether an attempt that was given up may still be applied.
-    attempt_in_flight: bool,
     /// `None` for a claim that does not wait.
     pass: Option<Pass<'a>>,
     /// Ends after `drop` has passed the request to the watchdog.
     _activity: Activity<'a>,
-}
-
-/// What the store has of a claim.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    NothingToCancel,
-    /// An attempt has got no reply, and may still be applied.
-    Unanswered,
-    /// The store has at most a hold or a queued claim.
-    Recorded,
 }
 
 impl<'a> Pending<'a> {
@@ -48,18 +38,16 @@ impl<'a> Pending<'a> {
     ) -> Self {
         Self {
             inner,
-            claim,
+            place: Place::new(claim),
             mode,
-            state: State::NothingToCancel,
             attempts: 0,
-            attempt_in_flight: false,
             pass,
             _activity: inner.lifecycle.begin(),
         }
     }
 
     pub(crate) fn claim(&self) -> &Claim {
-        &self.claim
+        &self.place.claim
     }
 
     pub(crate) fn pass(&self) -> Option<&Pass<'a>> {
@@ -80,40 +68,71 @@ impl<'a> Pending<'a> {
 
     /// Whether an attempt that was given up may still be applied.
     pub(crate) fn has_attempt_in_flight(&self) -> bool {
-        self.attempt_in_flight
+        self.place.attempt_in_flight
     }
 
+    /// Sends an attempt, or awaits the reply to an inherited one.
     pub(crate) async fn attempt(
         &mut self,
         now: Moment,
-        limit: Duration,
+        own_limit: Duration,
     ) -> Result<SharedAttempt, StoreError> {
-        let before = self.state;
+        let before = self.place.state;
         self.attempts += 1;
         if let Some(pass) = &mut self.pass {
-            pass.sending(now);
+            pass.sending();
         }
         // After the activity has begun: a shutdown either waits for this request, or prevents it.
         if self.inner.lifecycle.has_reached(Phase::Closed) {
             return Err(StoreError::transient("the client is shut down"));
         }
-        let mut limit = limit;
+        let mut limit = own_limit;
         if before == State::NothingToCancel
-            && let Some(earlier) = self.inner.watchdog.releases_before(&self.claim, self.mode)
+            && let Some(earlier) = self
+                .inner
+                .watchdog
+                .releases_before(&self.place.claim, self.mode)
         {
             limit = Box::pin(self.follow(earlier, limit)).await?;
         }
-        self.state = State::Unanswered;
-        let request = dispatch::acquire(&*self.inner.store, &self.claim, self.mode);
-        let answer = self.inner.send_within(limit, request, || ()).await;
+        let Place {
+            claim,
+            state,
+            sent,
+            request,
+            ..
+        } = &mut self.place;
+        let request = request.get_or_insert_with(|| {
+            (*state, *sent) = (State::Unanswered, now);
+            let (store, claim, mode) = (self.inner.store.clone(), claim.clone(), self.mode);
+            Step::Polled(Box::pin(async move {
+                dispatch::acquire(&*store, &claim, mode).await
+            }))
+        });
+        let left = (*sent + self.inner.options.operation_timeout).since(now);
+        let reply = async { Ok(request.output().await) };
+        let answer = match self.inner.send_within(limit.min(left), reply, || ()).await {
+            Ok(Some(answer)) => answer,
+            Ok(None) => Err(StoreError::transient(
+                "the runtime that sent the request has shut down",
+            )),
+            // The call has ended before the request's timeout, so an heir may still get the reply.
+            Err(error) if own_limit < left => return Err(error),
+            Err(error) => Err(error),
+        };
+        self.place.request = None;
         match &answer {
-            Ok(SharedAttempt::Admitted(_)) => self.state = State::Recorded,
-            Ok(SharedAttempt::Busy(_)) if self.claim.queue => self.state = State::Recorded,
-            Ok(SharedAttempt::Busy(_)) => self.state = State::NothingToCancel,
-            Err(error) if error.is_transient() => self.attempt_in_flight = true,
+            Ok(SharedAttempt::Admitted(_)) => self.place.state = State::Recorded,
+            Ok(SharedAttempt::Busy(_)) if self.place.claim.queue => {
+                self.place.state = State::Recorded
+            }
+            Ok(SharedAttempt::Busy(_)) => self.place.state = State::NothingToCancel,
+            Err(error) if error.is_transient() => self.place.attempt_in_flight = true,
             // The store may have failed after it applied the attempt, for example while replicating it.
-            Err(error) if error.kind() == StoreErrorKind::Permanent => self.state = State::Recorded,
-            Err(_) => self.state = before,
+            Err(error) if error.kind() == StoreErrorKind::Permanent => {
+                self.place.state = State::Recorded
+            }
+            Err(_) => self.place.state = before,
         }
         answer
     }
@@ -121,7 +140,7 @@ impl<'a> Pending<'a> {
     /// Waits for the releases of guards that the client has dropped, and returns what is left of `limit`. An earlier
     /// attempt would find the lock busy. With the same owner it would be reentrant, and be granted ahead of all
     /// waiters with the old token.
-    async fn follow(&self, earlier: Earlier, limit: Duration) -> Result<Duration, StoreError> {
+    async fn follow(&mut self, earlier: Earlier, limit: Duration) -> Result<Duration, StoreError> {
         let inner = self.inner;
         let begin = inner.clock.now();
         let released = inner.watchdog.released(&earlier);
@@ -133,23 +152,42 @@ impl<'a> Pending<'a> {
     pub(crate) fn start_over(&mut self) {
         self.withdraw();
         self.settle();
-        self.claim = self.claim.successor();
+        self.place.claim = self.place.claim.successor();
     }
 
     /// Like [`start_over`](Self::start_over), with a request that queues.
     pub(crate) fn start_over_as_waiter(&mut self) {
         self.start_over();
-        self.claim.queue = true;
+        self.place.claim.queue = true;
     }
 
-    /// Withdraws the claim now if one release within `limit` is enough. Otherwise the watchdog does it, on
-    /// drop.
+    /// Leaves the request to an heir, or cancels it now if one release within `limit` is enough. Otherwise the watchdog
+    /// does it, on drop.
     pub(crate) async fn give_up(&mut self, limit: Duration) {
-        if self.state == State::Recorded && !self.attempt_in_flight && !limit.is_zero() {
-            let release = dispatch::release(&*self.inner.store, &self.claim, self.mode);
+        self.leave();
+        self.place.turn = None;
+        if self.place.state == State::Recorded && !self.place.attempt_in_flight && !limit.is_zero()
+        {
+            let release = dispatch::release(&*self.inner.store, &self.place.claim, self.mode);
             if self.inner.send_within(limit, release, || ()).await.is_ok() {
-                self.state = State::NothingToCancel;
+                self.place.state = State::NothingToCancel;
             }
+        }
+    }
+
+    /// Ends the call in admission control. That takes its pass, so a request whose release follows has no heir.
+    fn leave(&mut self) {
+        let Some(mut pass) = self.pass.take() else {
+            return;
+        };
+        if let Some(place) = pass.stop_waiting() {
+            self.place = place;
+        }
+        if self.place.state != State::NothingToCancel
+            && self.place.claim.queue
+            && !self.inner.lifecycle.has_reached(Phase::Draining)
+        {
+            pass.bequeath(&mut self.place);
         }
     }
 
@@ -162,26 +200,27 @@ impl<'a> Pending<'a> {
     }
 
     fn settle(&mut self) {
-        self.state = State::NothingToCancel;
-        self.attempt_in_flight = false;
+        self.place.state = State::NothingToCancel;
+        self.place.attempt_in_flight = false;
     }
 
-    fn withdraw(&self) {
-        if self.state == State::NothingToCancel && !self.attempt_in_flight {
+    fn withdraw(&mut self) {
+        (self.place.request, self.place.turn) = (None, None);
+        if self.place.state == State::NothingToCancel && !self.place.attempt_in_flight {
             return;
         }
         let now = self.inner.clock.now();
-        let claim = self.claim.clone();
-        let withdrawal = if self.attempt_in_flight || self.state == State::Unanswered {
+        let claim = self.place.claim.clone();
+        let withdrawal = if self.place.attempt_in_flight || self.place.state == State::Unanswered {
             Withdrawal::uncertain(claim, now, self.inner.options.operation_timeout)
-        } else if self.state == State::Recorded {
+        } else if self.place.state == State::Recorded {
             let end = now + claim.ttl.as_duration();
             Withdrawal::certain(claim, now, end)
         } else {
             return;
         };
         let withdrawal = withdrawal.in_mode(self.mode);
-        self.inner.watchdog.withdraw(if self.claim.queue {
+        self.inner.watchdog.withdraw(if self.place.claim.queue {
             withdrawal.of_waiter()
         } else {
             withdrawal
@@ -191,6 +230,7 @@ impl<'a> Pending<'a> {
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
+        self.leave();
         self.withdraw();
     }
 }

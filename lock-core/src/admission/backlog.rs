@@ -1,16 +1,23 @@
 //! The local waiters of one lock: calls that have not sent a request yet.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use tokio::sync::oneshot;
 
+use super::{
+    place::{Kind, Place},
+    pulse::Pulse,
+    queued::{Rank, Signals},
+};
 use crate::{Mode, Moment, OwnerId};
 
 /// A call that may wait for a lock.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) started: Moment,
-    pub(crate) deadline: Moment,
     pub(crate) mode: Mode,
     /// An explicit owner, which may already hold the lock in another process.
     pub(crate) owner: Option<OwnerId>,
@@ -18,28 +25,39 @@ pub(crate) struct Call {
     pub(crate) is_holder: bool,
     /// Whether it is part of a set that holds other locks, which would be idle while it is held back.
     pub(crate) holds_others: bool,
+    /// `None` if it neither inherits a place nor leaves one.
+    pub(crate) kind: Option<Kind>,
+    pub(crate) pulse: Arc<Pulse>,
 }
 
 /// Identifies a call, and sorts older calls first.
 pub(super) type CallId = (Moment, u64);
 
 /// Why a local waiter leaves the backlog.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) enum Verdict {
     /// It may send its first request.
     Admitted,
+    /// It continues the request of a call that has given up.
+    Inherits(Box<Bequest>),
     /// Its wait is over, and the store has refused another call.
     Refused,
     /// The client has `max_waiters` other waiters.
     TooMany,
 }
 
-/// Every operation takes amortized logarithmic time.
+/// A place on its way to an heir.
+#[derive(Debug)]
+pub(super) struct Bequest {
+    pub(super) place: Place,
+    pub(super) queued: Option<(Rank, Arc<Signals>)>,
+}
+
+/// Every operation takes logarithmic time.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     calls: BTreeMap<CallId, (Call, oneshot::Sender<Verdict>)>,
-    /// The calls that have not been passed over for their deadline.
-    viable: BTreeSet<CallId>,
+    by_kind: HashMap<Kind, BTreeSet<CallId>>,
     by_owner: BTreeSet<(OwnerId, CallId)>,
 }
 
@@ -54,21 +72,29 @@ impl Backlog {
         self.calls.is_empty()
     }
 
-    pub(super) fn get(&self, id: CallId) -> Option<Call> {
-        self.calls.get(&id).map(|(call, _)| *call)
+    pub(super) fn get(&self, id: CallId) -> Option<&Call> {
+        self.calls.get(&id).map(|(call, _)| call)
     }
 
     pub(super) fn insert(&mut self, id: CallId, call: Call) -> oneshot::Receiver<Verdict> {
         let (sender, receiver) = oneshot::channel();
-        self.calls.insert(id, (call, sender));
-        self.viable.insert(id);
+        if let Some(kind) = call.kind.clone() {
+            self.by_kind.entry(kind).or_default().insert(id);
+        }
         self.by_owner.extend(call.owner.map(|owner| (owner, id)));
+        self.calls.insert(id, (call, sender));
         receiver
     }
 
     pub(super) fn remove(&mut self, id: CallId) -> Option<oneshot::Sender<Verdict>> {
         let (call, sender) = self.calls.remove(&id)?;
-        self.viable.remove(&id);
+        if let Some(kind) = &call.kind
+            && let Some(same) = self.by_kind.get_mut(kind)
+            && same.remove(&id)
+            && same.is_empty()
+        {
+            self.by_kind.remove(kind);
+        }
         if let Some(owner) = call.owner {
             self.by_owner.remove(&(owner, id));
         }
@@ -90,15 +116,10 @@ impl Backlog {
         self.calls.keys().next_back().copied()
     }
 
-    /// The oldest call that has started at or after `since`, and whose deadline is at or after `until`.
-    pub(super) fn oldest_viable(&mut self, since: Moment, until: Moment) -> Option<CallId> {
-        loop {
-            let id = *self.viable.range((since, 0)..).next()?;
-            if self.get(id)?.deadline >= until {
-                return Some(id);
-            }
-            self.viable.remove(&id);
-        }
+    /// The newest call of a kind, which has the most of its wait left.
+    pub(super) fn heir(&self, kind: &Kind) -> Option<(CallId, &Call)> {
+        let id = *self.by_kind.get(kind)?.last()?;
+        Some((id, self.get(id)?))
     }
 
     pub(super) fn of_owner(&self, owner: OwnerId) -> Option<CallId> {

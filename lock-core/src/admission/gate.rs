@@ -9,7 +9,7 @@ use super::{
     queued::Queued,
     window::{SHORT_QUEUE, Window},
 };
-use crate::{Busy, Mode, Moment, OwnerId, StoreError};
+use crate::{Busy, Moment, OwnerId, StoreError};
 
 /// The time between two lookups of a lock's holders, over all clients that wait for it.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
@@ -59,38 +59,51 @@ impl Gate {
     }
 
     /// Admits a new call, or returns a receiver for the verdict on it.
-    pub(super) fn arrive(
-        &mut self,
-        id: CallId,
-        call: Call,
-        now: Moment,
-    ) -> Option<oneshot::Receiver<Verdict>> {
-        // Readers are expected to be granted together.
-        let reads = call.mode == Mode::READ && self.last_refusal.is_none();
-        let has_room = self.window.has_room() || reads && self.window.used() < SHORT_QUEUE;
-        let is_next = self.backlog.is_empty() && !self.window.outruns_store(call.mode);
-        if has_room && is_next || call.holds_others {
-            self.window.occupy(id, now);
+    pub(super) fn arrive(&mut self, id: CallId, call: &Call) -> Option<oneshot::Receiver<Verdict>> {
+        if self.backlog.is_empty() && self.window.has_room(call.mode) || call.holds_others {
+            self.window.occupy(id, call.pulse.clone());
             return None;
         }
-        self.look_for(&call);
-        Some(self.backlog.insert(id, call))
+        self.look_for(call);
+        Some(self.backlog.insert(id, call.clone()))
     }
 
     /// Admits the local waiters for which the window has room.
     pub(super) fn admit(&mut self, now: Moment) {
-        self.window.limit_to(self.calls as usize);
-        self.window.expire(now);
-        while self.window.has_room()
-            && let Some(id) = self.window.choose(&mut self.backlog, now)
-            && self
-                .backlog
-                .get(id)
-                .is_some_and(|call| !self.window.outruns_store(call.mode))
-        {
-            self.window.occupy(id, now);
-            self.backlog.decide(id, Verdict::Admitted);
+        let takes_pulses = self.next_pulse().is_some_and(|at| at <= now);
+        if takes_pulses {
+            self.window.vacate_unpolled();
         }
+        while self.admit_one().is_some() {}
+        if takes_pulses {
+            self.window.request_pulses(now);
+        }
+        self.window.settle(self.backlog.len());
+    }
+
+    fn admit_one(&mut self) -> Option<()> {
+        let id = if self.window.is_behind() {
+            self.backlog.newest()?
+        } else {
+            self.backlog.oldest()?
+        };
+        let call = self
+            .backlog
+            .get(id)
+            .filter(|it| self.window.has_room(it.mode))?;
+        self.window.occupy(id, call.pulse.clone());
+        self.backlog.decide(id, Verdict::Admitted);
+        Some(())
+    }
+
+    /// Removes a call that has given up, wherever it is. Returns whether it had a place.
+    pub(super) fn gave_up(&mut self, id: CallId) -> bool {
+        self.backlog.remove(id);
+        let oldest = self.backlog.oldest().filter(|oldest| id < *oldest);
+        if let Some(oldest) = oldest.and_then(|it| self.backlog.get(it)) {
+            self.window.fall_behind(oldest.mode);
+        }
+        self.window.vacate(id)
     }
 
     pub(super) fn granted(&mut self) {
@@ -131,7 +144,7 @@ impl Gate {
     /// Lets a local waiter stay beyond its deadline, until it is admitted or refused.
     pub(super) fn add_overdue(&mut self, id: CallId) {
         match self.backlog.get(id) {
-            Some(call) if self.is_refused(&call) => self.backlog.decide(id, Verdict::Refused),
+            Some(call) if self.is_refused(call) => self.backlog.decide(id, Verdict::Refused),
             _ => self.overdue.push(id),
         }
     }
@@ -155,9 +168,14 @@ impl Gate {
 
     /// When the passing of time alone gives the gate something to do.
     pub(super) fn next_tick(&self) -> Option<Moment> {
-        let expiry = self.window.next_expiry();
-        let expiry = expiry.filter(|_| !self.backlog.is_empty());
-        self.next_lookup().into_iter().chain(expiry).min()
+        self.next_lookup()
+            .into_iter()
+            .chain(self.next_pulse())
+            .min()
+    }
+
+    fn next_pulse(&self) -> Option<Moment> {
+        (!self.backlog.is_empty()).then(|| self.window.next_pulse())
     }
 
     fn next_lookup(&self) -> Option<Moment> {
@@ -174,7 +192,7 @@ impl Gate {
             }
             _ => 1,
         };
-        Some(last + LOOKUP_INTERVAL * shares.clamp(1, SHORT_QUEUE as u32))
+        Some(last + LOOKUP_INTERVAL * shares.clamp(1, SHORT_QUEUE))
     }
 
     /// Whether to ask the store now for the lock's holders. One lookup serves all local waiters.

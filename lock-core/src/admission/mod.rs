@@ -1,23 +1,24 @@
 //! Admission control: which of a client's calls for a lock may reach the store, and when.
 //!
 //! If every arrival joined the store's queue and withdrew again, traffic would follow arrivals, and FIFO would
-//! hand the lock to waiters that are about to give up. So a call that may wait needs a slot of the lock's
-//! [`window`], and is a *local waiter* until it has one. That module lists the rules of the window, and
+//! hand the lock to waiters that are about to give up. So a call that may wait needs one of its client's
+//! [places](place) in that queue, and is a *local waiter* until it has one. [`window`] lists the rules, and
 //! docs/guarantees.md states what users can rely on.
 //!
-//! Three kinds of calls need no slot:
+//! Two kinds of calls never wait for a place:
 //!
 //! * **Holders.** A reentrant call or an upgrade would wait for calls that wait for its owner. The [`gate`] looks up
 //!   the holders for owners that may hold the lock in another process.
 //! * **Sets that hold a lock,** which would be idle meanwhile. A set waits for admission to a congested lock before it
 //!   acquires the free ones; see `acquire::ordered`.
-//! * **The first readers** of a lock that has refused no call, since they are granted together.
 //!
-//! The watchdog frees slots that have expired, so no call depends on another future of the application.
+//! The watchdog frees the places of unpolled futures, so no call depends on another future of the application.
 
 mod backlog;
 mod gate;
 mod pass;
+pub(crate) mod place;
+mod pulse;
 mod queued;
 mod window;
 
@@ -112,7 +113,7 @@ impl Admission {
             Ok(None)
         } else {
             gate.calls += 1;
-            Ok(self.change(key, gate, now, |gate| gate.arrive(id, call, now)))
+            Ok(self.change(key, gate, now, |gate| gate.arrive(id, &call)))
         };
         self.plan_tick(ticks, key, gate);
         // No pass may be dropped while the state is locked.
@@ -130,11 +131,7 @@ impl Admission {
     pub(crate) fn is_congested(&self, key: &LockKey) -> bool {
         let state = self.state.lock();
         let gate = state.gates.get(key).filter(|_| !self.limits.strict_fifo);
-        gate.is_some_and(|gate| {
-            !gate.backlog.is_empty()
-                || !gate.window.has_room()
-                || gate.window.outruns_store(Mode::Exclusive)
-        })
+        gate.is_some_and(|gate| !gate.backlog.is_empty() || !gate.window.has_room(Mode::Exclusive))
     }
 
     /// The client has sent the release of an exclusive lock to a store that serves requests in order.

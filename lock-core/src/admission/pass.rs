@@ -1,17 +1,18 @@
 //! One call's view of admission control.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
 use super::{
     Admission,
-    backlog::{Call, CallId, Verdict},
+    backlog::{Bequest, Call, CallId, Verdict},
     gate::Gate,
+    place::Place,
+    pulse::Pulse,
     queued::{Rank, Signals},
-    window::Stay,
 };
-use crate::{Busy, LockKey, Moment, StoreError, metrics::Shed};
+use crate::{Busy, LockKey, Moment, StoreError, host, metrics::Shed};
 
 /// How the wait of a local waiter has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +25,7 @@ pub(crate) enum Turn {
     TooMany,
 }
 
-/// A registered call. Dropping it frees its slot.
+/// A registered call. Dropping it frees its place.
 #[derive(Debug)]
 pub(crate) struct Pass<'a> {
     admission: &'a Admission,
@@ -33,17 +34,16 @@ pub(crate) struct Pass<'a> {
     call: Call,
     /// Set while the call is a local waiter.
     verdict: Option<oneshot::Receiver<Verdict>>,
-    sent_at: Option<Moment>,
-    /// Where the call joined the store's queue, or 0.
-    position: u32,
+    /// Whether it has sent a request, or inherited one.
+    has_request: bool,
+    is_heir: bool,
     queued: Option<(Rank, Arc<Signals>)>,
     end: End,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
-    Dropped,
-    TimedOut,
+    GaveUp,
     Granted(Moment),
     /// The end says nothing about the load on the lock.
     Unrelated,
@@ -63,10 +63,10 @@ impl<'a> Pass<'a> {
             id,
             call,
             verdict,
-            sent_at: None,
-            position: 0,
+            has_request: false,
+            is_heir: false,
             queued: None,
-            end: End::Dropped,
+            end: End::GaveUp,
         }
     }
 
@@ -80,17 +80,76 @@ impl<'a> Pass<'a> {
         self.verdict.is_some()
     }
 
-    /// Waits for the verdict on a call that is held back. It is cancel safe.
-    pub(crate) async fn turn(&mut self) -> Turn {
+    /// The call's future must beat this whenever it is polled.
+    pub(crate) fn pulse(&self) -> Arc<Pulse> {
+        self.call.pulse.clone()
+    }
+
+    /// Waits for the verdict on a call that is held back, and returns the place that it inherits. It is cancel safe.
+    pub(crate) async fn turn(&mut self) -> (Turn, Option<Place>) {
+        let mut place = None;
         if let Some(verdict) = &mut self.verdict {
             match verdict.await.unwrap_or(Verdict::Refused) {
                 Verdict::Admitted => self.verdict = None,
-                Verdict::Refused => return Turn::Refused,
-                Verdict::TooMany => return Turn::TooMany,
+                Verdict::Inherits(bequest) => place = Some(self.inherit(*bequest)),
+                Verdict::Refused => return (Turn::Refused, None),
+                Verdict::TooMany => return (Turn::TooMany, None),
             }
         }
         let is_contended = self.is_refused();
-        Turn::Admitted { is_contended }
+        (Turn::Admitted { is_contended }, place)
+    }
+
+    fn inherit(&mut self, bequest: Bequest) -> Place {
+        (self.verdict, self.queued) = (None, bequest.queued);
+        (self.has_request, self.is_heir) = (true, true);
+        bequest.place
+    }
+
+    /// Ends the wait of a local waiter. Returns the place that it has inherited without noticing.
+    pub(crate) fn stop_waiting(&mut self) -> Option<Place> {
+        let mut verdict = self.verdict.take()?;
+        self.with_gate(|gate, _| {
+            if gate.backlog.get(self.id).is_some() {
+                gate.gave_up(self.id);
+            }
+        });
+        match verdict.try_recv() {
+            Ok(Verdict::Inherits(bequest)) => Some(self.inherit(*bequest)),
+            _ => None,
+        }
+    }
+
+    /// Ends the call, and leaves its place to a local waiter if there is one. `place` then has nothing to cancel.
+    pub(crate) fn bequeath(mut self, place: &mut Place) {
+        let has_heir = |kind: &_| self.with_gate(|gate, _| gate.backlog.heir(kind).is_some());
+        let Some(kind) = self
+            .call
+            .kind
+            .clone()
+            .filter(|it| has_heir(it) == Some(true))
+        else {
+            return;
+        };
+        // A runtime that has shut down drops a task at once, so this must not happen while the gate is locked.
+        place.detach(&kind.runtime);
+        let mut queued = self.queued.take();
+        self.with_gate(|gate, _| {
+            let (id, heir) = gate.backlog.heir(&kind)?;
+            let heir = heir.clone();
+            host::inherited(
+                self.key.as_str(),
+                kind.asker.label(),
+                heir.kind?.asker.label(),
+            );
+            gate.gave_up(self.id);
+            gate.window.occupy(id, heir.pulse);
+            let (place, queued) = (place.take(), queued.take());
+            gate.backlog
+                .decide(id, Verdict::Inherits(Box::new(Bequest { place, queued })));
+            Some(())
+        });
+        self.queued = queued;
     }
 
     /// Whether the store has refused another call in a way that applies to this one.
@@ -109,8 +168,8 @@ impl<'a> Pass<'a> {
     }
 
     /// Records that an attempt is being sent.
-    pub(crate) fn sending(&mut self, now: Moment) {
-        self.sent_at.get_or_insert(now);
+    pub(crate) fn sending(&mut self) {
+        self.has_request = true;
     }
 
     /// Records an attempt that found the lock busy. Returns whether the call is within `max_waiters`.
@@ -124,7 +183,7 @@ impl<'a> Pass<'a> {
             let rank = gate.queued.insert(self.id.1, old, position, &signals);
             gate.refused(Ok(busy.clone()), now);
             if old.is_none() {
-                gate.window.queued(self.id, busy.queued as usize, now);
+                gate.window.queued(busy.queued);
                 if let Some(max) = self.admission.limits.max_waiters {
                     gate.trim(max);
                     fits = gate.queued.len() <= max as usize;
@@ -132,9 +191,6 @@ impl<'a> Pass<'a> {
             }
             rank
         });
-        if old.is_none() {
-            self.position = position;
-        }
         self.queued = rank.map(|rank| (rank, signals));
         fits || self.call.is_holder
     }
@@ -149,73 +205,47 @@ impl<'a> Pass<'a> {
         self.end = End::Granted(now);
     }
 
-    /// Ends the call because its wait is over.
-    pub(crate) fn timed_out(mut self) {
-        self.end = End::TimedOut;
-    }
-
     /// Ends the call because the client has too many waiters.
     pub(crate) fn turned_away(mut self) {
         self.admission.metrics.of(&self.key).shed(Shed::MaxWaiters);
         self.end = End::Unrelated;
     }
 
-    /// Returns the slot unused.
+    /// Returns the place unused.
     pub(crate) fn give_back(mut self) {
         self.end = End::Unrelated;
     }
 
-    /// Returns when this client releases the lock and the call is next in the store's queue.
-    pub(crate) async fn is_next(&self) {
-        match &self.queued {
-            Some((_, signals)) => signals.next.notified().await,
-            None => pending().await,
-        }
+    /// The signals of a call that is in the store's queue.
+    pub(crate) fn signals(&self) -> Option<Arc<Signals>> {
+        self.queued.as_ref().map(|(_, signals)| signals.clone())
     }
 
-    /// Returns when no other call of this client is ahead in the store's queue, or after `limit`.
-    pub(crate) async fn is_first_within(&self, limit: Duration) {
-        let Some((_, signals)) = &self.queued else {
-            return;
-        };
-        let clock = &self.admission.clock;
-        tokio::select! {
-            biased;
-            () = signals.first.notified() => {}
-            () = clock.sleep_until(clock.now() + limit) => {}
-        }
-    }
-
-    fn leave(&self, gate: &mut Gate, now: Moment) {
+    fn leave(&self, gate: &mut Gate) {
         gate.calls -= 1;
-        gate.backlog.remove(self.id);
-        gate.window.vacate(self.id);
-        let time = self.sent_at.map(|at| now.since(at));
-        if let End::Granted(_) = self.end {
-            if let Some((rank, _)) = self.queued {
-                gate.queued.granted(rank);
+        match (&self.queued, self.end) {
+            (Some((rank, _)), End::Granted(_)) => gate.queued.granted(*rank),
+            (Some((rank, _)), _) => gate.queued.gave_up(*rank),
+            (None, _) => {}
+        }
+        match self.end {
+            End::Granted(_) => {
+                gate.window.vacate(self.id);
+                gate.window.granted(self.is_heir, gate.backlog.len());
+                gate.granted();
             }
-            let stay = Stay {
-                time: time.unwrap_or_default(),
-                position: self.position,
-            };
-            gate.window
-                .granted(&self.call, stay, gate.backlog.len(), now);
-            return gate.granted();
-        }
-        if let Some((rank, _)) = self.queued {
-            gate.queued.gave_up(rank);
-        }
-        if self.end == End::Unrelated {
-            return;
-        }
-        gate.window.gave_up(now);
-        if self.end == End::Dropped {
-            gate.window.dropped(now.since(self.call.started));
-        }
-        match time {
-            Some(time) => gate.window.withdrawn(time),
-            None => self.admission.metrics.of(&self.key).shed(Shed::Overload),
+            End::Unrelated => {
+                gate.backlog.remove(self.id);
+                gate.window.vacate(self.id);
+            }
+            End::GaveUp => {
+                let had_place = gate.gave_up(self.id);
+                if !self.has_request {
+                    self.admission.metrics.of(&self.key).shed(Shed::Overload);
+                } else if had_place {
+                    gate.window.withdrawn();
+                }
+            }
         }
     }
 }
@@ -226,6 +256,6 @@ impl Drop for Pass<'_> {
             End::Granted(now) => now,
             _ => self.admission.clock.now(),
         };
-        (self.admission).with_gate(&self.key, now, |gate| self.leave(gate, now));
+        (self.admission).with_gate(&self.key, now, |gate| self.leave(gate));
     }
 }

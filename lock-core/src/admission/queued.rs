@@ -24,11 +24,11 @@ pub(super) struct Rank {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Signals {
+pub(crate) struct Signals {
     /// The client is releasing the lock, and this waiter is next.
-    pub(super) next: Notify,
+    pub(crate) next: Notify,
     /// No other waiter of this client is ahead. This keeps a permit.
-    pub(super) first: Notify,
+    pub(crate) first: Notify,
 }
 
 impl Queued {
@@ -52,6 +52,8 @@ impl Queued {
             self.waiters.remove(&old);
         }
         let index = self.departed + u64::from(position.saturating_sub(1));
+        // An heir keeps the number of the call that joined the queue.
+        let call = old.map_or(call, |old| old.call);
         let rank = Rank { index, call };
         self.waiters.insert(rank, signals.clone());
         self.signal_first();

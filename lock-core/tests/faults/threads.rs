@@ -150,3 +150,37 @@ async fn the_result_of_work_that_came_too_late_is_kept() {
     assert_eq!(finished, Some(Err("business")));
     assert_eq!(reason, LostReason::Expired);
 }
+
+/// The first calls' runtime either shuts down, or has no worker threads and is no longer driven.
+#[test]
+fn a_call_does_not_depend_on_the_runtime_of_those_that_gave_up() {
+    use tokio::runtime::{Builder, Runtime};
+
+    for has_workers in [true, false] {
+        let (own, store) = (Runtime::new().unwrap(), MemoryLock::new());
+        let mut other = if has_workers {
+            Builder::new_multi_thread()
+        } else {
+            Builder::new_current_thread()
+        };
+        let other = other.enable_all().build().unwrap();
+        let client = LockClient::new(Arc::new(store));
+        let held = own.block_on(client.acquire("k")).unwrap();
+        let start = |runtime: &Runtime| {
+            let mut call = client.lock("k").into_future();
+            assert!(
+                runtime
+                    .block_on(async { futures_util::poll!(&mut call) })
+                    .is_pending()
+            );
+            call
+        };
+        // More than the client has places.
+        let first = Vec::from_iter((0..100).map(|_| start(&other)));
+        let last = start(&own);
+        drop(first);
+        let _idle = (!has_workers).then_some(other);
+        drop(held);
+        drop(own.block_on(last).unwrap());
+    }
+}

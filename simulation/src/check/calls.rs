@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_core::{Asker, Claim, Error, HoldId, LockGuard, LockKey, Mode, Wait};
+use lock_core::{Claim, Error, HoldId, LockGuard, LockKey, Mode, Wait};
 
 use super::{
     History, Hold, Job,
@@ -39,6 +39,8 @@ pub(super) struct CallState {
     wait: Wait,
     order: Order,
     pub(super) started: Duration,
+    /// When the first call in its place started. Clause 8 orders places.
+    pub(super) place_since: Duration,
     was_refused: bool,
     /// Where it has joined a queue last.
     queued: Option<Queued>,
@@ -56,6 +58,18 @@ struct Queued {
 }
 
 impl CallState {
+    pub(super) fn inherit(&mut self, from: &mut Self, key: &LockKey) {
+        if self.mode_at(key) != Some(Mode::Exclusive) {
+            count("inherited places of shared locks");
+        }
+        if self.locks.len() > 1 {
+            count("inherited places of sets");
+        }
+        self.place_since = self.place_since.min(from.place_since);
+        self.was_refused |= from.was_refused;
+        (self.queued, self.first_vote) = (from.queued.take(), from.first_vote.take());
+    }
+
     pub(super) fn refused(&mut self, claim: &Claim) {
         self.was_refused = true;
         match &mut self.queued {
@@ -116,11 +130,6 @@ impl CallState {
     }
 }
 
-/// Returns the call that a request in a server belongs to.
-pub(super) fn id_of(asker: &Asker) -> Option<usize> {
-    asker.label()?.strip_prefix('c')?.parse().ok()
-}
-
 /// One acquisition of a job, from its start until it returns or is dropped.
 pub(crate) struct Call {
     id: usize,
@@ -149,6 +158,7 @@ impl Job {
                 wait,
                 order,
                 started: now(),
+                place_since: now(),
                 was_refused: false,
                 queued: None,
                 first_vote: None,
@@ -269,7 +279,7 @@ impl History {
             let is_writer = waiter.mode_at(key) == Some(Mode::Exclusive);
             let conflicts = guard.mode().is_exclusive() || is_writer;
             let is_waiting = waiter.has_time_left() && !self.draining.contains(&waiter.process);
-            if !conflicts || queued.since >= call.started || !is_waiting {
+            if !conflicts || queued.since >= call.place_since || !is_waiting {
                 continue;
             }
             let has_started_over = |it: &Queued| it.has_started_over;
@@ -277,7 +287,7 @@ impl History {
                 && (queued.has_started_over || call.queued.as_ref().is_some_and(has_started_over));
             let is_moving = self.servers_of[&waiter.process] != self.servers_of[&call.process];
             // A call whose grant has ended may have had its turn without returning yet.
-            let is_exempt = RECOVERY.covers(!self.is_calm_since(waiter.started))
+            let is_exempt = RECOVERY.covers(!self.is_calm_since(waiter.place_since))
                 || UNEQUAL_SETTINGS.covers(is_moving)
                 || waiter
                     .locks
@@ -335,7 +345,7 @@ impl History {
         let has_waited = |other: &CallState| {
             is_rival(other.job) && other.queued.as_ref().is_some_and(|it| it.key == *key)
         };
-        if self.is_calm_since(call.started)
+        if self.is_calm_since(call.place_since)
             && !self.keys[key].users.iter().any(conflicts)
             && !HANDOVER_TO_READER
                 .covers(self.rules.has_voters && self.calls.iter().any(has_waited))

@@ -4,18 +4,18 @@ use std::{sync::Arc, time::Duration};
 
 use lock_core::{Asker, Claim, FencingToken, LockKey, Membership};
 
-use super::{History, calls::id_of, with};
+use super::{History, places::id_of, with};
 use crate::{Process, now};
 
 impl History {
     /// Returns the job that has made a request.
-    fn job_of(&self, asker: &Asker) -> Option<usize> {
-        Some(self.calls.get(id_of(asker)?)?.job)
+    fn job_of(&self, key: &LockKey, asker: &Asker) -> Option<usize> {
+        Some(self.calls.get(self.id_of(key, asker)?)?.job)
     }
 
     fn end_grants(&mut self, key: &LockKey, holders: &[Arc<Asker>]) {
         for asker in holders {
-            if let Some(job) = self.job_of(asker) {
+            if let Some(job) = self.job_of(key, asker) {
                 self.key(key).ended_grants.insert(job, now());
             }
         }
@@ -29,7 +29,7 @@ pub(crate) fn uses_servers(process: Process, servers: Vec<usize>) {
 
 /// Records that a server has found the lock busy for a request.
 pub(crate) fn refused(claim: &Claim) {
-    if let Some(call) = id_of(&claim.asker) {
+    if let Some(call) = id_of(&claim.key, &claim.asker) {
         with(|history| history.calls.get_mut(call).map(|it| it.refused(claim)));
     }
 }
@@ -38,7 +38,10 @@ pub(crate) fn refused(claim: &Claim) {
 pub(crate) fn voted(claim: &Claim, vote: &Membership) {
     let ticket = (vote.token, vote.founder);
     with(|history| {
-        if let Some(call) = id_of(&claim.asker).and_then(|id| history.calls.get_mut(id)) {
+        if let Some(call) = history
+            .id_of(&claim.key, &claim.asker)
+            .and_then(|id| history.calls.get_mut(id))
+        {
             call.voted(claim);
         }
         let key = history.key(&claim.key);
@@ -51,7 +54,7 @@ pub(crate) fn voted(claim: &Claim, vote: &Membership) {
 /// Returns whether the job that has sent a request has ended.
 pub(crate) fn has_ended(claim: &Claim) -> bool {
     with(|history| {
-        let job = history.job_of(&claim.asker);
+        let job = history.job_of(&claim.key, &claim.asker);
         job.is_some_and(|job| history.jobs[job].ended.is_some())
     })
 }
@@ -90,7 +93,7 @@ pub(crate) fn failed_over(key: &LockKey, holders: &[Arc<Asker>]) {
 /// Records that a voter has failed whose vote this holder needed for its majority.
 pub(crate) fn majority_lost(key: &LockKey, holder: &Asker) {
     with(|history| {
-        if let Some(job) = history.job_of(holder) {
+        if let Some(job) = history.job_of(key, holder) {
             history.key(key).lost_majorities.insert(job);
         }
     });

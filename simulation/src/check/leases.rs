@@ -131,7 +131,7 @@ impl Hold {
             return;
         };
         // A clock may be fast.
-        let end = with(|history| history.calls[self.call].started) + min_hold.mul_f64(0.99);
+        let end = with(|history| history.calls[self.call].place_since) + min_hold.mul_f64(0.99);
         if end <= now() {
             return;
         }

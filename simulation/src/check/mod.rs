@@ -9,6 +9,7 @@ mod events;
 pub(crate) mod exemptions;
 mod holds;
 mod leases;
+mod places;
 mod stores;
 mod tokens;
 
@@ -28,6 +29,7 @@ pub(crate) use calls::{Call, Order};
 pub(crate) use events::*;
 pub(crate) use holds::{Hold, Supervision, release_requested};
 pub(crate) use leases::leases_changed;
+pub(crate) use places::{call_of_label, inherited};
 pub(crate) use stores::{check_empty, watch_servers};
 
 use crate::{
@@ -75,6 +77,8 @@ struct KeyState {
     waiting: BTreeSet<usize>,
     /// The jobs that have asked for the lock, and in which mode.
     users: Vec<(usize, Mode)>,
+    /// The call that has inherited the place of each call.
+    heirs: BTreeMap<usize, usize>,
     has_operator: bool,
     force_released_at: Option<Duration>,
     /// The tokens of the grants that a forced release has ended in a voter.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use lock_core::{GroupInfo, LockKey, backend::CLAIM_WINDOW};
 
-use super::{History, calls::id_of, exemptions::VOTER_LEFTOVER, is_calm, violated, with};
+use super::{History, exemptions::VOTER_LEFTOVER, is_calm, places::id_of, violated, with};
 use crate::{Server, now, sleep};
 
 /// The bound of clause 12.
@@ -35,7 +35,7 @@ pub(crate) async fn watch_servers(servers: Vec<Server>, keys: Vec<LockKey>) {
                 let lock = server.view(key);
                 check_leftovers(server, key, &lock);
                 let first = lock.waiters.first().filter(|_| lock.members.is_empty());
-                let Some(call) = first.and_then(|it| id_of(&it.waiter.asker)) else {
+                let Some(call) = first.and_then(|it| id_of(key, &it.waiter.asker)) else {
                     continue;
                 };
                 // A waiter that has moved to another voter during a fault is a dead waiter here.
@@ -62,7 +62,8 @@ pub(crate) async fn watch_servers(servers: Vec<Server>, keys: Vec<LockKey>) {
 fn check_expiry(server: &Server, key: &LockKey) {
     for member in server.view(key).members {
         // A voter hands the lock even to a former waiter, for one claim window.
-        let Some(call) = id_of(&member.asker).filter(|_| member.held_for > CLAIM_WINDOW) else {
+        let Some(call) = id_of(key, &member.asker).filter(|_| member.held_for > CLAIM_WINDOW)
+        else {
             continue;
         };
         let is_overdue = with(|history| {
@@ -85,7 +86,7 @@ fn check_expiry(server: &Server, key: &LockKey) {
 fn check_leftovers(server: &Server, key: &LockKey, lock: &GroupInfo) {
     let members = lock.members.iter().map(|it| &it.asker);
     let askers = members.chain(lock.waiters.iter().map(|it| &it.waiter.asker));
-    for call in askers.filter_map(|asker| id_of(asker)) {
+    for call in askers.filter_map(|asker| id_of(key, asker)) {
         let job = with(|history| history.jobs[history.calls[call].job]);
         let Some(ended) = job
             .ended
@@ -115,7 +116,7 @@ fn check_lock_order(server: &Server, keys: &[LockKey]) {
     let locks = BTreeMap::from_iter(keys.iter().map(|key| (key, server.view(key))));
     let mut awaited = BTreeMap::new();
     for (key, lock) in locks {
-        for call in lock.members.iter().filter_map(|it| id_of(&it.asker)) {
+        for call in lock.members.iter().filter_map(|it| id_of(key, &it.asker)) {
             let is_calm =
                 |history: &mut History| history.is_calm_since(history.calls[call].started);
             if let Some(earlier) = awaited.get(&call)
@@ -127,7 +128,10 @@ fn check_lock_order(server: &Server, keys: &[LockKey]) {
                 );
             }
         }
-        let waiters = lock.waiters.iter().filter_map(|it| id_of(&it.waiter.asker));
+        let waiters = lock
+            .waiters
+            .iter()
+            .filter_map(|it| id_of(key, &it.waiter.asker));
         awaited.extend(waiters.map(|call| (call, key)));
     }
 }

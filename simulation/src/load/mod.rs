@@ -94,6 +94,8 @@ pub struct Tally {
     pub late: u32,
     /// The waiters in the store's queue for the first lock, at the end.
     pub queued: usize,
+    /// The requests of all kinds that the clients have sent.
+    pub requests: usize,
 }
 
 impl Tally {
@@ -107,12 +109,13 @@ impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} grants, {} timeouts, {} errors, {} late, {} queued",
+            "{} grants, {} timeouts, {} errors, {} late, {} queued, {} requests",
             self.total(),
             self.timeouts,
             self.errors,
             self.late,
-            self.queued
+            self.queued,
+            self.requests
         )
     }
 }
@@ -179,10 +182,13 @@ impl Load {
             let client = LockClient::new(server.connect());
             Process::current().spawn(run.clone().hold_slowly(client, slow));
         }
+        sleep_until(MEASURED.start).await;
+        let requests_before = server.all_requests();
         sleep_until(MEASURED.end).await;
         let first = LockKey::new("0").expect("a valid key");
         Tally {
             queued: server.view(&first).waiters.len(),
+            requests: server.all_requests() - requests_before,
             ..run.tally.take()
         }
     }

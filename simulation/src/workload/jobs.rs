@@ -16,7 +16,7 @@ use crate::{
     plan::Move,
     random::{below, between, chance, pick, shuffle, up_to},
     record::count,
-    sleep,
+    sleep, timeout,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +34,8 @@ pub(crate) enum Kind {
     Set,
     Handoff,
     Burst,
+    /// Impatient calls in quick succession, which inherit places from each other.
+    Rush,
     Operator,
 }
 
@@ -50,6 +52,7 @@ impl Kind {
         Self::Set,
         Self::Handoff,
         Self::Burst,
+        Self::Rush,
         Self::Operator,
     ];
 }
@@ -97,8 +100,12 @@ async fn work(hold: Hold, guard: &LockGuard, time: Duration, supervision: Superv
 }
 
 impl Worker {
-    pub(super) fn job<'a>(&'a self, kind: Kind, job: &'a Job) -> LocalBoxFuture<'a, Option<()>> {
-        let key = pick(&self.fleet.plan.keys);
+    pub(super) fn job<'a>(
+        &'a self,
+        kind: Kind,
+        job: &'a Job,
+        key: LockKey,
+    ) -> LocalBoxFuture<'a, Option<()>> {
         match kind {
             Kind::Guard => self.guard(job, key).boxed_local(),
             Kind::With => self
@@ -113,6 +120,7 @@ impl Worker {
             Kind::Set => self.set(job).boxed_local(),
             Kind::Handoff => self.handoff(job, key).boxed_local(),
             Kind::Burst => self.burst(job, key).boxed_local(),
+            Kind::Rush => self.rush(key).boxed_local(),
             Kind::Operator => self.operator(job, key).boxed_local(),
         }
     }
@@ -427,6 +435,33 @@ impl Worker {
         let wait = bounded_wait();
         let one = async |_| self.with(&job.start_part(), key.clone(), wait, MS).await;
         join_all((0..size).map(one)).await.pop()?
+    }
+
+    /// Each call runs in a task of its own. Most are dropped within a few round trips, before the client has gained
+    /// places for all.
+    async fn rush(&self, key: LockKey) -> Option<()> {
+        let round_trip = 2 * self.fleet.plan.latency;
+        let patience = between(round_trip, 50 * round_trip);
+        let mut calls = Vec::new();
+        for _ in 0..4 + below(8) {
+            let (worker, key) = (self.clone(), key.clone());
+            calls.push(self.instance.process.spawn(async move {
+                let kind = pick(&[
+                    Kind::Guard,
+                    Kind::Guard,
+                    Kind::Lease,
+                    Kind::Upgrade,
+                    Kind::Set,
+                ]);
+                if chance(0.3) {
+                    return worker.run_job(kind, key).await;
+                }
+                let job = Job::start();
+                timeout(up_to(patience), worker.job(kind, &job, key)).await;
+            }));
+            sleep(up_to(round_trip / 4)).await;
+        }
+        join_all(calls).await.pop()?
     }
 
     async fn operator(&self, job: &Job, key: LockKey) -> Option<()> {

@@ -54,14 +54,15 @@ impl Worker {
 
     async fn run_jobs(self) {
         while self.pause().await {
-            self.run_job(pick(&self.fleet.plan.jobs)).await;
+            self.run_job(pick(&self.fleet.plan.jobs), pick(&self.fleet.plan.keys))
+                .await;
         }
     }
 
     /// Runs a job to its end, drops it halfway, or stops polling it for a while.
-    async fn run_job(&self, kind: Kind) {
+    async fn run_job(&self, kind: Kind, key: LockKey) {
         let (plan, job) = (&self.fleet.plan, Job::start());
-        let mut running = pin!(self.job(kind, &job));
+        let mut running = pin!(self.job(kind, &job, key));
         let patience = between(MS / 10, 2 * SECOND);
         let resumes_at = now() + patience + between(MS, plan.max_ttl());
         let may_park =

@@ -27,7 +27,9 @@ use std::{
 
 use clap::{Parser, Subcommand};
 use integration_tests::{
-    campaign::{self, ClientOptions, Options, maintenance},
+    campaign::{self, ClientOptions, Options, maintenance, sale::Sale},
+    claims::ms,
+    deployment::Deployment,
     fenced::{self, Leniency},
 };
 
@@ -49,6 +51,8 @@ struct Arguments {
 enum Part {
     /// Rounds of routine maintenance under load, without faults
     Maintenance(maintenance::Options),
+    /// A flash sale over 100 clients, which must keep a third of the calm rate; use a release build
+    Sale { stores: Vec<Deployment> },
     /// A client process
     #[command(hide = true)]
     Client(ClientOptions),
@@ -81,6 +85,10 @@ fn run() -> Result<ExitCode, Box<dyn Error + Send + Sync>> {
             part: Some(Part::Maintenance(options)),
             ..
         } => maintain(&options),
+        Arguments {
+            part: Some(Part::Sale { stores }),
+            ..
+        } => Ok(sell(&stores)),
         Arguments {
             part: Some(Part::Client(options)),
             ..
@@ -115,6 +123,22 @@ fn run() -> Result<ExitCode, Box<dyn Error + Send + Sync>> {
         }
         _ => Err("--store is missing; see --help".into()),
     }
+}
+
+fn sell(stores: &[Deployment]) -> ExitCode {
+    #[tokio::main]
+    async fn keeps_its_rate(store: Deployment) -> bool {
+        let sale = Sale::open(store, 100, ms(5)).await;
+        let calm = sale.calm_rate().await;
+        let rush = sale.rush(10_000, ms(1000), 500).await;
+        println!(
+            "{store:?}: {:.2} of the calm rate of {calm:.0}/s; {rush:.2?}",
+            rush.rate / calm
+        );
+        rush.rate >= calm / 3.0
+    }
+    let failures = stores.iter().filter(|store| !keeps_its_rate(**store));
+    ExitCode::from(u8::from(failures.count() > 0))
 }
 
 fn maintain(options: &maintenance::Options) -> Result<ExitCode, Box<dyn Error + Send + Sync>> {

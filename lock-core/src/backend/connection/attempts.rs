@@ -66,7 +66,9 @@ where
                 }
             }
         }
-        let result = borrowed.oldest.insert(spawn(attempt)).await;
+        let (task, oldest) = host::cancelable(attempt);
+        host::spawn(task);
+        let result = borrowed.oldest.insert(oldest).await;
         borrowed.oldest = None;
         let ended = || StoreError::transient("the task that was connecting has ended");
         result.unwrap_or_else(|_| Err(ended().into()))
@@ -76,18 +78,6 @@ where
     pub fn cancel(&self) {
         *self.0.lock() = None;
     }
-}
-
-fn spawn<R: Send + 'static>(attempt: Boxed<R>) -> oneshot::Receiver<R> {
-    let (mut sender, receiver) = oneshot::channel();
-    host::spawn(async move {
-        select! {
-            biased;
-            () = sender.closed() => {}
-            result = attempt => drop(sender.send(result)),
-        }
-    });
-    receiver
 }
 
 /// Puts the oldest attempt back when its caller stops waiting.

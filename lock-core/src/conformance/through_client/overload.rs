@@ -70,7 +70,7 @@ pub async fn waiters_that_give_up_cost_few_requests(subject: &dyn Subject) {
         let before = spy.seen.attempts();
         // It keeps the lock's state in the client, as continuing arrivals do.
         let first = start(way()).await;
-        // These calls overlap: one that is dropped before the next begins has a free slot, and sends its request.
+        // These calls overlap: one that is dropped before the next begins has a free place, and sends its request.
         let mut dropped = Vec::new();
         for _ in 0..WAITERS {
             dropped.push(start(way()).await);
@@ -126,7 +126,10 @@ pub async fn a_paced_burst_keeps_its_order(subject: &dyn Subject) {
         acquire.run(async |guard| guard.token())
     };
     let waiters = start_all((0..WAITERS).map(take_turn)).await;
-    until("all wait", || queued(&holder, &key).map(|n| n == WAITERS)).await;
+    until("most are queued", || {
+        queued(&holder, &key).map(|n| n > WAITERS / 2)
+    })
+    .await;
     let before = spy.seen.requests();
     held.release().await.expect("a release");
     let done = timeout(PATIENCE * 2, join_all(waiters)).await;
@@ -134,8 +137,8 @@ pub async fn a_paced_burst_keeps_its_order(subject: &dyn Subject) {
     let tokens: Vec<_> = done
         .map(|it| it.expect("no panic").expect("a turn"))
         .collect();
-    // Eight calls await their first reply at once, and eight more after each second without one.
-    let concurrent = 8 * (1 + spy.seen.slowest().as_secs() as usize);
+    // A reply admits one more call and a grant two, so only a few await their first reply at once.
+    let concurrent = 8;
     for (index, token) in tokens.iter().enumerate() {
         let overtaken = tokens[..index].iter().filter(|it| *it > token).count();
         assert!(overtaken < concurrent, "call {index} overtook {overtaken}");

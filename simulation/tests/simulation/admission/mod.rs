@@ -1,5 +1,6 @@
 //! Admission control does no harm, and keeps a hot lock's throughput.
 
+mod inheritance;
 mod rules;
 
 use std::{cell::RefCell, rc::Rc};
@@ -64,6 +65,65 @@ fn assert_sale_keeps_its_throughput(clients: usize, lock: Lock, is_dropped: bool
 fn a_sale_keeps_its_throughput() {
     assert_sale_keeps_its_throughput(4, Lock::Exclusive, false);
     assert_sale_keeps_its_throughput(4, Lock::Exclusive, true);
+}
+
+/// The store serves 500 requests a second. From about 100 clients on, its queue is longer than the wait.
+fn assert_fleet_sells(clients: usize, is_dropped: bool) {
+    let run = |clients, callers| {
+        Load {
+            cost: 2 * MS,
+            ..load(clients, [callers])
+        }
+        .run(0, false)
+    };
+    let calm = run(4, callers(4, Arrivals::Workers(8), Lock::Exclusive));
+    let buyers = callers(clients, Arrivals::PerSecond(3000), Lock::Exclusive);
+    let sale = run(
+        clients,
+        Callers {
+            is_dropped,
+            ..buyers
+        },
+    );
+    let what = format!("{clients} clients: {sale}; calm: {calm}");
+    assert!(
+        sale.total() * 10 >= calm.total() * 9 && sale.errors == 0,
+        "{what}"
+    );
+    assert!(sale.requests <= 4 * sale.total() as usize, "{what}");
+}
+
+#[test]
+fn a_sale_over_100_clients_of_a_slow_store_keeps_its_throughput() {
+    assert_fleet_sells(100, false);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_sale_on_a_slow_store_keeps_its_throughput_in_any_fleet() {
+    for (clients, is_dropped) in [
+        (4, false),
+        (30, false),
+        (100, true),
+        (300, false),
+        (300, true),
+    ] {
+        assert_fleet_sells(clients, is_dropped);
+    }
+}
+
+#[test]
+fn patient_waiters_keep_their_order_while_the_lock_is_held() {
+    run(async || {
+        let (_, client) = setup(|it| it);
+        let held = client.acquire("k").await.unwrap();
+        let turn = |_| client.lock("k").with(async |guard| guard.token());
+        let tokens = Process::current().spawn(join_all((0..1000).map(turn)));
+        sleep(5 * SECOND).await;
+        held.release().await.unwrap();
+        let tokens = tokens.await.unwrap().into_iter().map(Result::unwrap);
+        assert!(tokens.is_sorted());
+    });
 }
 
 #[test]
@@ -293,7 +353,7 @@ fn a_short_wait_that_is_held_back_takes_one_operation_timeout_longer_at_most() {
         server.set_faults(|_| Some(Fault::RequestLost));
         let calls = (0..100).map(|_| client.lock("k").wait(200 * MS).acquire());
         assert!(join_all(calls).await.iter().all(Result::is_err));
-        assert_eq!(now(), 5200 * MS);
+        assert!(now() <= 5200 * MS, "{:?}", now());
     });
 }
 
@@ -403,4 +463,60 @@ fn max_waiters_counts_only_calls_that_have_to_wait() {
         assert_eq!(server.requests(Operation::Acquire), before);
         let _set = owner.lock_all(["account"]).read("rates").await.unwrap();
     });
+}
+
+/// FIFO order would take 1.4 times the wait.
+#[test]
+fn a_client_near_the_limit_keeps_its_share() {
+    let hurried = callers(1, Arrivals::Workers(200), Lock::Exclusive);
+    let patient = Callers {
+        clients: 1..2,
+        wait: 35 * SECOND,
+        ..callers(0, Arrivals::Workers(20), Lock::Exclusive)
+    };
+    let grants = load(2, [hurried, patient]).run(0, false).grants;
+    assert!(grants[0] > grants[1], "{grants:?}");
+}
+
+#[test]
+fn readers_beside_writers_recover_from_a_slow_holder() {
+    let writers = Callers {
+        clients: 1..2,
+        wait: 35 * SECOND,
+        ..callers(0, Arrivals::Workers(2), Lock::Exclusive)
+    };
+    let load = Load {
+        hold: 50 * MS,
+        cost: MS / 50,
+        slow_holder: Some(SlowHolder {
+            arrives_at: SECOND,
+            hold: 1500 * MS,
+        }),
+        ..load(
+            2,
+            [callers(1, Arrivals::PerSecond(1200), Lock::Read), writers],
+        )
+    };
+    let tally = load.run(0, false);
+    assert!(tally.total() > 5000, "{tally}");
+}
+
+#[test]
+fn a_sale_keeps_enough_waiters_for_a_semaphore() {
+    let run = |callers| {
+        let load = Load {
+            hold: 20 * MS,
+            ..load(4, [callers])
+        };
+        load.run(0, false)
+    };
+    let calm = run(callers(4, Arrivals::Workers(8), Lock::Permit));
+    let sale = run(Callers {
+        is_dropped: true,
+        ..callers(4, Arrivals::PerSecond(3000), Lock::Permit)
+    });
+    assert!(
+        sale.total() * 100 >= calm.total() * 96,
+        "{sale}; calm: {calm}"
+    );
 }

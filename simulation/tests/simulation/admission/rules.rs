@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{future::join_all, poll};
-use lock_core::{LockClient, LockKey};
+use lock_core::{Acquire, LockClient, LockKey};
 use simulation::{
     Fault, MS, Operation, Process, SECOND, Server,
     load::{Arrivals, Callers, Load, Lock, SlowHolder},
@@ -43,26 +43,89 @@ fn assert_sells(sale: Load, percent: u32) {
     );
 }
 
-/// One waiter of each client is already more than this store can serve within a wait. The test also fails if
-/// withdrawals are repeated without regard to the store's reply time.
-#[test]
-fn small_start_keeps_100_clients_from_swamping_a_slow_store() {
-    assert_sells(slow_store(buyers(100, Lock::Exclusive)), 30);
+/// Spawns a call every millisecond.
+async fn rush(calls: usize, call: impl Fn() -> Acquire) {
+    for _ in 0..calls {
+        Process::current().spawn(call().acquire());
+        sleep(MS).await;
+    }
 }
 
 #[test]
-fn pacing_limits_the_calls_without_a_reply() {
+fn inheritance_makes_a_lock_that_serves_none_cost_no_withdrawals() {
     run(async || {
         let (server, client) = setup(|it| it);
         let _held = client.acquire("k").await.unwrap();
-        spawn_waiters(&client, "k", 30);
-        sleep(1100 * MS).await;
-        server.set_latency(200 * MS);
-        let before = server.requests(Operation::Acquire);
-        spawn_waiters(&client, "k", 30);
-        sleep(300 * MS).await;
-        assert_eq!(server.requests(Operation::Acquire) - before, 8);
+        rush(3000, || client.lock("k").wait(500 * MS)).await;
+        assert_eq!(server.requests(Operation::Release), 0);
+        assert!(server.requests(Operation::Acquire) < 100);
     });
+}
+
+#[test]
+fn small_start_gives_a_new_client_four_places_in_a_long_queue() {
+    run(async || {
+        let (server, pool) = setup(|it| it.strict_fifo(true));
+        let _held = pool.acquire("k").await.unwrap();
+        spawn_waiters(&pool, "k", 100);
+        sleep(10 * MS).await;
+        spawn_waiters(&LockClient::new(server.connect()), "k", 100);
+        sleep(5 * SECOND).await;
+        assert_eq!(queued(&server), 104);
+    });
+}
+
+/// Calls with explicit owners have no heirs, so the slow holder costs their client all places but one.
+#[test]
+fn catching_up_ends_the_timeouts_beside_a_pool_after_a_slow_holder() {
+    for (workers, rate, wait) in [(30, 40, 500 * MS), (10, 100, SECOND)] {
+        let pool = Callers {
+            wait: 35 * SECOND,
+            ..callers(1, Arrivals::Workers(workers), Lock::Exclusive)
+        };
+        let light = Callers {
+            clients: 1..2,
+            wait,
+            ..callers(0, Arrivals::PerSecond(rate), Lock::Owned)
+        };
+        let load = Load {
+            slow_holder: Some(SlowHolder {
+                arrives_at: SECOND,
+                hold: 1500 * MS,
+            }),
+            ..load(2, [pool, light])
+        };
+        assert_eq!(load.run(0, false).timeouts, 0, "{workers} workers");
+    }
+}
+
+#[test]
+fn catching_up_stops_when_the_queue_is_longer_than_the_wait() {
+    let buyers = Callers {
+        wait: 200 * MS,
+        ..buyers(30, Lock::Exclusive)
+    };
+    let tally = load(30, [buyers]).run(0, false);
+    assert!(tally.queued <= 3 * 30, "{tally}");
+}
+
+#[test]
+fn withdrawal_leaves_one_place_to_calls_without_heirs() {
+    for is_shared in [false, true] {
+        run(move || async move {
+            let (server, client) = setup(|it| it);
+            let _held = client.acquire("k").await.unwrap();
+            let call = || client.owner().lock("k").wait(500 * MS);
+            rush(3000, || if is_shared { call().shared() } else { call() }).await;
+            assert!(queued(&server) <= 1, "{}", queued(&server));
+        });
+    }
+}
+
+#[test]
+fn newest_first_keeps_a_sale_without_heirs_going() {
+    assert_sells(load(4, [buyers(4, Lock::Owned)]), 90);
+    assert_sells(slow_store(buyers(30, Lock::Owned)), 90);
 }
 
 #[test]
@@ -77,121 +140,38 @@ fn short_queue_fills_at_once_but_no_further() {
 }
 
 #[test]
-fn skipping_learns_from_withdrawals_how_long_calls_need() {
-    assert_sells(slow_store(buyers(30, Lock::Exclusive)), 90);
-}
-
-#[test]
 fn increase_gives_a_pool_its_share_of_a_long_queue() {
     let pool = |clients| Callers {
         clients,
         wait: 35 * SECOND,
-        ..callers(0, Arrivals::Workers(70), Lock::Exclusive)
+        ..callers(0, Arrivals::Workers(200), Lock::Exclusive)
     };
     let tally = load(2, [pool(0..1), pool(1..2)]).run(0, false);
-    assert!(tally.queued >= 135, "{tally}");
-}
-
-/// The test also fails if the short queue is refilled while calls give up.
-#[test]
-fn decrease_leaves_one_waiter_at_a_lock_that_serves_none() {
-    run(async || {
-        let (server, client) = setup(|it| it);
-        let _held = client.acquire("k").await.unwrap();
-        for _ in 0..3000 {
-            Process::current().spawn(client.lock("k").wait(500 * MS).acquire());
-            sleep(MS).await;
-        }
-        assert!(queued(&server) <= 1, "{}", queued(&server));
-    });
+    assert!(tally.queued >= 395, "{tally}");
 }
 
 #[test]
-fn standing_queue_is_drained_in_a_sale() {
-    for is_dropped in [false, true] {
+fn decrease_drains_the_queue_in_a_sale() {
+    for (lock, is_dropped) in [
+        (Lock::Exclusive, false),
+        (Lock::Permit, false),
+        (Lock::Permit, true),
+    ] {
         let buyers = Callers {
             is_dropped,
-            ..callers(4, Arrivals::PerSecond(3000), Lock::Permit)
+            ..callers(4, Arrivals::PerSecond(3000), lock)
         };
         let sale = Load {
             hold: 20 * MS,
             ..load(4, [buyers])
         };
         let tally = sale.run(0, false);
-        assert!(tally.queued <= 16, "{tally}");
+        assert!(tally.queued <= 16, "{lock:?}: {tally}");
     }
 }
 
 #[test]
-fn standing_queue_keeps_enough_waiters_for_a_semaphore() {
-    let run = |callers| {
-        let load = Load {
-            hold: 20 * MS,
-            ..load(4, [callers])
-        };
-        load.run(0, false)
-    };
-    let calm = run(callers(4, Arrivals::Workers(8), Lock::Permit));
-    let sale = run(Callers {
-        is_dropped: true,
-        ..callers(4, Arrivals::PerSecond(3000), Lock::Permit)
-    });
-    assert!(
-        sale.total() * 100 >= calm.total() * 96,
-        "{sale}; calm: {calm}"
-    );
-}
-
-/// FIFO order would take 1.4 times the wait. Draining the queue would leave the lock to the patient client.
-#[test]
-fn standing_queue_is_left_alone_at_a_lock_near_its_limit() {
-    let hurried = callers(1, Arrivals::Workers(200), Lock::Exclusive);
-    let patient = Callers {
-        clients: 1..2,
-        wait: 35 * SECOND,
-        ..callers(0, Arrivals::Workers(20), Lock::Exclusive)
-    };
-    let grants = load(2, [hurried, patient]).run(0, false).grants;
-    assert!(grants[0] > grants[1], "{grants:?}");
-}
-
-#[test]
-fn standing_queue_of_readers_is_not_drained() {
-    let writers = Callers {
-        clients: 1..2,
-        wait: 35 * SECOND,
-        ..callers(0, Arrivals::Workers(2), Lock::Exclusive)
-    };
-    let load = Load {
-        hold: 50 * MS,
-        cost: MS / 50,
-        slow_holder: Some(SlowHolder {
-            arrives_at: SECOND,
-            hold: 1500 * MS,
-        }),
-        ..load(2, [buyers(1, Lock::Read), writers])
-    };
-    let tally = load.run(0, false);
-    assert!(tally.total() > 5000, "{tally}");
-}
-
-#[test]
-fn expiry_lets_patient_waiters_reach_the_store_in_order_while_the_lock_is_held() {
-    run(async || {
-        let (server, client) = setup(|it| it);
-        let held = client.acquire("k").await.unwrap();
-        let turn = |_| client.lock("k").with(async |guard| guard.token());
-        let tokens = Process::current().spawn(join_all((0..1000).map(turn)));
-        sleep(5 * SECOND).await;
-        assert_eq!(server.view(&LockKey::new("k").unwrap()).waiters.len(), 1000);
-        held.release().await.unwrap();
-        let tokens = tokens.await.unwrap().into_iter().map(Result::unwrap);
-        assert!(tokens.is_sorted());
-    });
-}
-
-#[test]
-fn expiry_frees_the_slots_of_futures_that_are_not_polled() {
+fn pulse_frees_the_places_of_futures_that_are_not_polled() {
     run(async || {
         let (server, client) = setup(|it| it);
         server.set_faults(|_| (now() == Duration::ZERO).then_some(Fault::RequestLost));
@@ -226,36 +206,7 @@ fn no_savings_are_left_for_a_rush_after_a_calm_time() {
 }
 
 #[test]
-fn skipping_keeps_a_sale_going() {
-    assert_sells(load(4, [buyers(4, Lock::Exclusive)]), 90);
-}
-
-/// Calls have needed 200 ms. When the only slot is freed, the older call has about 300 ms left.
-#[test]
-fn skipping_passes_over_a_call_that_would_only_just_be_served() {
-    run(async || {
-        let (_, client) = setup(|it| it);
-        let held = client.acquire("k").await.unwrap();
-        let turn = |wait| {
-            let turn = client.lock("k").wait(wait).with(async |it| it.token());
-            Process::current().spawn(turn)
-        };
-        let first = join_all((0..30).map(|_| turn(200 * MS)));
-        sleep(190 * MS).await;
-        turn(200 * MS);
-        first.await;
-        sleep(10 * MS).await;
-        let older = turn(500 * MS);
-        sleep(MS).await;
-        let newer = turn(2 * SECOND);
-        sleep(250 * MS).await;
-        held.release().await.unwrap();
-        assert!(newer.await.unwrap().unwrap() < older.await.unwrap().unwrap());
-    });
-}
-
-#[test]
-fn skipping_ends_when_no_call_gives_up() {
+fn newest_first_applies_only_when_calls_give_up() {
     run(async || {
         let (_, client) = setup(|it| it);
         let held = client.acquire("k").await.unwrap();
@@ -271,27 +222,7 @@ fn skipping_ends_when_no_call_gives_up() {
 }
 
 #[test]
-fn patience_keeps_a_sale_of_dropped_futures_going() {
-    let buyers = Callers {
-        is_dropped: true,
-        ..buyers(4, Lock::Exclusive)
-    };
-    assert_sells(load(4, [buyers]), 90);
-}
-
-/// The ages of dropped futures scatter, and so do the times that calls need.
-#[test]
-fn patience_and_skipping_rely_on_more_than_the_last_call() {
-    let buyers = Callers {
-        is_dropped: true,
-        wait: 3 * SECOND,
-        ..callers(4, Arrivals::PerSecond(3000), Lock::Exclusive)
-    };
-    assert_sells(load(4, [buyers]), 97);
-}
-
-#[test]
-fn patience_does_not_starve_a_call_that_outlasts_the_dropped_ones() {
+fn newest_first_does_not_starve_a_call_that_outlasts_the_dropped_ones() {
     run(async || {
         let (_, client) = setup(|it| it);
         let buyers = client.clone();
@@ -313,7 +244,7 @@ fn lookups_are_shared_among_many_clients() {
 }
 
 #[test]
-fn sets_that_hold_a_lock_need_no_slot() {
+fn sets_that_hold_a_lock_never_wait_for_a_place() {
     run(async || {
         let (server, client) = setup(|it| it);
         let _held = client.acquire("k").await.unwrap();
@@ -330,7 +261,7 @@ fn sets_that_hold_a_lock_need_no_slot() {
 }
 
 #[test]
-fn first_readers_need_no_slot() {
+fn group_lets_the_first_readers_enter_together() {
     run(async || {
         let (_, client) = setup(|it| it);
         join_all((0..64).map(|_| client.read("k").acquire())).await;
