@@ -360,7 +360,7 @@ fn a_full_disk_loses_nothing() {
 #[cfg(target_os = "linux")]
 #[test]
 fn a_read_only_file_is_an_error() {
-    let made = "\"$2\" try locks.db k >&2 &&";
+    let made = "\"$2\" sqlite-worker try locks.db k >&2 &&";
     let file = "mount --bind locks.db locks.db && mount -o remount,bind,ro locks.db &&";
     let disk = "cd / && mount -o remount,ro \"$1\" && cd \"$1\" &&";
     for read_only in [file, disk] {

@@ -36,6 +36,9 @@ pub(super) struct Seen {
     pub(super) last: Mutex<Option<Instant>>,
     /// The longest time that the store took to answer an attempt or a renewal.
     slowest: Mutex<Duration>,
+    /// How many attempts and renewals await their reply, and the most that ever did.
+    in_flight: AtomicUsize,
+    max_in_flight: AtomicUsize,
     notifications: AtomicU8,
     /// How much later than the store attempts and renewals are answered, in milliseconds.
     delay: AtomicUsize,
@@ -55,6 +58,10 @@ impl Seen {
 
     pub(super) fn renewals(&self) -> usize {
         self.renewals.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn max_in_flight(&self) -> usize {
+        self.max_in_flight.load(Ordering::SeqCst)
     }
 
     pub(super) fn delay_replies(&self, by: Duration) {
@@ -84,7 +91,10 @@ impl Seen {
         count.fetch_add(requests, Ordering::SeqCst);
         let sent = Instant::now();
         *self.last.lock() = Some(sent);
+        let in_flight = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
+        self.max_in_flight.fetch_max(in_flight, Ordering::SeqCst);
         let answer = answer.await;
+        self.in_flight.fetch_sub(1, Ordering::SeqCst);
         self.answered(sent.elapsed());
         let delay = self.delay.load(Ordering::SeqCst);
         if delay > 0 {

@@ -137,9 +137,14 @@ pub async fn a_paced_burst_keeps_its_order(subject: &dyn Subject) {
     let tokens: Vec<_> = done
         .map(|it| it.expect("no panic").expect("a turn"))
         .collect();
-    // A reply admits one more call and a grant two, so only a few await their first reply at once.
-    let concurrent = 8;
+    // Until the release, only a few calls await their first reply at once. Then each grant admits two more, however
+    // long the store takes to queue them.
     for (index, token) in tokens.iter().enumerate() {
+        let concurrent = if index < WAITERS / 2 {
+            8
+        } else {
+            8 + spy.seen.max_in_flight()
+        };
         let overtaken = tokens[..index].iter().filter(|it| *it > token).count();
         assert!(overtaken < concurrent, "call {index} overtook {overtaken}");
     }
