@@ -1,7 +1,8 @@
 //! Certificate files, which tools such as cert-manager and Vault replace while the process runs.
 
 use std::{
-    fs,
+    collections::BTreeMap,
+    fs, io,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -128,7 +129,7 @@ impl std::fmt::Debug for NamedCertificates {
 fn read(files: &TlsConfig, former: Option<Pem>) -> Result<Pem, InvalidSetting> {
     let read = |key: &str, path: &Path, former: Option<Vec<u8>>| match former {
         Some(former) if fs::metadata(path).is_ok_and(|it| !it.is_file()) => Ok(former),
-        _ => fs::read(path).map_err(|error| {
+        _ => read_file(path).map_err(|error| {
             InvalidSetting::new(key, format!("{} cannot be read: {error}", path.display()))
         }),
     };
@@ -147,6 +148,21 @@ fn read(files: &TlsConfig, former: Option<Pem>) -> Result<Pem, InvalidSetting> {
         _ => None,
     };
     Ok(Pem { ca, identity })
+}
+
+/// A pipe that an earlier attempt to connect has emptied gives the same contents again.
+fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    static PIPES: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
+    let contents = fs::read(path)?;
+    if path.is_file() {
+        return Ok(contents);
+    }
+    let mut pipes = PIPES.lock();
+    let last = pipes.entry(path.to_owned()).or_default();
+    if !contents.is_empty() {
+        *last = contents;
+    }
+    Ok(last.clone())
 }
 
 /// Checks that each file is complete, and that the key belongs to the certificate.
@@ -179,4 +195,26 @@ fn check(pem: &Pem) -> Result<(), &'static str> {
             .map_err(|_| "the key does not fit the certificate")?;
     }
     Ok(())
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use std::{io::Write, os::fd::AsRawFd};
+
+    use super::*;
+
+    #[test]
+    fn a_pipe_serves_a_second_attempt_to_connect() {
+        let (reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(b"ca").unwrap();
+        drop(writer);
+        let files = TlsConfig {
+            ca: Some(format!("/dev/fd/{}", reader.as_raw_fd()).into()),
+            ..TlsConfig::default()
+        };
+        for _ in 0..2 {
+            let read = Certificates::read(&files).unwrap().last_good();
+            assert_eq!(read.ca.unwrap(), b"ca");
+        }
+    }
 }
