@@ -56,9 +56,13 @@ impl Batch {
 
     fn check_power(&mut self, topology: Topology) {
         let moves = MOVE_EVENTS.iter().filter(|_| topology == Topology::Both);
-        let voters = ["fault: stopped voter"]
-            .iter()
-            .filter(|_| topology == Topology::Majority);
+        let voters = [
+            "fault: stopped voter",
+            "fault: restart with data",
+            "free locks beside a failed minority",
+        ]
+        .iter()
+        .filter(|_| topology == Topology::Majority);
         let count = |event| self.counts.get(event).copied().unwrap_or(0);
         for kind in FAULT_KINDS
             .iter()

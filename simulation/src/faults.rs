@@ -10,9 +10,11 @@ use crate::{
     executor::at,
     fleet::{Fleet, Instance},
     now,
-    random::{below, between, chance, pick, up_to},
+    plan::MIN_TTL_FOR_SILENCE,
+    random::{below, between, chance, pick, shuffle, up_to},
     record::{count, trace},
     sleep, sleep_until,
+    store::OPERATION_TIMEOUT,
 };
 
 /// A failover loses the changes of at most this time.
@@ -34,7 +36,7 @@ pub(crate) enum Disturbance {
     Crash,
     /// A drain whose limit may cut work off, followed by an exit.
     Restart,
-    /// A failover that loses the latest changes. A voter loses everything instead, and has no vote for one TTL.
+    /// A failover that loses the latest changes. A voter restarts instead, with all of its data or none.
     DataLoss,
 }
 
@@ -125,6 +127,9 @@ pub(crate) async fn disturb(fleet: Rc<Fleet>) {
     let network: Vec<_> = fleet.servers.iter().map(script).collect();
     let plan = &fleet.plan;
     sleep_until(plan.fault_period.start).await;
+    if plan.only_minority {
+        return disturb_minorities(&fleet, &network).await;
+    }
     if plan.loses_voter {
         let (fleet, period) = (fleet.clone(), &plan.fault_period);
         at(now() + up_to(period.end - period.start), move || {
@@ -137,15 +142,56 @@ pub(crate) async fn disturb(fleet: Rc<Fleet>) {
             let longest = 3 * plan.ttl + 10 * SECOND;
             let length = pick(&[between(20 * MS, longest), up_to(longest)]);
             let length = length.min(plan.fault_period.end - now());
-            apply(&fleet, &network, pick(&instances), length);
+            let target = (pick(&instances), below(network.len()));
+            apply(&fleet, &network, pick(&plan.disturbances), target, length);
         }
         sleep(up_to(plan.max_fault_gap)).await;
     }
 }
 
-fn apply(fleet: &Rc<Fleet>, network: &[Conditions], instance: Instance, length: Duration) {
-    let (plan, process, index) = (&fleet.plan, instance.process, below(network.len()));
-    let (disturbance, server) = (pick(&plan.disturbances), fleet.servers[index].clone());
+/// Disturbs one minority after the other, with the pause that the manual asks for in a rolling restart.
+async fn disturb_minorities(fleet: &Rc<Fleet>, network: &[Conditions]) {
+    use Disturbance::{DataLoss, FlakyNetwork, Outage, Partition};
+
+    let plan = &fleet.plan;
+    let mut voters = Vec::from_iter(0..plan.servers);
+    while now() + 2 * plan.max_ttl() + OPERATION_TIMEOUT < plan.fault_period.end {
+        let length = pick(&[MS, between(MS, 3 * plan.ttl), up_to(3 * plan.ttl)]);
+        let length = length.min(plan.fault_period.end - now());
+        let disturbance = pick(&[DataLoss, DataLoss, Outage, Outage, Partition, FlakyNetwork]);
+        shuffle(&mut voters);
+        let minority = &voters[..1 + below(plan.servers / 2)];
+        report_bare_majorities(fleet, minority);
+        for &index in minority {
+            apply(
+                fleet,
+                network,
+                disturbance,
+                (pick(&fleet.instances()), index),
+                length,
+            );
+        }
+        // A fault of the network lasts until its last request has arrived or timed out.
+        let stragglers = match disturbance {
+            DataLoss => Duration::ZERO,
+            _ => plan.max_ttl().max(OPERATION_TIMEOUT),
+        };
+        sleep(length + stragglers + plan.max_ttl()).await;
+    }
+    if plan.loses_voter && now() < plan.fault_period.end {
+        stop_voter(fleet);
+    }
+}
+
+/// Disturbs an instance, or the server with this index.
+fn apply(
+    fleet: &Rc<Fleet>,
+    network: &[Conditions],
+    disturbance: Disturbance,
+    (instance, index): (Instance, usize),
+    length: Duration,
+) {
+    let (plan, process, server) = (&fleet.plan, instance.process, fleet.servers[index].clone());
     trace!("*** {disturbance:?} of {process} or {server} for {length:?}");
     let condition = |process, probability, faults| Condition {
         process,
@@ -156,7 +202,11 @@ fn apply(fleet: &Rc<Fleet>, network: &[Conditions], instance: Instance, length: 
     };
     let stall = Fault::Delayed(Duration::MAX);
     let cut = pick(&[Fault::Refused, Fault::RequestLost, Fault::ReplyLost, stall]);
-    let share = pick(&[0.0, 0.5, 1.0]);
+    let share = if plan.only_minority {
+        0.0
+    } else {
+        pick(&[0.0, 0.5, 1.0])
+    };
     let mut affected = Vec::new();
     for (other, conditions) in network.iter().enumerate() {
         if other == index || chance(share) {
@@ -219,8 +269,12 @@ fn apply(fleet: &Rc<Fleet>, network: &[Conditions], instance: Instance, length: 
         }
         Disturbance::Restart => restart(fleet, instance, length),
         Disturbance::DataLoss if plan.topology == Topology::Majority => {
-            report_bare_majorities(fleet, &server);
-            if server.wipe(between(MS, plan.max_ttl()), plan.max_ttl()) > 0 {
+            report_bare_majorities(fleet, &[index]);
+            let downtime = between(MS, plan.max_ttl()).min(length);
+            if chance(0.3) {
+                count("fault: restart with data");
+                server.restart(downtime);
+            } else if server.wipe(downtime, plan.max_ttl()) > 0 {
                 count("fault: data loss");
             }
         }
@@ -246,10 +300,8 @@ fn stop_voter(fleet: &Fleet) {
     let server = &fleet.servers[index];
     trace!("*** {server} stops for good");
     count("fault: stopped voter");
-    report_bare_majorities(fleet, server);
-    // A silent server delays each request to the others by 200 ms, and by 2 s if it keeps the queue. That is no fault
-    // of the client, but too long for short leases and waits.
-    let is_silent = index > 0 && fleet.plan.ttl >= 2 * SECOND && chance(0.5);
+    report_bare_majorities(fleet, &[index]);
+    let is_silent = fleet.plan.ttl >= MIN_TTL_FOR_SILENCE && chance(0.5);
     server.stop(if is_silent {
         Fault::RequestLost
     } else {
@@ -257,21 +309,28 @@ fn stop_voter(fleet: &Fleet) {
     });
 }
 
-/// Tells the checks which holders have no majority with a current lease once `failing` is gone.
-fn report_bare_majorities(fleet: &Fleet, failing: &Server) {
+/// Tells the checks which holders have no majority with a current lease once the `failing` voters are gone.
+fn report_bare_majorities(fleet: &Fleet, failing: &[usize]) {
     // One renewal reaches the servers at slightly different times.
     let spread = fleet.plan.ttl / 200;
     for key in fleet.keys() {
         let views: Vec<_> = fleet.servers.iter().map(|it| it.view(&key)).collect();
-        for lost in failing.view(&key).members {
+        let others = views
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| !failing.contains(index));
+        for lost in failing.iter().flat_map(|index| &views[*index].members) {
             let is_current = |it: &&Member| {
                 it.owner == lost.owner
                     && it.remaining + spread >= lost.remaining
                     && it.holds >= lost.holds
                     && it.mode == lost.mode
             };
-            let votes = views.iter().flat_map(|it| &it.members).filter(is_current);
-            if votes.count() - 1 <= fleet.servers.len() / 2 {
+            let votes = others
+                .clone()
+                .flat_map(|(_, it)| &it.members)
+                .filter(is_current);
+            if votes.count() <= fleet.servers.len() / 2 {
                 check::majority_lost(&key, &lost.asker);
             }
         }

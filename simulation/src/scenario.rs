@@ -70,6 +70,7 @@ async fn main(scenario: Scenario, wrapper: Wrapper) {
             plan.recovered_at..Duration::MAX,
         ],
         has_voters: plan.topology == Topology::Majority,
+        only_minority: plan.only_minority,
         max_ttl: plan.max_ttl(),
     });
     let (fleet, here) = (Fleet::start(plan, wrapper), Process::current());

@@ -125,8 +125,9 @@ impl LongHold {
         if self.is_reader {
             client.read(name).try_acquire().await?.release().await?;
         } else {
-            match client.try_acquire(name).await {
-                Err(Error::Busy { .. }) => {}
+            // Every other rival waits, as a standby does.
+            match client.lock(name).wait(VISIT_PAUSE * (id % 2) as u32).await {
+                Err(Error::Busy { .. } | Error::Timeout { .. }) => {}
                 Err(error) => return Err(error),
                 // The checker reports this hold if it overlaps the long one.
                 Ok(rival) => {

@@ -88,7 +88,7 @@ pub fn run(options: &Options, maintenance: Maintenance, program: &Path) -> Repor
             .args(["resource", "--log"])
             .arg(&writes),
     );
-    let mut servers = options.store.start();
+    let mut servers = options.store.start_for(maintenance);
     let title = format!(
         "{}, {}",
         runtime.block_on(servers.version()),
@@ -158,11 +158,8 @@ fn url(servers: &Servers, names: &[Proxy], maintenance: Maintenance, acks: u8) -
     } else {
         servers.url_at(&names)
     };
-    if matches!(
-        (servers, maintenance),
-        (Servers::Pair(_), Maintenance::BlueGreen)
-    ) {
-        return format!("{url}?target_session_attrs=read-write");
+    if let Some(query) = maintenance.query(servers) {
+        return format!("{url}?{query}");
     }
     with_acks(servers, url, acks)
 }

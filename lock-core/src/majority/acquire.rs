@@ -7,19 +7,16 @@ use std::time::Duration;
 
 use super::{
     Majority,
-    answers::{Answers, agreed, no_answer},
+    answers::{Answers, agreed},
+    tickets::ticket_of,
     voters::STRAGGLER_TIMEOUT,
 };
 use crate::{
     Busy, Claim, DistributedLock, FencingToken, Holder, Membership, Mode, SharedAttempt,
     StoreError, Ticket,
-    backend::{CLAIM_WINDOW, backoff, timeout},
+    backend::{CLAIM_WINDOW, backoff},
     host::{Instant, sleep},
-    store::dispatch,
 };
-
-/// How long the store that keeps the queue may take before the next one is asked.
-pub(super) const FIRST_ANSWER: Duration = Duration::from_secs(2);
 
 /// The shortest pause between two tries within one attempt.
 pub(super) const MIN_PAUSE: Duration = Duration::from_millis(2);
@@ -63,6 +60,13 @@ impl Majority {
                 (first, SharedAttempt::Admitted(grant)) => {
                     self.confirm_grant(claim, mode, first, grant).await
                 }
+                // Its former position would be handed that store's vote, and keep it from the holder.
+                (first, _) if claim.queue && self.disputes.has_changed_queue(claim, first) => {
+                    if start.is_some() {
+                        self.disputes.redirect(claim, first);
+                    }
+                    self.start_over(claim, mode, first).await
+                }
                 (first, SharedAttempt::Busy(busy)) => {
                     let confirmed = self.confirm_busy(claim, mode, first, busy, &mut rounds);
                     confirmed.await
@@ -82,34 +86,6 @@ impl Majority {
         }
     }
 
-    /// The reply of the store that keeps the queue, or of `start`, and its index.
-    async fn first_answer(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        start: Option<usize>,
-    ) -> Result<(usize, SharedAttempt), StoreError> {
-        let mut order: Vec<_> = (0..self.voters.len()).collect();
-        order.sort_by_cached_key(|index| (start != Some(*index), self.voters[*index].is_suspect()));
-        let mut failure = no_answer();
-        for index in order {
-            let voter = &self.voters[index];
-            let answer = timeout(FIRST_ANSWER, dispatch::acquire(&*voter.store, claim, mode)).await;
-            voter.set_suspect(!matches!(answer, Ok(Ok(_))));
-            match answer {
-                Ok(Ok(attempt)) => {
-                    if start.is_some_and(|start| start != index) {
-                        self.disputes.move_to(claim, index);
-                    }
-                    return Ok((index, attempt));
-                }
-                Ok(Err(error)) => failure = error,
-                Err(_) => {}
-            }
-        }
-        Err(failure)
-    }
-
     /// Collects a majority for the grant that the store `first` has made, or returns the votes.
     async fn confirm_grant(
         &self,
@@ -124,6 +100,14 @@ impl Majority {
         // Any later majority includes a store that knows this token, and so gets a larger one.
         if let Some(agreed) = agreed(&grants, majority) {
             self.disputes.forget(claim);
+            self.tickets.confirm(claim, Some(ticket_of(claim, &agreed)));
+            let lacks_vote =
+                |index: &usize| !matches!(answers.by_store[*index], Ok(SharedAttempt::Admitted(_)));
+            self.restore_soon(
+                claim,
+                mode,
+                (0..self.voters.len()).filter(lacks_vote).collect(),
+            );
             return Step::Done(Ok(SharedAttempt::Admitted(agreed)));
         }
         let mut by_store = answers.by_store.iter().enumerate();
@@ -285,14 +269,6 @@ async fn adopt(
         _ => {}
     }
     store.try_acquire_above(claim, mode, ticket.token).await
-}
-
-fn ticket_of(claim: &Claim, grant: &Membership) -> Ticket {
-    Ticket {
-        key: claim.key.clone(),
-        token: grant.token,
-        owner: grant.founder,
-    }
 }
 
 /// The grant to whose token the stores that have granted a request must raise theirs, if any.

@@ -6,7 +6,7 @@ use crate::{Membership, StoreError, StoreErrorKind};
 pub(super) struct Answers<T> {
     pub(super) by_store: Vec<Result<T, StoreError>>,
     /// How many stores are more than half.
-    majority: usize,
+    pub(super) majority: usize,
 }
 
 impl<T> Answers<T> {

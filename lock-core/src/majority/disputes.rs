@@ -18,7 +18,7 @@ const MAX_RECENT: usize = 256;
 
 #[derive(Default)]
 pub(super) struct Disputes {
-    /// The waiters that are not simply in the first store's queue.
+    /// Where each waiter is.
     detours: Mutex<HashMap<HoldId, Detour>>,
     /// The holds whose attempt is returning its votes, or was dropped while it did.
     returning: Mutex<HashSet<HoldId>>,
@@ -34,6 +34,8 @@ struct Detour {
     store: Option<usize>,
     /// Since when it has that store's vote, but no majority.
     short_since: Option<Instant>,
+    /// The store that has last given it a position.
+    queued_at: Option<usize>,
 }
 
 impl Disputes {
@@ -68,12 +70,21 @@ impl Disputes {
 
     pub(super) fn move_to(&self, claim: &Claim, store: usize) {
         if claim.queue {
-            let detour = Detour {
-                store: Some(store),
-                short_since: None,
-            };
-            self.detours.lock().insert(claim.hold, detour);
+            let mut detours = self.detours.lock();
+            let detour = detours.entry(claim.hold).or_default();
+            (detour.store, detour.short_since) = (Some(store), None);
         }
+    }
+
+    /// Records that `store` has queued a request, and returns whether another one had done so before.
+    pub(super) fn has_changed_queue(&self, claim: &Claim, store: usize) -> bool {
+        let mut detours = self.detours.lock();
+        let former = detours
+            .entry(claim.hold)
+            .or_default()
+            .queued_at
+            .replace(store);
+        former.is_some_and(|former| former != store)
     }
 
     /// Lets a request and its successor queue at `store`.
@@ -84,6 +95,9 @@ impl Disputes {
 
     pub(super) fn begin_return(&self, claim: &Claim) {
         self.returning.lock().insert(claim.hold);
+        if let Some(detour) = self.detours.lock().get_mut(&claim.hold) {
+            detour.queued_at = None;
+        }
     }
 
     /// Returns the error that tells the client to start over.

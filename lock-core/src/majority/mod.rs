@@ -3,9 +3,11 @@
 mod acquire;
 mod answers;
 mod disputes;
+mod first;
 mod release;
 mod renew;
 mod restore;
+mod tickets;
 mod view;
 mod voters;
 
@@ -15,6 +17,7 @@ use answers::no_agreement;
 use async_trait::async_trait;
 use disputes::Disputes;
 use futures_util::future::{join_all, select_all, try_join_all};
+use tickets::Tickets;
 use voters::{Voter, Voters};
 
 use crate::{
@@ -60,6 +63,7 @@ use crate::{
 pub struct Majority {
     voters: Voters,
     disputes: Arc<Disputes>,
+    tickets: Arc<Tickets>,
     capabilities: Capabilities,
 }
 
@@ -102,6 +106,7 @@ impl Majority {
         Ok(Self {
             voters,
             disputes: Arc::default(),
+            tickets: Arc::default(),
             capabilities,
         })
     }
@@ -223,6 +228,7 @@ impl DistributedLock for Majority {
         Ok(Arc::new(Self {
             voters: voters.await?.into_iter().collect(),
             disputes: self.disputes.clone(),
+            tickets: self.tickets.clone(),
             capabilities: self.capabilities.clone(),
         }))
     }

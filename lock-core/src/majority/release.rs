@@ -2,8 +2,8 @@
 
 use super::{
     Majority,
-    acquire::FIRST_ANSWER,
     answers::Answers,
+    first::FIRST_ANSWER,
     voters::{STRAGGLER_TIMEOUT, Voter},
 };
 use crate::{
@@ -21,6 +21,7 @@ impl Majority {
         mode: Mode,
     ) -> Result<Release, StoreError> {
         self.disputes.forget(claim);
+        self.tickets.forget(claim);
         let answers = self.release_everywhere(claim, mode, self.voters.first());
         let answers = answers.await.require_majority()?;
         let holds = answers.given().filter_map(|answer| match answer {

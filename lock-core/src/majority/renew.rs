@@ -3,10 +3,10 @@
 use super::{
     Majority,
     answers::{Answers, agreed, no_answer},
-    restore::restore,
+    tickets::ticket_of,
 };
 use crate::{
-    Claim, Mode, Renewal, SharedRenewal, host,
+    Claim, Mode, Renewal, SharedRenewal,
     store::{
         dispatch,
         operations::{Holds, RenewalResult, Renewed},
@@ -67,21 +67,20 @@ impl Majority {
             return Err(answers.failure());
         }
         let (ttl, _) = held[0];
-        if !missing.is_empty() {
-            host::spawn(restore(self.voters.clone(), claim.clone(), mode, missing));
-        }
         let memberships = Vec::from_iter(answers.given().filter_map(|it| it.membership.clone()));
+        let agreed = agreed(&memberships, self.voters.majority());
+        self.tickets
+            .confirm(claim, agreed.as_ref().map(|it| ticket_of(claim, it)));
+        self.restore_now(claim, mode, missing);
         // A store that missed the grant may have the group with a larger token.
         let oldest = memberships.iter().min_by_key(|membership| membership.token);
-        Ok(
-            match agreed(&memberships, self.voters.majority()).or(oldest.cloned()) {
-                Some(membership) => SharedRenewal::Renewed(membership).into(),
-                None => Renewal::Renewed {
-                    ttl: held.iter().fold(ttl, |shortest, it| shortest.min(it.0)),
-                    revocation: held.iter().find_map(|it| it.1.clone()),
-                }
-                .into(),
-            },
-        )
+        Ok(match agreed.or(oldest.cloned()) {
+            Some(membership) => SharedRenewal::Renewed(membership).into(),
+            None => Renewal::Renewed {
+                ttl: held.iter().fold(ttl, |shortest, it| shortest.min(it.0)),
+                revocation: held.iter().find_map(|it| it.1.clone()),
+            }
+            .into(),
+        })
     }
 }

@@ -1,7 +1,39 @@
 //! Restoring the votes that a holder has lost, with the ticket of its grant.
 
-use super::{answers::Answers, voters::Voters};
-use crate::{Claim, DistributedLock, Mode, OwnerId, Renewal, StoreError, Ticket, store::dispatch};
+use std::sync::Arc;
+
+use super::{
+    Majority,
+    answers::Answers,
+    tickets::Tickets,
+    voters::{STRAGGLER_TIMEOUT, Voters},
+};
+use crate::{
+    Claim, DistributedLock, Mode, OwnerId, Renewal, StoreError, Ticket, host, store::dispatch,
+};
+
+impl Majority {
+    pub(super) fn restore_now(&self, claim: &Claim, mode: Mode, missing: Vec<usize>) {
+        if !missing.is_empty() {
+            let (voters, known) = (self.voters.clone(), self.tickets.clone());
+            host::spawn(restore(voters, known, claim.clone(), mode, missing));
+        }
+    }
+
+    /// For a new grant, whose predecessor's release may still be on its way to the `missing` stores.
+    pub(super) fn restore_soon(&self, claim: &Claim, mode: Mode, missing: Vec<usize>) {
+        if missing.is_empty() {
+            return;
+        }
+        let (voters, known, claim) = (self.voters.clone(), self.tickets.clone(), claim.clone());
+        host::spawn(async move {
+            host::sleep(STRAGGLER_TIMEOUT).await;
+            if known.get(&claim).is_some() {
+                Box::pin(restore(voters, known, claim, mode, missing)).await;
+            }
+        });
+    }
+}
 
 /// Acquires a hold again in the `missing` stores, where the lock is free.
 ///
@@ -10,17 +42,24 @@ use crate::{Claim, DistributedLock, Mode, OwnerId, Renewal, StoreError, Ticket, 
 ///
 /// A store may grant the hold with a larger token, which a second request replaces. One request would not do: if it
 /// arrived after a later grant, it would bring back a token below that grant's.
-pub(super) async fn restore(voters: Voters, claim: Claim, mode: Mode, missing: Vec<usize>) {
+async fn restore(
+    voters: Voters,
+    known: Arc<Tickets>,
+    claim: Claim,
+    mode: Mode,
+    missing: Vec<usize>,
+) {
     let claim = Claim {
         queue: false,
         ..claim
     };
     let read_tickets = || voters.ask_patiently(|_, store| ticket_in(store, &claim, mode));
-    let Some(ticket) = prevailing(&read_tickets().await, &missing, voters.majority()) else {
+    let tickets = read_tickets().await;
+    let Some(ticket) = own_ticket(&known, &claim, &tickets, &missing) else {
         return;
     };
     let mut restored = Vec::new();
-    for &index in &missing {
+    for &index in missing.iter().filter(|it| tickets.by_store[**it].is_ok()) {
         // A server that has just started reports an error, but keeps the hold.
         let store = &*voters[index].store;
         store.restore_vote(&claim, mode, ticket.token).await.ok();
@@ -38,7 +77,7 @@ pub(super) async fn restore(voters: Voters, claim: Claim, mode: Mode, missing: V
             let release = dispatch::release(&*voters[index].store, &claim, mode);
             release.await.ok();
         }
-    } else if let Some(ticket) = prevailing(&tickets, &missing, voters.majority()) {
+    } else if let Some(ticket) = own_ticket(&known, &claim, &tickets, &missing) {
         // The grant has outlasted the restored votes' creation, so no other grant lies between the two tokens.
         for (store, own) in restored {
             if own != ticket {
@@ -63,13 +102,15 @@ async fn may_be_reader(voters: &Voters, claim: &Claim) -> bool {
     is_reader.await.any().unwrap_or(true)
 }
 
-/// The ticket on which a majority agrees, or else the largest. `None` unless a majority has the hold without the
-/// `missing` stores.
-fn prevailing(
+/// The holder's ticket; `None` unless a majority has the hold without the `missing` stores. A holder that has
+/// attached, or whose token another request has raised, learns its ticket from a majority.
+fn own_ticket(
+    known: &Tickets,
+    claim: &Claim,
     tickets: &Answers<Option<Ticket>>,
     missing: &[usize],
-    majority: usize,
 ) -> Option<Ticket> {
+    let majority = tickets.majority;
     let mut kept = Vec::new();
     for (index, answer) in tickets.by_store.iter().enumerate() {
         if let Ok(Some(ticket)) = answer
@@ -81,11 +122,11 @@ fn prevailing(
     if kept.len() < majority {
         return None;
     }
-    let tokens = || kept.iter().map(|ticket| ticket.token);
-    let agreed = tokens().find(|one| tokens().filter(|other| other == one).count() >= majority);
-    let token = agreed.or(tokens().max())?;
+    let votes = |token| kept.iter().filter(|it| it.token == token).count();
     // As for a grant, the earliest store with the token names the founder.
-    kept.into_iter().find(|it| it.token == token).cloned()
+    let agreed = kept.iter().copied().find(|it| votes(it.token) >= majority);
+    known.confirm(claim, agreed.cloned());
+    known.get(claim)
 }
 
 /// Renews a hold in one store, and returns its ticket there; `None` if the store does not have the hold.

@@ -1,6 +1,13 @@
 //! The stores of a majority lock, and how long to wait for each.
 
-use std::{ops::Deref, sync::Arc, time::Duration};
+use std::{
+    ops::Deref,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
@@ -37,7 +44,9 @@ pub(super) struct Voter {
     pub(super) repeats: Arc<Semaphore>,
     /// When an attempt last got no reply, on any handle. Such an attempt may still be applied.
     missed_attempt_at: Arc<Mutex<Option<Instant>>>,
-    suspect_since: Mutex<Option<Instant>>,
+    /// Whether a [`FirstAttempt`] was dropped on any handle, and the store has answered nothing since.
+    has_dropped_attempt: Arc<AtomicBool>,
+    suspect_since: Arc<Mutex<Option<Instant>>>,
     late_since: Mutex<Option<Instant>>,
 }
 
@@ -47,7 +56,8 @@ impl Voter {
             store,
             repeats: Arc::new(Semaphore::new(MAX_REPEATS)),
             missed_attempt_at: Arc::default(),
-            suspect_since: Mutex::default(),
+            has_dropped_attempt: Arc::default(),
+            suspect_since: Arc::default(),
             late_since: Mutex::default(),
         }
     }
@@ -55,6 +65,8 @@ impl Voter {
     pub(super) async fn dedicated(&self) -> Result<Self, StoreError> {
         Ok(Self {
             missed_attempt_at: self.missed_attempt_at.clone(),
+            has_dropped_attempt: self.has_dropped_attempt.clone(),
+            suspect_since: self.suspect_since.clone(),
             ..Self::new(self.store.dedicated().await?)
         })
     }
@@ -63,7 +75,11 @@ impl Voter {
         is_within(&self.suspect_since, SUSPECT_FOR)
     }
 
-    pub(super) fn set_suspect(&self, is_suspect: bool) {
+    pub(super) fn begin_first_attempt(&self) -> FirstAttempt<'_> {
+        FirstAttempt(self)
+    }
+
+    fn set_suspect(&self, is_suspect: bool) {
         *self.suspect_since.lock() = is_suspect.then(Instant::now);
     }
 
@@ -79,7 +95,10 @@ impl Voter {
         is_within(&self.late_since, LATE_FOR)
     }
 
-    fn record(&self, has_answered: bool) {
+    pub(super) fn record(&self, has_answered: bool) {
+        if self.has_dropped_attempt.swap(false, Relaxed) && !has_answered {
+            self.set_suspect(true);
+        }
         if has_answered {
             *self.late_since.lock() = None;
         } else if !self.is_late() {
@@ -87,6 +106,23 @@ impl Voter {
             // It stays a suspect for as long as it keeps failing.
             self.set_suspect(self.is_suspect());
         }
+    }
+}
+
+/// An attempt at the store that is to keep the queue. If its caller drops it, the request that cancels it shows
+/// whether the store is silent.
+pub(super) struct FirstAttempt<'a>(&'a Voter);
+
+impl FirstAttempt<'_> {
+    pub(super) fn end(self, has_answered: bool) {
+        self.0.set_suspect(!has_answered);
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for FirstAttempt<'_> {
+    fn drop(&mut self) {
+        self.0.has_dropped_attempt.store(true, Relaxed);
     }
 }
 

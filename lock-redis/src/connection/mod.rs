@@ -171,11 +171,14 @@ impl Connection {
             fill(&mut command);
             command
         };
-        let acks = if script.grants { self.server.acks() } else { 0 };
-        match self.send(&command(by_hash, &script.sha), acks).await {
+
+        match self
+            .send(&command(by_hash, &script.sha), Some(script))
+            .await
+        {
             Err(failure) if failure.is(Refusal::NoScript) => {
                 let command = command(by_text, &script.text);
-                Box::pin(self.send(&command, acks)).await
+                Box::pin(self.send(&command, Some(script))).await
             }
             answer => answer,
         }
@@ -183,7 +186,7 @@ impl Connection {
 
     /// Sends a command and awaits its reply for the operation timeout at most.
     pub(crate) async fn call(&self, command: &Cmd) -> Result<Value, Failure> {
-        Ok(self.send(command, 0).await?.value)
+        Ok(self.send(command, None).await?.value)
     }
 
     /// Replaces the connection if it has died while idle. Call this before a release.
@@ -226,13 +229,13 @@ impl Connection {
         Ok(replaced.is_none())
     }
 
-    async fn send(&self, command: &Cmd, acks: u32) -> Result<Reply, Failure> {
+    async fn send(&self, command: &Cmd, script: Option<&Lua>) -> Result<Reply, Failure> {
         self.check_ahead(NextRequest::Other)
             .await
             .map_err(Failure::broken)?;
         let used = AtomicU64::new(0);
         let limit = self.server.operation_timeout();
-        if let Ok(answer) = timeout(limit, self.exchange(command, acks, &used)).await {
+        if let Ok(answer) = timeout(limit, self.exchange(command, script, &used)).await {
             return answer;
         }
         // A connection without any reply in that time may be half-open, so the next command opens a new one.
@@ -245,11 +248,23 @@ impl Connection {
 
     /// Sends a command, and sends it again over a new connection if the first one breaks or leads to a
     /// server that was demoted: every command of this crate may be repeated.
-    async fn exchange(&self, command: &Cmd, acks: u32, used: &AtomicU64) -> Result<Reply, Failure> {
+    async fn exchange(
+        &self,
+        command: &Cmd,
+        script: Option<&Lua>,
+        used: &AtomicU64,
+    ) -> Result<Reply, Failure> {
         const TRIES: u32 = 4;
+        let acks = script
+            .filter(|it| it.grants)
+            .map_or(0, |_| self.server.acks());
         let mut resent = false;
         for tries in 1.. {
             let mut open = self.open(used).await.map_err(Failure::broken)?;
+            // A new connection may have led to a new process.
+            if script.is_some_and(|it| it.needs_vote) {
+                self.server.check_uptime()?;
+            }
             // Boxed, like `reopen`.
             let sent = Box::pin(open.link.send(command, acks, &self.server));
             let answer = sent.await;

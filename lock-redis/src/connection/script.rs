@@ -8,4 +8,7 @@ pub(crate) struct Lua {
     pub(crate) only_reads: bool,
     /// Whether it may grant or renew a lock, so that replicas may have to acknowledge it.
     pub(crate) grants: bool,
+    /// Whether it may make a grant that no other server of a Redlock has made. In a server without a vote, nobody would
+    /// release that grant, and it would keep the holder from restoring its own.
+    pub(crate) needs_vote: bool,
 }

@@ -21,7 +21,7 @@ use crate::{
         },
         metrics,
         sentinel::{Master, Sentinels},
-        uptime::{Standing, Voter},
+        uptime::{Process, Standing, Voter},
     },
     record,
 };
@@ -281,8 +281,16 @@ impl Server {
         let info = info.await.unwrap_or(Value::Nil);
         let info = record::text(&info).unwrap_or_default();
         let server = info.lines().find_map(|line| line.strip_prefix("run_id:"));
+        let process = match (server, self.run_id(), self.standing()) {
+            (Some(new), Some(old), Some(standing)) if new == old => Process::Same(standing),
+            (Some(_), Some(_), _) => Process::Other,
+            _ => Process::Unknown,
+        };
         let standing = match &self.voter {
-            Some(voter) => Some(self.reached(voter.examine(info, &mut connection)).await?),
+            Some(voter) => Some(
+                self.reached(voter.examine(info, process, &mut connection))
+                    .await?,
+            ),
             None => None,
         };
         self.last.send_if_modified(|reached| {

@@ -23,7 +23,7 @@ pub(crate) struct Voter {
     pub(crate) max_ttl: Duration,
     /// The key with the time, in Unix seconds, since which the server's data is complete.
     data_key: String,
-    /// The key with the time at which a client without INFO first saw the server's process.
+    /// The key with the time at which a client first saw the server's process, for those that cannot rely on its uptime.
     seen_key: String,
 }
 
@@ -35,6 +35,17 @@ pub(crate) struct Standing {
     by_data: Option<Instant>,
     /// The Unix second since which the server's data is complete.
     complete_since: u64,
+    /// The Unix second at which clients first found this process in the place of another, if this client knew the other.
+    replaced_at: Option<u64>,
+}
+
+/// How the process behind a new connection relates to that of the last one, by its `run_id`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Process {
+    Unknown,
+    Same(Standing),
+    /// It may have been started long before it took over the address, so its uptime proves nothing.
+    Other,
 }
 
 impl Standing {
@@ -118,6 +129,7 @@ impl Voter {
     pub(crate) async fn examine(
         &self,
         info: &str,
+        process: Process,
         connection: &mut MultiplexedConnection,
     ) -> Result<Standing, RedisError> {
         let mut questions = redis::pipe();
@@ -139,10 +151,18 @@ impl Voter {
             .lines()
             .find_map(|line| line.strip_prefix("uptime_in_seconds:"));
         let mut uptime = uptime.and_then(|seconds| seconds.trim().parse().ok());
-        let mut age = None;
+        let (mut age, mut replaced_at) = (None, None);
         if let Some(now) = now {
             if uptime.is_none() {
                 uptime = Some(self.seen_for(now, connection).await?);
+            }
+            replaced_at = match process {
+                Process::Unknown => None,
+                Process::Same(standing) => standing.replaced_at,
+                Process::Other => Some(now - self.seen_for(now, connection).await?),
+            };
+            if let Some(since) = replaced_at {
+                uptime = uptime.min(Some(now.saturating_sub(since)));
             }
             if is_durable {
                 age = self.data_age(now, connection).await?;
@@ -158,6 +178,7 @@ impl Voter {
             complete_since: now.unwrap_or(0).saturating_sub(complete_for),
             by_uptime: from(uptime.unwrap_or(0)),
             by_data: age.map(from),
+            replaced_at,
         })
     }
 

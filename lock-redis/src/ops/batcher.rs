@@ -155,7 +155,8 @@ impl Transport for Commands {
     const BATCH_FROM: usize = 16;
 
     fn may_queue(&self, _: &Request, _: &VecDeque<QueuedRequest<Self>>) -> bool {
-        self.may_batch()
+        // A batch needs a vote, but a release does not.
+        self.may_batch() && self.connection.server().check_uptime().is_ok()
     }
 
     /// Half of all requests, so that the server works on one half while this process works on the other.

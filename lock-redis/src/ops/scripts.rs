@@ -20,6 +20,8 @@ pub(crate) struct Scripts {
     pub(crate) request_release: Lua,
     pub(crate) inspect: Lua,
     pub(crate) acquire_shared: Lua,
+    /// The same script, where it [needs a vote](Lua::needs_vote).
+    pub(crate) attempt_shared: Lua,
     pub(crate) release_shared: Lua,
     pub(crate) group_batch: Lua,
     pub(crate) limit: Lua,
@@ -72,23 +74,28 @@ impl Scripts {
             grants: true,
             ..writing(text)
         };
+        let attempting = |text: &str| Lua {
+            needs_vote: true,
+            ..granting(text)
+        };
         let reading = |text: &str| Lua {
             only_reads: true,
             ..writing(text)
         };
         Self {
-            acquire: granting(lua!("acquire.lua")),
+            acquire: attempting(lua!("acquire.lua")),
             acquire_above: granting(lua!("acquire_above.lua")),
             replace_ticket: writing(lua!("replace_ticket.lua")),
             release: writing(lua!("release.lua")),
-            batch: granting(lua!("batch.lua")),
+            batch: attempting(lua!("batch.lua")),
             renew: granting(lua!("renew.lua")),
             force_release: writing(lua!("force_release.lua")),
             request_release: writing(lua!("request_release.lua")),
             inspect: reading(lua!("inspect.lua")),
             acquire_shared: granting(lua!("acquire_shared.lua")),
+            attempt_shared: attempting(lua!("acquire_shared.lua")),
             release_shared: writing(lua!("release_shared.lua")),
-            group_batch: granting(lua!("group_batch.lua")),
+            group_batch: attempting(lua!("group_batch.lua")),
             limit: writing(lua!("limit.lua")),
             notify: writing(lua!("notify.lua")),
             migrating: granting(lua!("migrating.lua")),
@@ -103,6 +110,7 @@ fn script(text: String) -> Lua {
         text,
         only_reads: false,
         grants: false,
+        needs_vote: false,
     }
 }
 

@@ -171,7 +171,10 @@ impl Node {
         let (permits, limit) = permits_and_limit(mode);
         let batcher = &self.batcher;
         let unbatched = || {
-            let script = &batcher.scripts.acquire_shared;
+            let script = match action {
+                Action::Attempt { .. } | Action::Join(None) => &batcher.scripts.attempt_shared,
+                Action::Join(Some(_)) | Action::Renew => &batcher.scripts.acquire_shared,
+            };
             batcher.run(script, &claim.key, &Part::GROUP, move |command| {
                 command
                     .arg(claim.owner.to_string())

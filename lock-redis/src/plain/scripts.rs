@@ -22,6 +22,7 @@ macro_rules! script {
                 include_str!(concat!("../lua/plain/", $file))
             );
             Lua {
+                needs_vote: false,
                 text: text.to_owned(),
                 sha: Script::new(text).get_hash().to_owned(),
                 only_reads: $only_reads,

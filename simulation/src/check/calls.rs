@@ -6,12 +6,12 @@ use lock_core::{Claim, Error, HoldId, LockGuard, LockKey, Mode, Wait};
 
 use super::{
     History, Hold, Job,
-    exemptions::{CHANGED_QUEUE, HANDOVER_TO_READER, PAUSED_CALL, RECOVERY, UNEQUAL_SETTINGS},
+    exemptions::{CHANGED_QUEUE, HANDOVER_TO_READER, PAUSED_CALL, UNEQUAL_SETTINGS},
     stores::UNDONE_WITHIN,
     violated, with,
 };
 use crate::{
-    Process, now,
+    Process, SECOND, now,
     record::{count, trace},
 };
 
@@ -188,6 +188,12 @@ impl Call {
         let order = with(|history| {
             history.check_return(self.id);
             history.check_order(self.id, guard);
+            history.key(key).held_at = now();
+            match history.rules.only_minority {
+                _ if history.is_calm_since(now()) => {}
+                true => count("grants with only errors and order excused"),
+                false => count("grants with liveness excused"),
+            }
             if history.calls[self.id].mode_at(key) != Some(guard.mode()) {
                 violated(
                     "mode",
@@ -204,7 +210,7 @@ impl Call {
     pub(crate) fn is_refusal(&self, error: &Error) -> bool {
         let was_refused = with(|history| history.calls[self.id].was_refused);
         matches!(error, Error::Busy { .. } | Error::Timeout { .. })
-            && !RECOVERY.covers(!was_refused && !self.job.is_calm())
+            && (was_refused || !self.job.is_disturbed())
     }
 
     /// Checks the result of the call, or of the work that it led to.
@@ -242,6 +248,29 @@ impl History {
             self.keys.get_mut(key).map(|key| key.waiting.remove(&id));
         }
         std::mem::replace(&mut call.has_returned, true)
+    }
+
+    /// While only a minority is disturbed, a lock with waiters is not free for long.
+    pub(super) fn check_progress(&mut self, key: &LockKey) {
+        let Some(state) = self.keys.get_mut(key).filter(|_| self.rules.only_minority) else {
+            return;
+        };
+        let waiters = state.waiting.iter().map(|id| &self.calls[*id]);
+        // A set holds its first locks before it returns.
+        let has_set = waiters.clone().any(|it| it.locks.len() > 1);
+        if has_set || !state.holds.by_call.is_empty() {
+            state.held_at = now();
+        }
+        let Some(since) = waiters.map(|it| it.started.max(state.held_at)).min() else {
+            return;
+        };
+        // The lease of a job that has ended, and a lost notification.
+        if now() > since + self.rules.max_ttl + 15 * SECOND {
+            violated(
+                "liveness",
+                format_args!("{key} has waiters, but has been free since {since:?}"),
+            );
+        }
     }
 
     fn was_delayed(&self, call: &CallState) -> bool {
@@ -287,7 +316,7 @@ impl History {
                 && (queued.has_started_over || call.queued.as_ref().is_some_and(has_started_over));
             let is_moving = self.servers_of[&waiter.process] != self.servers_of[&call.process];
             // A call whose grant has ended may have had its turn without returning yet.
-            let is_exempt = RECOVERY.covers(!self.is_calm_since(waiter.place_since))
+            let is_exempt = self.is_disturbed_since(waiter.place_since)
                 || UNEQUAL_SETTINGS.covers(is_moving)
                 || waiter
                     .locks

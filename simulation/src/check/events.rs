@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use lock_core::{Asker, Claim, FencingToken, LockKey, Membership};
 
 use super::{History, places::id_of, with};
-use crate::{Process, now};
+use crate::{Process, SECOND, now};
 
 impl History {
     /// Returns the job that has made a request.
@@ -90,10 +90,33 @@ pub(crate) fn failed_over(key: &LockKey, holders: &[Arc<Asker>]) {
     });
 }
 
+/// Records that a voter with a vote has refused to restore that of a holder.
+pub(crate) fn vote_refused(claim: &Claim) {
+    with(|history| {
+        if let Some(job) = history.job_of(&claim.key, &claim.asker) {
+            history.key(&claim.key).refused_votes.insert(job, now());
+        }
+    });
+}
+
 /// Records that a voter has failed whose vote this holder needed for its majority.
 pub(crate) fn majority_lost(key: &LockKey, holder: &Asker) {
     with(|history| {
-        if let Some(job) = history.job_of(key, holder) {
+        let Some(job) = history.job_of(key, holder) else {
+            return;
+        };
+        // After the pause between two minorities, a grant may lack a vote only if it is new, or its last renewal found that
+        // vote taken.
+        let mut holds = history.keys[key]
+            .holds
+            .by_call
+            .values()
+            .filter(|it| it.holder.job == job);
+        let is_new =
+            holds.clone().next().is_none() || holds.any(|it| now() < it.holder.since + SECOND);
+        let refused_at = history.keys[key].refused_votes.get(&job);
+        let was_refused = refused_at.is_some_and(|at| now() < *at + history.rules.max_ttl / 2);
+        if is_new || was_refused || !history.rules.only_minority {
             history.key(key).lost_majorities.insert(job);
         }
     });

@@ -68,6 +68,8 @@ exemptions! {
         "Time limits apply while the process runs and polls the future.";
     RECOVERY: "errors, losses and order under faults", Leases(2, SECOND.saturating_mul(25)), RELIABILITY,
         "FIFO order and liveness are checked before the faults, and from 25 s plus two TTLs after them.";
+    CONTENTION: "errors and order beside a failed minority", Leases(2, SECOND.saturating_mul(25)), REDLOCK,
+        "Calls for a contended lock can be overtaken, or fail with a transient error.";
     BARE_MAJORITY: "a bare majority loses a vote", Until("that job ends"), REDLOCK,
         "A holder that has only a bare majority loses its lock if one of those servers fails.";
     SPLIT_TICKET: "the servers have different tickets", Until("the next writer of another owner"), REDLOCK,

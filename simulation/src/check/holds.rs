@@ -56,7 +56,7 @@ pub(super) struct Holder {
     pub(super) owner: OwnerId,
     pub(super) mode: Mode,
     pub(super) job_started: Duration,
-    since: Duration,
+    pub(super) since: Duration,
 }
 
 /// Records that the store has confirmed a release request that was sent at `sent`.

@@ -37,7 +37,8 @@ use crate::{
     record::{self, count},
 };
 use exemptions::{
-    BARE_MAJORITY, DISAGREEMENT, ENDED_GRANT, LOST_SWITCH, RECOVERY, REFUSED_REENTRY, SPLIT_TICKET,
+    BARE_MAJORITY, CONTENTION, DISAGREEMENT, ENDED_GRANT, LOST_SWITCH, RECOVERY, REFUSED_REENTRY,
+    SPLIT_TICKET,
 };
 
 thread_local! {
@@ -49,6 +50,8 @@ thread_local! {
 pub(crate) struct Rules {
     pub(crate) calm: Vec<Range<Duration>>,
     pub(crate) has_voters: bool,
+    /// Whether faults affect only a minority of the voters at a time, and no process.
+    pub(crate) only_minority: bool,
     pub(crate) max_ttl: Duration,
 }
 
@@ -79,6 +82,10 @@ struct KeyState {
     users: Vec<(usize, Mode)>,
     /// The call that has inherited the place of each call.
     heirs: BTreeMap<usize, usize>,
+    /// When a voter last refused to restore the vote of each job, because it had given the lock to another request.
+    refused_votes: BTreeMap<usize, Duration>,
+    /// When a job last held the lock.
+    held_at: Duration,
     has_operator: bool,
     force_released_at: Option<Duration>,
     /// The tokens of the grants that a forced release has ended in a voter.
@@ -123,6 +130,16 @@ impl History {
     fn is_calm_since(&self, time: Duration) -> bool {
         let mut periods = self.rules.calm.iter();
         periods.any(|calm| calm.contains(&time) && calm.contains(&now()))
+    }
+
+    /// Whether a fault since `time` excuses a call that has failed or was overtaken.
+    fn is_disturbed_since(&self, time: Duration) -> bool {
+        let exemption = if self.rules.only_minority {
+            CONTENTION
+        } else {
+            RECOVERY
+        };
+        exemption.covers(!self.is_calm_since(time))
     }
 
     /// When a forced release or a failover last changed the job's grant.
@@ -175,7 +192,8 @@ impl History {
                 }
             }
             _ if state.may_expire => {}
-            _ if RECOVERY.covers(!self.is_calm_since(state.started)) => {}
+            _ if RECOVERY
+                .covers(!self.rules.only_minority && !self.is_calm_since(state.started)) => {}
             _ if self.may_lose(job, key) => {}
             _ => violated(
                 "liveness",
@@ -295,6 +313,10 @@ impl Job {
         with(|history| history.is_calm_since(history.jobs[self.id()].started))
     }
 
+    fn is_disturbed(&self) -> bool {
+        with(|history| history.is_disturbed_since(history.jobs[self.id()].started))
+    }
+
     /// Checks the error of any operation, and returns the value if there is none.
     pub(crate) fn check<T>(&self, result: Result<T, Error>) -> Option<T> {
         match &result {
@@ -304,7 +326,7 @@ impl Job {
                 count("lost locks");
                 with(|history| history.check_loss(self.id(), key, *reason));
             }
-            Err(error) if error.is_retryable() && RECOVERY.covers(!self.is_calm()) => {}
+            Err(error) if error.is_retryable() && self.is_disturbed() => {}
             Err(error @ Error::Store { key: Some(key), .. })
                 if error.is_retryable() && with(|history| history.may_disagree_on(key)) => {}
             Err(error) => violated(

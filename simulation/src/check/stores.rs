@@ -28,6 +28,7 @@ pub(crate) async fn watch_servers(servers: Vec<Server>, keys: Vec<LockKey>) {
         {
             check_expiry(server, key);
         }
+        with(|history| keys.iter().for_each(|key| history.check_progress(key)));
         let before = std::mem::take(&mut next);
         for (index, server) in servers.iter().enumerate().filter(|_| is_calm()) {
             check_lock_order(server, &keys);

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// How long a store waits for a reply, as the real ones do by default.
-pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What happens to one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

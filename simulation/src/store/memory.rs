@@ -68,6 +68,8 @@ impl Statement for Acquire {
             if !has_vote {
                 return Err(no_vote());
             }
+        } else if has_vote && above.is_some_and(|it| it.restores_vote) {
+            check::vote_refused(claim);
         }
         Ok(attempt)
     }

@@ -1,6 +1,7 @@
 //! The application: workers that run random jobs, and a candidate for leadership.
 
 mod jobs;
+mod minority;
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
@@ -36,6 +37,10 @@ pub(crate) fn start(fleet: &Rc<Fleet>, instance: &Instance) {
     };
     for _ in 0..fleet.plan.workers {
         instance.process.spawn(worker.clone().run_jobs());
+    }
+    if fleet.plan.only_minority {
+        instance.process.spawn(worker.clone().take_free_locks());
+        instance.process.spawn(worker.clone().lead_throughout());
     }
     if fleet.plan.has_election {
         instance.process.spawn(worker.campaign());

@@ -11,6 +11,7 @@ mod edges;
 mod late_requests;
 mod majority;
 mod migration;
+mod minority;
 mod own_release;
 mod release;
 mod renew;

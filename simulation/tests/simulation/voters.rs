@@ -10,13 +10,13 @@ use simulation::{Engine, Fault, MS, Operation, SECOND, Server, now, run, sleep, 
 
 use crate::support::{spawn, with_short_leases};
 
-const TTL: Duration = Duration::from_secs(30);
+pub(crate) const TTL: Duration = Duration::from_secs(30);
 
-fn key() -> LockKey {
+pub(crate) fn key() -> LockKey {
     LockKey::new("k").unwrap()
 }
 
-fn voters() -> [Server; 3] {
+pub(crate) fn voters() -> [Server; 3] {
     ["s0", "s1", "s2"].map(|name| Server::new(name, Engine::Voter))
 }
 
@@ -25,11 +25,11 @@ fn store(servers: &[Server]) -> Arc<dyn DistributedLock> {
 }
 
 /// A client that shares no state with any other.
-fn client(servers: &[Server]) -> LockClient {
+pub(crate) fn client(servers: &[Server]) -> LockClient {
     LockClient::new(store(servers))
 }
 
-fn claim() -> Claim {
+pub(crate) fn claim() -> Claim {
     Claim {
         key: key(),
         owner: OwnerId::random(),
@@ -44,13 +44,13 @@ fn set_down(server: &Server, is_down: bool) {
     server.set_faults(move |_| is_down.then_some(Fault::Refused));
 }
 
-async fn token_in(server: &Server) -> Option<FencingToken> {
+pub(crate) async fn token_in(server: &Server) -> Option<FencingToken> {
     let lock = server.connect().inspect(&key()).await.unwrap();
     Some(lock?.holder?.token)
 }
 
 /// Grants a request in one server, with at least this token.
-async fn vote(server: &Server, claim: &Claim, mode: Mode, token: u64) {
+pub(crate) async fn vote(server: &Server, claim: &Claim, mode: Mode, token: u64) {
     let (store, token) = (server.connect(), FencingToken::new(token).unwrap());
     let attempt = store.try_acquire_above(claim, mode, token).await.unwrap();
     assert!(matches!(attempt, SharedAttempt::Admitted(_)));
@@ -117,23 +117,6 @@ fn a_grant_keeps_its_ticket_while_each_vote_is_lost_and_restored() {
             assert_eq!(guard.ticket(), ticket);
         });
     }
-}
-
-/// One server has missed the last round of the grant, and so has a smaller token.
-#[test]
-fn a_restored_vote_gets_the_larger_of_two_tokens() {
-    run(async || {
-        let (servers, holder) = (voters(), claim());
-        vote(&servers[0], &holder, Mode::Exclusive, 10).await;
-        vote(&servers[1], &holder, Mode::Exclusive, 20).await;
-        LockClient::new(servers[2].connect())
-            .with_lock("k", async |_| ())
-            .await
-            .unwrap();
-        store(&servers).renew(&holder).await.unwrap();
-        sleep(SECOND).await;
-        assert_eq!(token_in(&servers[2]).await, FencingToken::new(20));
-    });
 }
 
 /// The first server has missed the release, so the late vote makes a majority for the former grant.

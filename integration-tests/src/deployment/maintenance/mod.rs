@@ -25,6 +25,10 @@ pub enum Maintenance {
     BlueGreen,
     /// Each server in turn shuts down and starts again with its data
     RollingRestart,
+    /// Each server of a Redlock without persistence restarts in turn, `max_ttl` apart
+    EmptyRestart,
+    /// The first server of a Redlock stops answering for a while
+    SilentServer,
     /// One node is removed and an empty one is added
     ReplaceNode,
     /// A shard joins the cluster, receives locks, returns them and leaves
@@ -39,16 +43,38 @@ pub enum Maintenance {
     Dump,
 }
 
+impl Maintenance {
+    /// The query of the URL that clients need for it, if any.
+    pub fn query(self, servers: &Servers) -> Option<String> {
+        match (servers, self) {
+            (Servers::Pair(_), Self::BlueGreen) => {
+                Some("target_session_attrs=read-write".to_owned())
+            }
+            (_, Self::EmptyRestart) => Some(format!("max_ttl={}", redlock::SHORT_MAX_TTL)),
+            _ => None,
+        }
+    }
+}
+
 impl Deployment {
+    /// Starts the servers for a kind of maintenance.
+    pub fn start_for(self, maintenance: Maintenance) -> Servers {
+        match maintenance {
+            Maintenance::EmptyRestart => Servers::Redlock(redlock::without_persistence()),
+            _ => self.start(),
+        }
+    }
+
     /// The maintenance that applies to it.
     pub fn maintenance(self) -> &'static [Maintenance] {
         use Maintenance::{
-            AddShard, BlueGreen, Defragment, Dump, Failover, InterruptedReshard, NewAddresses,
-            ReplaceNode, RollingRestart,
+            AddShard, BlueGreen, Defragment, Dump, EmptyRestart, Failover, InterruptedReshard,
+            NewAddresses, ReplaceNode, RollingRestart, SilentServer,
         };
         match self {
             Self::Redis => &[RollingRestart],
-            Self::Redlock | Self::Zookeeper => &[RollingRestart, ReplaceNode],
+            Self::Redlock => &[RollingRestart, EmptyRestart, SilentServer, ReplaceNode],
+            Self::Zookeeper => &[RollingRestart, ReplaceNode],
             Self::Sentinel => &[Failover, RollingRestart, ReplaceNode],
             Self::Cluster => &[
                 Failover,

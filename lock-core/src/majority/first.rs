@@ -1,0 +1,72 @@
+//! Finding the store that keeps the queue: the first one that answers.
+
+use std::{future::pending, time::Duration};
+
+use futures_util::{FutureExt, StreamExt, future::ready, stream::FuturesUnordered};
+
+use super::{Majority, answers::no_answer, voters::STRAGGLER_TIMEOUT};
+use crate::{
+    Claim, LockKey, Mode, SharedAttempt, StoreError,
+    backend::timeout,
+    host::{Instant, sleep},
+    store::dispatch,
+};
+
+/// How long the store that keeps the queue may take at most before the next one is asked.
+pub(super) const FIRST_ANSWER: Duration = Duration::from_secs(2);
+
+/// An attempt may have to connect and subscribe, so it can take this many times as long as a read.
+const ROUND_TRIPS: u32 = 5;
+
+impl Majority {
+    /// The reply of the store that keeps the queue, or of `start`, and its index.
+    pub(super) async fn first_answer(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        start: Option<usize>,
+    ) -> Result<(usize, SharedAttempt), StoreError> {
+        let mut order: Vec<_> = (0..self.voters.len()).collect();
+        order.sort_by_cached_key(|index| (start != Some(*index), self.voters[*index].is_suspect()));
+        let (begin, mut failure) = (Instant::now(), no_answer());
+        for index in order {
+            let voter = &self.voters[index];
+            let attempt = voter.begin_first_attempt();
+            let answer = timeout(FIRST_ANSWER, dispatch::acquire(&*voter.store, claim, mode));
+            let outpaced = async {
+                sleep((2 * STRAGGLER_TIMEOUT).saturating_sub(begin.elapsed())).await;
+                self.outpaced(index, &claim.key).boxed().await;
+            };
+            let answer = tokio::select! {
+                biased;
+                answer = answer => answer.ok(),
+                () = outpaced => None,
+            };
+            attempt.end(matches!(answer, Some(Ok(_))));
+            match answer {
+                Some(Ok(attempt)) => {
+                    if start.is_some_and(|start| start != index) {
+                        self.disputes.move_to(claim, index);
+                    }
+                    return Ok((index, attempt));
+                }
+                Some(Err(error)) => failure = error,
+                None => voter.record(false),
+            }
+        }
+        Err(failure)
+    }
+
+    /// Returns once a majority has shown that the delay is due to the store `slow`, and not to this process or its
+    /// network. A fixed timeout that is short enough for callers would move the queue whenever the client is busy.
+    async fn outpaced(&self, slow: usize, key: &LockKey) {
+        let (begin, majority) = (Instant::now(), self.voters.majority());
+        let others = self.voters.iter().enumerate().filter(|it| it.0 != slow);
+        let reads: FuturesUnordered<_> = others.map(|(_, it)| it.store.inspect(key)).collect();
+        let answers = reads.filter(|it| ready(it.is_ok())).take(majority);
+        if answers.count().await < majority {
+            return pending().await;
+        }
+        sleep((begin.elapsed() * ROUND_TRIPS).max(STRAGGLER_TIMEOUT)).await;
+    }
+}

@@ -1,0 +1,70 @@
+//! The tickets of this client's holds, which a renewal request does not carry.
+
+use std::{collections::HashMap, time::Duration};
+
+use parking_lot::Mutex;
+
+use crate::{Claim, HoldId, Membership, Ticket, host::Instant};
+
+/// An entry expires with its lease, because a detached or lost hold is never released here.
+#[derive(Default)]
+pub(super) struct Tickets(Mutex<HashMap<HoldId, Entry>>);
+
+struct Entry {
+    ticket: Ticket,
+    since: Instant,
+    lasts: Duration,
+}
+
+impl Entry {
+    fn is_live(&self) -> bool {
+        self.since.elapsed() < self.lasts
+    }
+}
+
+impl Tickets {
+    pub(super) fn get(&self, claim: &Claim) -> Option<Ticket> {
+        let tickets = self.0.lock();
+        let entry = tickets.get(&claim.hold).filter(|it| it.is_live())?;
+        Some(entry.ticket.clone())
+    }
+
+    /// Records a grant or a renewal, with the ticket on which a majority agrees, if it has shown one.
+    pub(super) fn confirm(&self, claim: &Claim, agreed: Option<Ticket>) {
+        let (mut tickets, ttl) = (self.0.lock(), claim.ttl.as_duration());
+        if let Some(entry) = tickets.get_mut(&claim.hold).filter(|it| it.is_live()) {
+            entry.lasts = entry.lasts.max(entry.since.elapsed() + ttl);
+            if let Some(raised) = agreed.filter(|it| it.token > entry.ticket.token) {
+                entry.ticket = raised;
+            }
+        } else if let Some(ticket) = agreed {
+            if tickets.len() == tickets.capacity() {
+                #[allow(clippy::disallowed_methods, reason = "the order has no effect")]
+                tickets.retain(|_, entry| entry.is_live());
+                // The next sweep comes after at least as many insertions.
+                let live = tickets.len();
+                tickets.reserve(live);
+            }
+            tickets.insert(
+                claim.hold,
+                Entry {
+                    ticket,
+                    since: Instant::now(),
+                    lasts: ttl,
+                },
+            );
+        }
+    }
+
+    pub(super) fn forget(&self, claim: &Claim) {
+        self.0.lock().remove(&claim.hold);
+    }
+}
+
+pub(super) fn ticket_of(claim: &Claim, grant: &Membership) -> Ticket {
+    Ticket {
+        key: claim.key.clone(),
+        token: grant.token,
+        owner: grant.founder,
+    }
+}
