@@ -180,6 +180,8 @@ impl History {
 
     fn check_loss(&self, job: usize, key: &LockKey, reason: LostReason) {
         let state = self.jobs[job];
+        // A future that is not polled is a fault of its process, not of a minority.
+        let may_be_faulty = !self.rules.only_minority || self.jobs[state.root].was_parked;
         match reason {
             LostReason::Closed => {}
             // The guard's deadline had not passed.
@@ -192,8 +194,7 @@ impl History {
                 }
             }
             _ if state.may_expire => {}
-            _ if RECOVERY
-                .covers(!self.rules.only_minority && !self.is_calm_since(state.started)) => {}
+            _ if RECOVERY.covers(may_be_faulty && !self.is_calm_since(state.started)) => {}
             _ if self.may_lose(job, key) => {}
             _ => violated(
                 "liveness",
