@@ -6,6 +6,7 @@
 //! | [`deployment`] | the deployments that every suite runs on, their network and their maintenance |
 //! | [`claims`] | claims, and what a store says to them |
 //! | [`proxy`] | a network that delays, drops, resets, swallows and cuts, one way or both |
+//! | [`relay`] | a stock server that imitates a hosted service or a proxy |
 //! | [`turns`] | the sequential round trips on that network |
 //! | [`outages`] | what a client goes through when that network fails |
 //! | [`host`] | its own host for a client, whose packets are lost below TCP |

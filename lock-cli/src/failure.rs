@@ -1,7 +1,6 @@
 //! The outcomes of distlock itself: their exit codes and messages.
 
 use std::{
-    error::Error as _,
     ffi::OsStr,
     fmt::Display,
     io::{self, Write},
@@ -232,7 +231,7 @@ fn holder(busy: Busy) -> Option<Holder> {
 }
 
 /// The error's message, with its root cause unless the message already names it.
-pub(crate) fn with_causes(error: &Error) -> String {
+pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     let message = error.to_string();
     let root = iter::successors(error.source(), |cause| (*cause).source()).last();
     match root.map(ToString::to_string) {

@@ -241,6 +241,7 @@ pub struct StoreError {
     source: Option<Arc<dyn StdError + Send + Sync>>,
     requires_new_hold: bool,
     is_timeout: bool,
+    is_unknown: bool,
 }
 
 /// The category of a [`StoreError`], which determines whether to retry.
@@ -248,7 +249,7 @@ pub struct StoreError {
 #[non_exhaustive]
 pub enum StoreErrorKind {
     /// The error can clear without intervention: the store is unreachable, starting, failing over
-    /// or overloaded, or a request timed out.
+    /// or overloaded, or a request timed out. An unrecognized error also has this kind.
     Transient,
     /// The error persists until the setup is fixed: missing permissions, a missing table or foreign
     /// data.
@@ -268,6 +269,7 @@ impl StoreError {
             source: None,
             requires_new_hold: false,
             is_timeout: false,
+            is_unknown: false,
         }
     }
 
@@ -299,6 +301,18 @@ impl StoreError {
             is_timeout: true,
             ..Self::transient(message)
         }
+    }
+
+    /// Creates the transient error for a reply that the store does not recognize.
+    pub(crate) fn unknown(message: impl Into<String>) -> Self {
+        Self {
+            is_unknown: true,
+            ..Self::transient(message)
+        }
+    }
+
+    pub(crate) fn is_unknown(&self) -> bool {
+        self.is_unknown
     }
 
     /// Whether this error should be reported in place of an `earlier` one. A timeout says less than any other.

@@ -6,6 +6,7 @@ use etcd_client::Error;
 use lock_core::{
     StoreError,
     StoreErrorKind::{self, NotSupported, Permanent, Transient},
+    backend::connection::{may_be_refusal, unknown_error},
 };
 
 /// Why a request failed, for the code that may repeat it.
@@ -46,7 +47,7 @@ impl Failure {
 
     /// Whether the connection or the member failed, whatever the request was.
     pub(crate) fn is_connection_error(&self) -> bool {
-        self.error.is_transient()
+        !may_be_refusal(&self.error)
             && !matches!(self.recovery, Recovery::NewLease | Recovery::FreeSpace)
     }
 }
@@ -70,7 +71,12 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let text = text(&error);
         let (kind, recovery, meaning) = match &error {
-            Error::GRpcStatus(status) => meaning(i32::from(status.code()), &text),
+            Error::GRpcStatus(status) => match meaning(i32::from(status.code()), &text) {
+                Some(meaning) => meaning,
+                None => {
+                    return unknown_error(format!("the server refused the request: {text}")).into();
+                }
+            },
             Error::IoError(_)
             | Error::WatchError(_)
             | Error::LeaseKeepAliveError(_)
@@ -141,21 +147,18 @@ const CODES: &[(&[i32], Meaning)] = &[
     (&[7], (Permanent, Recovery::GiveUp, "the user lacks a permission on the keys of the prefix")),
     (&[12], (NotSupported, Recovery::GiveUp, "the server does not support the request")),
     (&[5], (Permanent, Recovery::GiveUp, "the server did not find it")),
+    // Invalid argument, out of range.
+    (&[3, 11], (Permanent, Recovery::GiveUp, "the server refused the request")),
 ];
 
 /// What a gRPC status means.
-fn meaning(code: i32, message: &str) -> Meaning {
+fn meaning(code: i32, message: &str) -> Option<Meaning> {
     let matches = |texts: &&[&str]| texts.iter().any(|text| message.contains(text));
     let by_text = TEXTS.iter().find(|(texts, _)| matches(texts));
     let by_code = || CODES.iter().find(|(codes, _)| codes.contains(&code));
     let meaning = by_text.map(|(_, meaning)| meaning);
     let meaning = meaning.or_else(|| by_code().map(|(_, meaning)| meaning));
-    const REFUSED: Meaning = (
-        Permanent,
-        Recovery::GiveUp,
-        "the server refused the request",
-    );
-    meaning.copied().unwrap_or(REFUSED)
+    meaning.copied()
 }
 
 /// The text of an error and its sources in one line.
@@ -228,13 +231,12 @@ mod tests {
             ),
             (Permanent, NextMember, "corrupt cluster"),
         ];
-        // With a code that would mean something else.
+        // An unknown code.
         const OTHER: i32 = 99;
-        let refused = meaning(OTHER, "").2;
+        assert_eq!(meaning(OTHER, ""), None);
         for (kind, recovery, text) in cases {
-            let found = meaning(OTHER, &format!("etcdserver: {text}"));
+            let found = meaning(OTHER, &format!("etcdserver: {text}")).unwrap();
             assert_eq!((found.0, found.1), (kind, recovery), "{text}");
-            assert_ne!(found.2, refused, "{text}");
         }
     }
 
@@ -251,13 +253,13 @@ mod tests {
             (7, Permanent, GiveUp),
             (12, NotSupported, GiveUp),
             (5, Permanent, GiveUp),
-            (0, Permanent, GiveUp),
+            (3, Permanent, GiveUp),
         ];
         for (code, kind, recovery) in cases {
-            let found = meaning(code, "something else");
+            let found = meaning(code, "something else").unwrap();
             assert_eq!((found.0, found.1), (kind, recovery), "{code}");
         }
-        let words = cases.map(|(code, ..)| meaning(code, "").2);
+        let words = cases.map(|(code, ..)| meaning(code, "").unwrap().2);
         let different = std::collections::BTreeSet::from(words);
         assert_eq!(
             different.len(),

@@ -6,7 +6,7 @@ use etcd_client::{AlarmAction, AlarmType, GetOptions, KeyValue, StatusResponse};
 use futures_util::future::{OptionFuture, join3, try_join_all};
 use lock_core::{
     Capabilities, Durability, Finding, Sharing, StoreError, TokenSource, Ttl,
-    backend::version_numbers,
+    backend::{connection::may_be_refusal, version_numbers},
 };
 use tokio::time::timeout;
 
@@ -67,7 +67,7 @@ pub(crate) async fn findings(
             let meaning = "locks cannot be acquired, and held ones expire, until there is one";
             return Ok(vec![Finding::failure("leader", error, meaning)]);
         }
-        Err(error) if error.error.is_transient() => return Err(error.error),
+        Err(error) if !may_be_refusal(&error.error) => return Err(error.error),
         // A user may lack the right to ask.
         Err(_) => None,
     };
@@ -179,7 +179,7 @@ async fn leases(connection: &Connection, names: &Names) -> Result<Finding, Store
     let options = GetOptions::new().with_prefix().with_limit(MAX_KEYS);
     let keys = match get(connection, &names.locks(""), options).await {
         Ok(keys) => keys,
-        Err(failure) if failure.error.is_transient() => return Err(failure.error),
+        Err(failure) if !may_be_refusal(&failure.error) => return Err(failure.error),
         Err(failure) => {
             let what = "it is unknown whether a lease is overdue";
             return Ok(Finding::note("leases", what, failure.error.to_string()));

@@ -9,13 +9,19 @@ use std::{
 use lock_core::{
     StoreError,
     StoreErrorKind::{self, Permanent, Transient},
-    backend::tls,
+    backend::{connection::unknown_error, tls},
 };
 use sqlx::mysql::{MySqlConnectOptions, MySqlDatabaseError, MySqlSslMode};
 
 use crate::url::tls_parameters;
 
 const READ_ONLY: &str = "the server is read-only or not ready for writes; connect to the primary";
+
+const REJECTED: &str = "the server rejects a statement";
+const SPLIT: &str = "a proxy splits reads from writes; route this user to the primary only";
+
+/// The classes of SQLSTATE in which the statement, its data or its user is at fault.
+const INVALID: [&str; 9] = ["0A", "21", "22", "23", "28", "3D", "42", "44", "45"];
 
 /// The errors of a server or proxy that cannot serve requests for now. In a greeting they have no SQLSTATE.
 const UNAVAILABLE: [u16; 9] = [
@@ -137,7 +143,9 @@ fn unreadable_file(options: &MySqlConnectOptions, kind: io::ErrorKind) -> Option
 pub(crate) fn store_error(error: sqlx::Error) -> StoreError {
     let (kind, message) = match (&error, server_error(&error)) {
         (_, Some(server)) => {
-            let (kind, advice) = meaning(server.number(), Failure::of(&error));
+            let Some((kind, advice)) = meaning(server, Failure::of(&error)) else {
+                return unknown_error(format!("{REJECTED}: {}", server.message())).with_source(error);
+            };
             (kind, format!("{advice}: {}", server.message()))
         }
         (sqlx::Error::Io(error), _) if is_about_certificate(error) => {
@@ -167,8 +175,18 @@ pub(crate) fn store_error(error: sqlx::Error) -> StoreError {
     StoreError::new(kind, message).with_source(error)
 }
 
-fn meaning(number: u16, failure: Failure) -> (StoreErrorKind, &'static str) {
-    match (number, failure) {
+fn meaning(error: &MySqlDatabaseError, failure: Failure) -> Option<(StoreErrorKind, &'static str)> {
+    let number = error.number();
+    let class = error.code().and_then(|state| state.get(..2));
+    Some(match (number, failure) {
+        // ProxySQL has tied the session to the writer, and a rule sends this statement elsewhere.
+        (9006, _) => (Permanent, SPLIT),
+        // A blocked host, a missing plugin, an expired password or a locked account.
+        (1129 | 1524 | 1820 | 1862 | 3118 | 3955 | 4150 | 4151, _) => {
+            (Permanent, "the server refuses the user")
+        }
+        // A table that cannot be created, is damaged or has a further column; an unknown variable.
+        (1005 | 1194 | 1195 | 1712 | 1364 | 1193, _) => (Permanent, REJECTED),
         (1045 | 1130 | 1698, _) => (
             Permanent,
             "the server refuses the user; check name, password and host",
@@ -206,12 +224,17 @@ fn meaning(number: u16, failure: Failure) -> (StoreErrorKind, &'static str) {
         (_, Failure::Locked) => (Transient, "another session has locked the row or the table"),
         (_, Failure::ReadOnly) => (Transient, READ_ONLY),
         (_, Failure::Broken) => (Transient, "the server ended the connection"),
-        (_, Failure::Rejected) => (Permanent, "the server rejects a statement"),
-    }
+        _ if class.is_some_and(|it| INVALID.contains(&it)) => (Permanent, REJECTED),
+        (_, Failure::Rejected) => return None,
+    })
 }
 
 pub(crate) fn read_only() -> StoreError {
     StoreError::transient(READ_ONLY)
+}
+
+pub(crate) fn split_reads() -> StoreError {
+    StoreError::permanent(SPLIT)
 }
 
 pub(crate) fn foreign(what: &str) -> StoreError {

@@ -60,10 +60,13 @@ impl MySqlLock {
         let sweeps = options.sweep_interval.map(SweepSchedule::new);
         let mut store = Self::new(Arc::new(Connector::new(options)), capabilities);
         store.sweeps = sweeps;
-        store.may_lack_tables = !schema::prepare(&store.connection, mode).await?;
-        store
-            .capabilities
-            .warn(health::of_server(&store.connection).await?);
+        // Concurrent, so that they share a round trip.
+        let (has_tables, findings) = tokio::try_join!(
+            schema::prepare(&store.connection, mode),
+            health::of_server(&store.connection)
+        )?;
+        store.may_lack_tables = !has_tables;
+        store.capabilities.warn(findings);
         for warning in &store.capabilities.warnings {
             tracing::warn!(finding = true, "{warning}");
         }

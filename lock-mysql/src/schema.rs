@@ -47,6 +47,12 @@ pub(crate) async fn prepare(connection: &Connection, mode: SchemaMode) -> Result
         connection
             .execute(None, statements.filter(is_missing).collect())
             .await?;
+        if missing == [format!("{prefix}_lock")] {
+            tracing::warn!(
+                "the table {prefix}_lock was missing and has been recreated; its locks, last tokens and limit \
+                 overrides are lost"
+            );
+        }
         missing = missing_tables(connection).await?;
     }
     match missing.first() {
@@ -66,20 +72,28 @@ pub(crate) async fn prepare(connection: &Connection, mode: SchemaMode) -> Result
 pub(crate) async fn missing_tables(connection: &Connection) -> Result<Vec<String>, StoreError> {
     let prefix = &connection.connector.options.prefix;
     let names = TABLES.map(|(suffix, ..)| format!("{prefix}_{suffix}"));
-    let statements = names.iter().flat_map(|name| describe(name)).collect();
+    // The table that is created last is read first, so that a concurrent first start does not resemble a lost table.
+    let statements = names.iter().rev().flat_map(|name| describe(name)).collect();
     let outputs = connection.read(statements).await?;
     let values = outputs
         .iter()
         .map(|it| it.rows.first().map(|row| row.text(0)).unwrap_or_default());
     let values: Vec<_> = values.collect();
     let mut missing = Vec::new();
-    for ((name, (_, columns, key)), found) in
-        names.into_iter().zip(TABLES).zip(values.as_chunks().0)
+    for ((name, (_, columns, key)), found) in names
+        .into_iter()
+        .zip(TABLES)
+        .zip(values.as_chunks().0.iter().rev())
     {
         let [engine, found_columns, found_key] = found;
         // Another process may have created it between these statements.
         if engine.is_empty() {
             missing.push(name);
+        } else if columns == found_columns && found_key.is_empty() {
+            return Err(StoreError::permanent(format!(
+                "the table {name} has no primary key, so a lock could have two holders; stop its users, delete \
+                 duplicate rows and run ALTER TABLE {name} ADD PRIMARY KEY ({key})"
+            )));
         } else if (columns, key) != (found_columns, found_key) {
             return Err(StoreError::permanent(format!(
                 "the table {name} belongs to another program or was altered: it has the columns ({found_columns}) \

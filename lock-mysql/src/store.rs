@@ -7,7 +7,10 @@ use futures_util::future::join_all;
 use lock_core::{
     Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
     LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError, Ttl,
-    backend::{Change, Holds, Operations, Outcome, RenewalResult, Renewed, timeout},
+    backend::{
+        Change, Holds, Operations, Outcome, RenewalResult, Renewed, connection::warn_of_failover,
+        timeout,
+    },
 };
 use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
 
@@ -171,6 +174,7 @@ impl DistributedLock for MySqlLock {
     async fn server_changed(&self) {
         let mut changes = self.connection.connector.server_changes.subscribe();
         let _ = changes.changed().await;
+        warn_of_failover();
     }
 
     async fn close(&self) -> Result<(), StoreError> {

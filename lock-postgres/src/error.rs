@@ -4,7 +4,10 @@ use std::io;
 
 use lock_core::{
     StoreError, StoreErrorKind,
-    backend::tls::{certificate_error, is_about_certificate},
+    backend::{
+        connection::unknown_error,
+        tls::{certificate_error, is_about_certificate},
+    },
 };
 use sqlx::{
     error::DatabaseError,
@@ -14,6 +17,11 @@ use sqlx::{
 /// Converts an error of the driver. None of its messages contains a password.
 pub(crate) fn store_error(error: sqlx::Error) -> StoreError {
     let (kind, message) = match &error {
+        sqlx::Error::Database(reply)
+            if !is_fatal(reply.as_ref()) && is_unknown(&code(reply.as_ref())) =>
+        {
+            return unknown_error(reply.message()).with_source(error);
+        }
         sqlx::Error::Database(error) => {
             let code = code(error.as_ref());
             let (kind, advice) = if is_fatal(error.as_ref()) {
@@ -133,12 +141,21 @@ fn meaning(code: &str) -> (StoreErrorKind, &'static str) {
         ),
         "28000" | "28P01" => (Permanent, "the server refuses the user: "),
         "3D000" => (Permanent, "the database is missing: "),
+        _ if is_unknown(code) => (Transient, ""),
         _ => match code.get(..2).unwrap_or_default() {
             // Connection, insufficient resources, operator intervention, rollback, system error.
             "08" | "53" | "57" | "40" | "58" => (Transient, ""),
             _ => (Permanent, ""),
         },
     }
+}
+
+/// Whether a code says nothing about the cause. Poolers report their own failures as `internal_error`, or in a class that
+/// Postgres does not have. <https://www.postgresql.org/docs/current/errcodes-appendix.html>
+pub(crate) fn is_unknown(code: &str) -> bool {
+    const CLASSES: &str = "08 09 0A 0B 0F 0L 0P 0Z 20 21 22 23 24 25 26 27 28 2B 2D 2F 34 38 39 3B 3D 3F 40 42 44 \
+                           53 54 55 57 58 F0 HV P0 XX";
+    code == "XX000" || !CLASSES.split(' ').any(|class| code.starts_with(class))
 }
 
 fn code(error: &dyn DatabaseError) -> String {
@@ -189,11 +206,11 @@ mod tests {
     fn kinds() {
         for code in [
             "25006", "57P01", "57P03", "57014", "55P03", "53300", "40001", "08006", "53100",
-            "25P04",
+            "25P04", "XX000", "",
         ] {
             assert_eq!(meaning(code).0, StoreErrorKind::Transient, "{code}");
         }
-        for code in ["42P01", "42501", "28P01", "3D000", "22021", ""] {
+        for code in ["42P01", "42501", "28P01", "3D000", "22021", "XX001"] {
             assert_eq!(meaning(code).0, StoreErrorKind::Permanent, "{code}");
         }
     }

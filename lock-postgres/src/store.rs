@@ -6,7 +6,9 @@ use async_trait::async_trait;
 use lock_core::{
     Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, GroupInfo, LockInfo,
     LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError,
-    backend::{Holds, Modes, Operations, RenewalResult, Renewed, jitter},
+    backend::{
+        Holds, Modes, Operations, RenewalResult, Renewed, connection::warn_of_failover, jitter,
+    },
 };
 use sqlx::{PgPool, postgres::PgConnectOptions};
 use tokio::{select, time::sleep};
@@ -210,7 +212,8 @@ impl DistributedLock for PostgresLock {
         if self.task.is_closed() {
             return Err(StoreError::closed());
         }
-        health::findings(&self.connector, self.polls).await
+        let listen = self.task.background.as_ref().map(|it| &it.listen);
+        health::findings(&self.connector, listen, self.polls).await
     }
 
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
@@ -236,7 +239,7 @@ impl DistributedLock for PostgresLock {
             }
         };
         select! {
-            _ = primary.changed() => {}
+            _ = primary.changed() => warn_of_failover(),
             () = follow => {}
         }
     }

@@ -1,6 +1,6 @@
 //! Maps the errors of Redis to those of lock-core, and to what the store does about them.
 
-use lock_core::{StoreError, StoreErrorKind};
+use lock_core::{StoreError, StoreErrorKind, backend::connection::unknown_error};
 use redis::{ErrorKind, RedisError};
 
 /// Why a command failed, for the code that may repeat it.
@@ -119,15 +119,23 @@ pub(crate) fn store_error(error: &RedisError) -> StoreError {
             StoreErrorKind::Permanent,
             "the settings of the connection are wrong",
         ),
-        _ => meaning(code(error)),
+        _ => return explain(code(error), &server_message(error)),
     };
     StoreError::new(kind, format!("{meaning}: {}", server_message(error)))
 }
 
+/// The error for a reply with this code and these words.
+fn explain(code: &str, words: &str) -> StoreError {
+    match meaning(code) {
+        Some((kind, meaning)) => StoreError::new(kind, format!("{meaning}: {words}")),
+        None => unknown_error(format!("the server refused the command: {words}")),
+    }
+}
+
 /// What the code of a reply means.
-fn meaning(code: &str) -> (StoreErrorKind, &'static str) {
+fn meaning(code: &str) -> Option<(StoreErrorKind, &'static str)> {
     use StoreErrorKind::{NotSupported, Permanent, Transient};
-    match code {
+    Some(match code {
         "LOADING" => (Transient, "the server is still loading its data"),
         "READONLY" => (
             Transient,
@@ -179,14 +187,43 @@ fn meaning(code: &str) -> (StoreErrorKind, &'static str) {
             "a key of the lock was not written by distlock, and is left alone",
         ),
         "UNKNOWN" => (NotSupported, "the server lacks a command"),
-        _ => (Permanent, "the server refused the command"),
-    }
+        "NOPROTO" => (NotSupported, "the server does not speak RESP3 (HELLO 3)"),
+        "NODB" => (Permanent, "the server does not have this database"),
+        "LUA" => (Permanent, "a script failed"),
+        _ => return None,
+    })
 }
+
+fn code(error: &RedisError) -> &str {
+    let text = error.detail().unwrap_or_default();
+    specific_code(error.code().unwrap_or_default(), text)
+}
+
+/// The texts that say more than their code `ERR`, each with the code that this module gives it.
+const TEXTS: [(&str, &str); 16] = [
+    ("WAIT cannot be used with replica", "READONLY"),
+    // While its slot is being moved, a key that the script has just deleted counts as moved.
+    ("access a non local key", "PARTLY"),
+    ("unknown command", "UNKNOWN"),
+    ("unsupported command", "UNKNOWN"),
+    ("Unknown Redis command", "UNKNOWN"),
+    ("max number of clients", "MAXCLIENTS"),
+    ("cluster support disabled", "NOCLUSTER"),
+    ("non deterministic commands", "NOEFFECTS"),
+    ("ACL failure in script", "NOPERM"),
+    ("can't run this command or subcommand", "NOPERM"),
+    ("can't access at least one of the keys", "NOPERM"),
+    ("CROSSSLOT", "CROSSSLOT"),
+    ("DB index is out of range", "NODB"),
+    ("SELECT is not allowed", "NODB"),
+    // Lua's own errors.
+    (": attempt to ", "LUA"),
+    (": bad argument ", "LUA"),
+];
 
 /// The code of an error reply. Older servers answer `ERR` for a command in a script; then the text has
 /// the code.
-fn code(error: &RedisError) -> &str {
-    let code = error.code().unwrap_or_default();
+fn specific_code<'a>(code: &'a str, text: &str) -> &'a str {
     // The server was demoted during a WAIT for replicas.
     if code == "UNBLOCKED" {
         return "READONLY";
@@ -194,30 +231,8 @@ fn code(error: &RedisError) -> &str {
     if code != "ERR" {
         return code;
     }
-    let text = error.detail().unwrap_or_default();
-    if text.contains("WAIT cannot be used with replica") {
-        return "READONLY";
-    }
-    // While its slot is being moved, a key that the script has just deleted counts as moved.
-    if text.contains("access a non local key") {
-        return "PARTLY";
-    }
-    if text.contains("unknown command") || text.contains("Unknown Redis command") {
-        return "UNKNOWN";
-    }
-    if text.contains("max number of clients") {
-        return "MAXCLIENTS";
-    }
-    if text.contains("cluster support disabled") {
-        return "NOCLUSTER";
-    }
-    if text.contains("non deterministic commands") {
-        return "NOEFFECTS";
-    }
-    if text.contains("ACL failure in script")
-        || text.contains("can't run this command or subcommand")
-    {
-        return "NOPERM";
+    if let Some((_, code)) = TEXTS.iter().find(|(words, _)| text.contains(words)) {
+        return code;
     }
     const WRAPPED: [&str; 8] = [
         "WRONGTYPE",
@@ -253,8 +268,7 @@ fn server_message(error: &RedisError) -> String {
 pub(crate) fn reply_error(text: &str) -> StoreError {
     let text = text.trim_start_matches('-');
     let code = text.split(' ').next().unwrap_or_default();
-    let (kind, meaning) = meaning(code);
-    StoreError::new(kind, format!("{meaning}: {text}"))
+    explain(specific_code(code, text), text)
 }
 
 /// A key of a lock has a value that distlock cannot have written.
@@ -278,8 +292,8 @@ mod tests {
     #[test]
     fn every_code_has_its_kind_and_its_own_text() {
         let transient = "LOADING READONLY MASTERDOWN BUSY CLUSTERDOWN TRYAGAIN OOM MISCONF \
-                         NOREPLICAS PARTLY";
-        let permanent = "NOAUTH WRONGPASS NOPERM WRONGTYPE CROSSSLOT DENIED DISTLOCK ERR";
+                         NOREPLICAS PARTLY ERR";
+        let permanent = "NOAUTH WRONGPASS NOPERM WRONGTYPE CROSSSLOT DENIED DISTLOCK NODB LUA";
         let mut texts = BTreeSet::from(
             [
                 "MAXCLIENTS",
@@ -306,7 +320,7 @@ mod tests {
     }
 
     fn explanation(code: &str) -> &'static str {
-        meaning(code).1
+        meaning(code).map_or("", |(_, text)| text)
     }
 
     /// An error reply as redis-rs returns it.

@@ -1,6 +1,8 @@
 //! Checks fencing tokens in scripts of an application.
 
-use lock_core::{Error, Fenced, FencingToken, Result, StoreError, Ticket};
+use lock_core::{
+    Error, Fenced, FencingToken, Result, StoreError, Ticket, backend::connection::may_be_refusal,
+};
 use redis::{FromRedisValue, RedisError, Script, ToRedisArgs, aio::ConnectionLike};
 
 use crate::error::store_error;
@@ -81,7 +83,12 @@ fn refusal(ticket: &Ticket, error: &RedisError) -> Error {
         source,
     };
     if error.code() != Some("FENCED") {
-        return failed(store_error(error));
+        let error = store_error(error);
+        // The application's script may reply with any error, also after it has written.
+        if error.is_transient() && may_be_refusal(&error) {
+            return failed(StoreError::permanent(error.to_string()));
+        }
+        return failed(error);
     }
     let newest = error.detail().and_then(|detail| detail.trim().parse().ok());
     match newest.and_then(FencingToken::new) {

@@ -36,11 +36,13 @@ impl Node {
     ) -> Result<Self, StoreError> {
         let connection = Connection::new(server);
         connection.ready().await?;
-        let (examined, can_notify) = tokio::join!(
+        let (examined, acks, can_notify) = tokio::join!(
             health::examine(&connection),
+            health::check_acks(&connection),
             health::can_notify(&connection, &options.prefix)
         );
         let ((mut capabilities, is_single), can_notify) = (examined?, can_notify?);
+        acks?;
         if let Some(voter) = connection.server().voter() {
             capabilities.max_ttl = Ttl::new(voter.max_ttl).unwrap_or(Ttl::MAX);
             capabilities.max_ttl_setting = Some("`redis.max_ttl`");
@@ -82,6 +84,7 @@ impl Node {
         );
         let wakeup = Wakeup::new(
             &batcher.connection,
+            options.prefix.clone(),
             channel_prefix,
             options.claim_window,
             waiters.clone(),

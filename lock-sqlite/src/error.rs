@@ -78,7 +78,6 @@ fn meaning(code: i32) -> (StoreErrorKind, &'static str) {
     match code {
         FULL => (Transient, "the disk or the file is full"),
         IOERR => (Transient, "the disk failed"),
-        NOMEM | INTERRUPT | PROTOCOL | SCHEMA => (Transient, "SQLite could not do it now"),
         READONLY => (Permanent, "it, or its directory, cannot be written"),
         PERM | AUTH => (Permanent, "access is refused"),
         CANTOPEN => (
@@ -90,24 +89,25 @@ fn meaning(code: i32) -> (StoreErrorKind, &'static str) {
             Permanent,
             "it is not an SQLite database; it was left untouched",
         ),
-        _ => (Permanent, "SQLite refused the request"),
+        ERROR | TOOBIG..=NOLFS | RANGE => (Permanent, "SQLite refused the request"),
+        _ => (Transient, "SQLite could not do it now"),
     }
 }
 
 // SQLite's primary result codes, https://www.sqlite.org/rescode.html
+const ERROR: i32 = 1;
 const PERM: i32 = 3;
 const BUSY: i32 = 5;
 const LOCKED: i32 = 6;
-const NOMEM: i32 = 7;
 const READONLY: i32 = 8;
-const INTERRUPT: i32 = 9;
 const IOERR: i32 = 10;
 const CORRUPT: i32 = 11;
 const FULL: i32 = 13;
 const CANTOPEN: i32 = 14;
-const PROTOCOL: i32 = 15;
-const SCHEMA: i32 = 17;
+const TOOBIG: i32 = 18;
+const NOLFS: i32 = 22;
 const AUTH: i32 = 23;
+const RANGE: i32 = 25;
 const NOTADB: i32 = 26;
 
 #[cfg(test)]
@@ -118,11 +118,12 @@ mod tests {
 
     #[test]
     fn every_code_has_its_kind_and_its_own_words() {
-        const OTHER: i32 = 1;
-        for transient in [FULL, IOERR, NOMEM, INTERRUPT, PROTOCOL, SCHEMA] {
+        const NOMEM: i32 = 7;
+        const UNKNOWN: i32 = 99;
+        for transient in [FULL, IOERR, NOMEM, UNKNOWN] {
             assert_eq!(meaning(transient).0, StoreErrorKind::Transient);
         }
-        let permanent = [READONLY, PERM, AUTH, CANTOPEN, CORRUPT, NOTADB, OTHER];
+        let permanent = [READONLY, PERM, AUTH, CANTOPEN, CORRUPT, NOTADB, ERROR];
         let texts: BTreeSet<_> = permanent.map(|code| meaning(code).1).into();
         assert_eq!(texts.len(), permanent.len() - 1, "two are about rights");
         for permanent in permanent {

@@ -53,6 +53,12 @@ async fn try_open(file: &File) -> Result<SqliteConnection, StoreError> {
             version: VERSION,
             has_old_clock,
         } => {
+            if let Some(table) = table_without_key(&mut connection).await.map_err(explain)? {
+                return refuse(format!(
+                    "its table {table} has no unique key, so a lock could have two holders; stop its users \
+                     and delete the file"
+                ));
+            }
             if has_old_clock && let Err(error) = renew_clock(&mut connection).await {
                 tracing::debug!(%error, "the view of the clock stays as it was");
             }
@@ -160,6 +166,20 @@ async fn state(connection: &mut SqliteConnection) -> Result<FileState, sqlx::Err
         (0, 0, 0) => FileState::Empty,
         _ => FileState::Foreign,
     })
+}
+
+/// Returns a table that a tool has copied or rebuilt without its key.
+async fn table_without_key(
+    connection: &mut SqliteConnection,
+) -> Result<Option<String>, sqlx::Error> {
+    sqlx::query_scalar(
+        "WITH wanted (name, columns) AS (VALUES ('locks', 'key'), ('waiters', 'key,hold'), ('limits', 'key'))
+         SELECT wanted.name FROM wanted JOIN sqlite_schema USING (name)
+         WHERE NOT EXISTS (SELECT 1 FROM pragma_index_list(wanted.name) i WHERE i.[unique] AND NOT i.partial
+             AND columns = (SELECT group_concat(c.name) FROM pragma_index_info(i.name) c))",
+    )
+    .fetch_optional(connection)
+    .await
 }
 
 /// The version of the SQLite that is built in.

@@ -5,6 +5,7 @@ pub mod host;
 pub mod outages;
 pub(crate) mod preload;
 pub mod proxy;
+pub mod relay;
 pub mod resolver;
 pub mod sabotage;
 pub mod turns;

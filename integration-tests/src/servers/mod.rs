@@ -4,6 +4,7 @@
 pub mod authority;
 pub mod cluster;
 pub mod etcd;
+pub mod frontend;
 pub mod mysql;
 pub mod mysql_pair;
 pub mod pair;

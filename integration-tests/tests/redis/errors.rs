@@ -143,7 +143,7 @@ async fn refusals_keep_their_kinds() {
             Permanent,
         ),
         ("WRONGTYPE Operation against a key", Permanent),
-        ("ERR something else", Permanent),
+        ("ERR something else", Transient),
     ];
     let mut texts = std::collections::BTreeSet::new();
     for (reply, expected) in replies {

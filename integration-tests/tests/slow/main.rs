@@ -12,6 +12,8 @@ mod migration;
 mod outage;
 mod packets;
 mod planted;
+mod proxied;
 mod rolling_restarts;
 mod round_trips;
 mod sale;
+mod suite;

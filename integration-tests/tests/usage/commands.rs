@@ -24,7 +24,7 @@ test_deployments! {
         except MysqlPair: "its replica changes nothing here";
 }
 
-fn command(url: &str, args: &str) -> Command {
+pub(crate) fn command(url: &str, args: &str) -> Command {
     let mut command = Command::new(distlock());
     command
         .args(args.split_whitespace())

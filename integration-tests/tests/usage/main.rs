@@ -7,6 +7,7 @@ mod commands;
 mod connection_strings;
 mod everyday;
 mod fence;
+mod hosted;
 mod layers;
 mod processes;
 mod recipes;

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    Claim, Mode, Moment, SharedAttempt, StoreError, StoreErrorKind,
+    Claim, Mode, Moment, SharedAttempt, StoreError,
     admission::{
         Pass,
         place::{Place, State, Step},
@@ -77,7 +77,6 @@ impl<'a> Pending<'a> {
         now: Moment,
         own_limit: Duration,
     ) -> Result<SharedAttempt, StoreError> {
-        let before = self.place.state;
         self.attempts += 1;
         if let Some(pass) = &mut self.pass {
             pass.sending();
@@ -87,7 +86,7 @@ impl<'a> Pending<'a> {
             return Err(StoreError::transient("the client is shut down"));
         }
         let mut limit = own_limit;
-        if before == State::NothingToCancel
+        if self.place.state == State::NothingToCancel
             && let Some(earlier) = self
                 .inner
                 .watchdog
@@ -129,10 +128,7 @@ impl<'a> Pending<'a> {
             Ok(SharedAttempt::Busy(_)) => self.place.state = State::NothingToCancel,
             Err(error) if error.is_transient() => self.place.attempt_in_flight = true,
             // The store may have failed after it applied the attempt, for example while replicating it.
-            Err(error) if error.kind() == StoreErrorKind::Permanent => {
-                self.place.state = State::Recorded
-            }
-            Err(_) => self.place.state = before,
+            Err(_) => self.place.state = State::Recorded,
         }
         answer
     }

@@ -68,7 +68,7 @@ impl TokenOffset {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Store`] if the store is unreachable.
+    /// Returns [`Error::Store`] if the store is unreachable, or answers with an unknown error.
     ///
     /// # Cancel safety
     ///

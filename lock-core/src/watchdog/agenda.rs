@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    Claim, LockKey, Mode, Moment, Release, Renewal, StoreError,
+    Claim, LockKey, Mode, Moment, Release, Renewal, StoreError, StoreErrorKind,
     backend::{MAX_OUTAGE, backoff},
     host,
     watchdog::{
@@ -532,6 +532,10 @@ impl Agenda {
         if is_repeated {
             self.plan_withdrawal(withdrawal);
         } else if let Err(error) = answer {
+            // A store that cannot release such a lock has not granted it either.
+            if error.kind() == StoreErrorKind::NotSupported && !withdrawal.of_guard {
+                return;
+            }
             if !withdrawal.confirmed {
                 self.abandon(withdrawal.end());
             }

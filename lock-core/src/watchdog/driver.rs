@@ -70,7 +70,7 @@ pub(super) async fn rounds(shared: &Shared) {
             }
             () = &mut server_changed => {
                 let locks = shared.agenda.lock().renew_all(shared.clock.now());
-                tracing::warn!(locks, "the store failed over or restarted; renewing all locks");
+                tracing::info!(locks, "requests may reach another server; renewing all locks");
                 shared.metrics.server_changed();
                 server_changed = self::server_changed(shared);
             }

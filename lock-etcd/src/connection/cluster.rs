@@ -16,7 +16,7 @@ use lock_core::{
     StoreError,
     backend::{
         Credentials, Rotation,
-        connection::{Addresses, IdleCheck, timed_out},
+        connection::{Addresses, IdleCheck, may_be_refusal, timed_out},
         timeout,
     },
 };
@@ -398,7 +398,7 @@ async fn identify(client: &Client) -> Result<u64, Failure> {
         Ok(list) => Ok(list.cluster_id()),
         // Some versions, such as 3.5.28, show the list to root only. Any user may ask for a lease,
         // even one that does not exist; but that is slower, since a follower asks its leader.
-        Err(cause) if !cause.error.is_transient() && cause.recovery == Recovery::GiveUp => {
+        Err(cause) if may_be_refusal(&cause.error) && cause.recovery == Recovery::GiveUp => {
             let answer = client.lease_client().time_to_live(1, None).await?;
             Ok(answer.cluster_id())
         }

@@ -26,7 +26,7 @@ use lock_core::{
     StoreError,
     backend::{
         self,
-        connection::{Attempts, IdleCheck, LOOKUP_TIMEOUT, NextRequest, none_usable},
+        connection::{Attempts, IdleCheck, LOOKUP_TIMEOUT, NextRequest, Pacer, none_usable},
         timeout,
         tls::is_about_certificate,
     },
@@ -82,7 +82,7 @@ impl fmt::Debug for Connection {
 /// A connection that is opened on first use.
 type LazyLink = Arc<OnceCell<Arc<Link>>>;
 
-type LinkAttempts = Attempts<Arc<Link>, Failure>;
+type LinkAttempts = (Pacer<Failure>, Attempts<Arc<Link>, Failure>);
 
 impl Connection {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
@@ -228,7 +228,7 @@ impl Connection {
         };
         let replace = || {
             link.replacement
-                .get_or_try_init(|| self.connect(&link.member))
+                .get_or_try_init(|| self.connect(&link.member, Instant::now()))
         };
         let checked = link
             .idle
@@ -383,8 +383,9 @@ impl Connection {
             let mut links = self.links.lock();
             links.entry(member.address.clone()).or_default().clone()
         };
+        let asked = Instant::now();
         // Boxed, so that the future of every request stays small.
-        let connect = || Box::pin(self.connect(member));
+        let connect = || Box::pin(self.connect(member, asked));
         let link = match lazy.get() {
             Some(link) => link.clone(),
             None => lazy.get_or_try_init(connect).await?.clone(),
@@ -394,7 +395,7 @@ impl Connection {
         Ok(link)
     }
 
-    async fn connect(&self, member: &Member) -> Result<Arc<Link>, Failure> {
+    async fn connect(&self, member: &Member, asked: Instant) -> Result<Arc<Link>, Failure> {
         let attempts = {
             let mut attempts = self.attempts.lock();
             attempts.entry(member.address.clone()).or_default().clone()
@@ -405,7 +406,10 @@ impl Connection {
             let connected = timeout(limit, cluster.connect(&member)).await;
             connected.unwrap_or_else(|_| Err(cluster.no_answer().into()))
         };
-        attempts.connect(Box::pin(attempt)).await
+        let (pacer, attempts) = &*attempts;
+        pacer
+            .run(asked.elapsed(), attempts.connect(Box::pin(attempt)))
+            .await
     }
 
     /// Discards a connection, unless it was already replaced.

@@ -106,7 +106,11 @@ impl Transport for Transactions {
                     queued.answer(Err(error.clone()))
                 }
                 // Perhaps because of another change in the batch.
-                Err(_) => queued.send_alone(false),
+                Err(failure) => {
+                    let is_unknown =
+                        failure.recovery == Recovery::GiveUp && failure.error.is_transient();
+                    queued.send_alone(is_unknown);
+                }
             }
         }
     }

@@ -246,7 +246,8 @@ impl Listener {
             let Err(error) = self.watch(&connection).await else {
                 return;
             };
-            if connection.is_closed() {
+            self.state.lock().take_idle();
+            if connection.is_closed() || self.state.lock().locks.is_empty() {
                 return;
             }
             let was_long = began.elapsed() > HEARTBEAT * (MAX_MISSING + 2);

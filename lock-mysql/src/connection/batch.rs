@@ -271,6 +271,19 @@ impl Batch {
         }
     }
 
+    /// Answers the callers after the server has rejected a statement. One lock may be the cause, so the engine repeats
+    /// shortcuts lock by lock.
+    pub(super) fn answer_rejected(self, error: &StoreError) {
+        match self.callers {
+            Callers::Shortcut(_, requests) if requests.len() > 1 => {
+                for (.., reply) in requests {
+                    let _ = reply.send(Ok(Tried::Unknown));
+                }
+            }
+            _ => self.fail(error),
+        }
+    }
+
     pub(super) fn fail(self, error: &StoreError) {
         match self.callers {
             Callers::Shortcut(_, requests) => {

@@ -4,7 +4,7 @@ mod batch;
 mod session;
 mod task;
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Instant};
 
 use lock_core::{Claim, LockKey, Mode, StoreError, Ttl, backend::Tried};
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ use tokio::{
 pub(crate) use self::session::{Connector, Output};
 use self::{
     batch::{Reply, Request},
-    task::Task,
+    task::{Queued, Task},
 };
 use crate::{
     record::{Loaded, Row},
@@ -75,7 +75,7 @@ pub(crate) struct Connection {
 #[derive(Debug)]
 enum State {
     Unused,
-    Running(mpsc::UnboundedSender<Request>, JoinHandle<()>),
+    Running(mpsc::UnboundedSender<Queued>, JoinHandle<()>),
     Closed,
 }
 
@@ -145,13 +145,13 @@ impl Connection {
     async fn send<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, StoreError> {
         let (reply, answer) = oneshot::channel();
         // A request that cannot be queued drops its sender, which is reported below.
-        drop(self.sender()?.send(request(reply)));
+        drop(self.sender()?.send((request(reply), Instant::now())));
         let ended = || StoreError::transient("the runtime that sent this request has shut down");
         answer.await.unwrap_or_else(|_| Err(ended()))
     }
 
     /// Starts the task if there is none, or if it has ended with its runtime.
-    fn sender(&self) -> Result<mpsc::UnboundedSender<Request>, StoreError> {
+    fn sender(&self) -> Result<mpsc::UnboundedSender<Queued>, StoreError> {
         let mut state = self.state.lock();
         match &*state {
             State::Closed => return Err(StoreError::closed()),

@@ -1,6 +1,10 @@
 //! Logging in, and running statements.
 
-use std::{net::IpAddr, time::Duration};
+use std::{
+    net::IpAddr,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use futures_util::TryStreamExt;
 use lock_core::{
@@ -21,7 +25,7 @@ use tokio::sync::watch;
 
 use crate::{
     MySqlLockBuilder,
-    error::{login_error, read_only, store_error},
+    error::{login_error, read_only, split_reads, store_error},
     record::Row,
     statements::Statements,
     url::certificate_files,
@@ -35,6 +39,8 @@ const MAX_VALUE_LEN: u32 = 1 << 30;
 const READ_ONLY_FLAGS: &str =
     "'read_only','innodb_read_only','tx_read_only','transaction_read_only'";
 
+const SERVER_NAME: &str = "SELECT CONCAT_WS(':',@@hostname,@@port,@@server_id)";
+
 /// What the handles of one store share.
 #[derive(Debug)]
 pub(crate) struct Connector {
@@ -44,6 +50,8 @@ pub(crate) struct Connector {
     pub(crate) server_changes: watch::Sender<()>,
     /// The last server that accepted a write; empty after it has refused one.
     server: Mutex<Option<String>>,
+    /// Whether a login has shown that reads reach the same server as writes.
+    is_routing_checked: AtomicBool,
     rotation: Rotation,
     certificates: NamedCertificates,
 }
@@ -77,6 +85,7 @@ impl Connector {
             options,
             server_changes: watch::Sender::new(()),
             server: Mutex::new(None),
+            is_routing_checked: AtomicBool::new(false),
         }
     }
 
@@ -128,9 +137,10 @@ impl Connector {
             .increment(1);
         // READ COMMITTED takes no gap locks, with which writes to different locks would deadlock.
         let setup = format!(
-            "SET SESSION autocommit=1,innodb_lock_wait_timeout=1,lock_wait_timeout={},group_concat_max_len={};\
+            "SET SESSION autocommit=1,sql_safe_updates=0,innodb_lock_wait_timeout=1,lock_wait_timeout={},\
+             group_concat_max_len={};\
              SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED;\
-             SELECT CONCAT_WS(':',@@hostname,@@port,@@server_id);\
+             {SERVER_NAME};\
              SHOW VARIABLES WHERE Variable_name IN ({READ_ONLY_FLAGS})",
             self.options.operation_timeout.as_secs() + 1,
             MAX_VALUE_LEN,
@@ -146,6 +156,10 @@ impl Connector {
             self.found_read_only();
             session.close().await;
             return Err(read_only());
+        }
+        if !self.is_routing_checked.load(Ordering::Relaxed) {
+            session.check_routing().await?;
+            self.is_routing_checked.store(true, Ordering::Relaxed);
         }
         Ok(session)
     }
@@ -205,6 +219,19 @@ fn at_address(mut options: MySqlConnectOptions, address: Option<IpAddr>) -> MySq
 }
 
 impl Session {
+    /// Fails if a lone `SELECT` reaches another server than the login's statements. A replica's queues are stale.
+    async fn check_routing(&mut self) -> Result<(), StoreError> {
+        let mut outputs = Vec::new();
+        self.run(SERVER_NAME.into(), &mut outputs)
+            .await
+            .map_err(store_error)?;
+        let reader = outputs.first().and_then(|it| it.rows.first());
+        if reader.map(|row| row.text(0)) != self.unproven {
+            return Err(split_reads());
+        }
+        Ok(())
+    }
+
     /// Sends statements in one packet, and collects their results. The server stops at the first that fails.
     pub(super) async fn run(
         &mut self,

@@ -10,7 +10,7 @@ use std::{
 use lock_core::{
     LockKey, StoreError,
     backend::{
-        connection::{NextRequest, check_idle},
+        connection::{NextRequest, Pacer, check_idle},
         timeout,
     },
 };
@@ -30,9 +30,13 @@ const MAX_PACKET: usize = 1 << 20;
 /// How long a row counts as locked by another session, unless a write shows otherwise.
 const SUSPECT_FOR: Duration = Duration::from_secs(60);
 
+/// A request, and when it was made.
+pub(super) type Queued = (Request, Instant);
+
 pub(super) struct Task {
     connector: Arc<Connector>,
     session: Option<Session>,
+    pacer: Pacer<StoreError>,
     /// When the server last answered.
     answered_at: Instant,
     /// The rows of the statements that timed out on a row lock, and when.
@@ -44,15 +48,16 @@ impl Task {
         Self {
             connector,
             session: None,
+            pacer: Pacer::default(),
             answered_at: Instant::now(),
             locked: HashMap::new(),
         }
     }
 
-    pub(super) async fn run(mut self, mut queue: UnboundedReceiver<Request>) {
+    pub(super) async fn run(mut self, mut queue: UnboundedReceiver<Queued>) {
         let limit = self.connector.options.operation_timeout;
         while let Some(first) = queue.recv().await {
-            let mut requests = collect(first, &mut queue).await;
+            let (mut requests, asked) = collect(first, &mut queue).await;
             requests.retain(|request| !request.is_canceled());
             self.locked.retain(|_, since| since.elapsed() < SUSPECT_FOR);
             let is_locked = |key: &LockKey| self.locked.contains_key(key);
@@ -62,7 +67,7 @@ impl Task {
                 NextRequest::Other
             };
             let mut batches = merge(requests, &self.connector.statements, is_locked).into();
-            if let Err(error) = self.send_all(&mut batches, next).await {
+            if let Err(error) = self.send_all(&mut batches, next, asked).await {
                 batches.into_iter().for_each(|batch| batch.fail(&error));
             }
         }
@@ -76,6 +81,7 @@ impl Task {
         &mut self,
         batches: &mut VecDeque<Batch>,
         next: NextRequest,
+        asked: Instant,
     ) -> Result<(), StoreError> {
         let limit = self.connector.options.operation_timeout;
         // One new connection at most: the callers pause between their tries.
@@ -97,9 +103,12 @@ impl Task {
                     // The lookup has a limit of its own.
                     let left = end.saturating_duration_since(Instant::now());
                     let left = Duration::from_millis(left.as_micros().div_ceil(1000) as u64);
-                    let target = self.connector.look_up().await?;
-                    end = Instant::now() + left;
-                    let session = self.connector.connect(target, left).await?;
+                    let attempt = async {
+                        let target = self.connector.look_up().await?;
+                        end = Instant::now() + left;
+                        self.connector.connect(target, left).await
+                    };
+                    let session = self.pacer.run(asked.elapsed(), Box::pin(attempt)).await?;
                     self.answered_at = Instant::now();
                     session
                 }
@@ -185,23 +194,31 @@ impl Task {
                     .extend(rows.map(|key| (key.clone(), Instant::now())));
                 batch.answer_contended(outputs.len(), false, &error);
             }
+            Failure::Rejected => batch.answer_rejected(&error),
             _ => batch.fail(&error),
         }
         Ok(is_writable && failure != Failure::ReadOnly)
     }
 }
 
-/// Lets ready tasks run for as long as they add requests, so that concurrent ones share a round trip.
-async fn collect(first: Request, queue: &mut UnboundedReceiver<Request>) -> Vec<Request> {
+/// Lets ready tasks run for as long as they add requests, so that concurrent ones share a round trip. Returns
+/// also when the last one was made.
+async fn collect(
+    (first, mut asked): Queued,
+    queue: &mut UnboundedReceiver<Queued>,
+) -> (Vec<Request>, Instant) {
     let mut requests = vec![first];
     while requests.len() < MAX_REQUESTS {
         let before = requests.len();
         yield_now().await;
         let more = std::iter::from_fn(|| queue.try_recv().ok());
-        requests.extend(more.take(MAX_REQUESTS - before));
+        for (request, at) in more.take(MAX_REQUESTS - before) {
+            requests.push(request);
+            asked = at;
+        }
         if requests.len() == before {
             break;
         }
     }
-    requests
+    (requests, asked)
 }

@@ -23,10 +23,27 @@ pub(crate) struct ServerFacts {
     pub(crate) version: Option<i32>,
     /// Whether nothing is left to create.
     pub(crate) has_whole_schema: bool,
+    /// A unique key that a table lacks, as `TABLE (COLUMNS)`.
+    missing_key: Option<String>,
     /// The UNLOGGED tables of distlock, which a crash empties.
     pub(crate) unlogged: Vec<String>,
     /// Whether an operator has made the server, the database or the role read-only.
     pub(crate) read_only: bool,
+}
+
+impl ServerFacts {
+    /// Fails if a table lacks its key, without which `ON CONFLICT` excludes nothing. A dump restores the keys last, so
+    /// adding one here would make the restore fail.
+    pub(super) fn check_keys(&self) -> Result<(), StoreError> {
+        match &self.missing_key {
+            None => Ok(()),
+            Some(key) => Err(StoreError::permanent(format!(
+                "there is no unique key on {key}, so a lock could have two holders; let a running restore finish, \
+                 or stop all users of the table, delete duplicate rows and add the primary key. If the table is not \
+                 distlock's, choose another prefix"
+            ))),
+        }
+    }
 }
 
 /// Whether a new session would be read-only. Behind a pooler, this session may be older than the setting of
@@ -90,7 +107,8 @@ impl Probe {
                 started: row.try_get("started")?,
                 version,
                 has_whole_schema: version == Some(schema::VERSION)
-                    && row.try_get("has_first_functions")?,
+                    && row.try_get("has_all_functions")?,
+                missing_key: row.try_get("missing_key")?,
                 read_only: row.try_get("read_only")?,
                 unlogged: row.try_get("unlogged")?,
             },
@@ -161,9 +179,11 @@ fn query(pooled: bool) -> String {
                 AND to_regclass('public.distlock_process') IS NOT NULL
                 AND to_regclass('public.distlock_floor') IS NOT NULL
             THEN {} END AS schema_version,
-            to_regproc('public.distlock_tell_v1') IS NOT NULL
-                AND to_regproc('public.distlock_run_v1') IS NOT NULL AS has_first_functions,
+            {} IS NULL AS has_all_functions,
+            {} AS missing_key,
             extract(epoch FROM pg_postmaster_start_time())::text AS started",
-        schema::newest_version()
+        schema::newest_version(),
+        schema::incomplete_version(),
+        schema::missing_key()
     )
 }

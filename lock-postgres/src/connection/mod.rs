@@ -152,6 +152,9 @@ impl Connector {
     }
 
     async fn checked(&self, mut session: Session) -> Result<Session, StoreError> {
+        if !self.only_reads {
+            session.facts.check_keys()?;
+        }
         if session.facts.version.is_none() && !self.may_lack_tables() {
             // Its error names what is missing.
             let checked = schema::check(&mut session.connection, &self.names);
@@ -173,6 +176,7 @@ impl Connector {
     }
 
     async fn ensure_schema_in(&self, mut session: Session) -> Result<(), StoreError> {
+        session.facts.check_keys()?;
         let limit = self.request_timeout.max(Duration::from_secs(30));
         let created = schema::ensure(&mut session.connection, &session.begin, &self.names);
         match timeout(limit, created).await {

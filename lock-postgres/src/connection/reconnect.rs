@@ -5,14 +5,14 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant as RealInstant},
 };
 
 use lock_core::{
     StoreError,
     backend::{
         Elapsed,
-        connection::{NextRequest, check_idle},
+        connection::{NextRequest, Pacer, check_idle},
         jitter, timeout,
     },
 };
@@ -30,6 +30,9 @@ const TRIES: u32 = 4;
 pub(crate) struct Reconnecting {
     connector: Arc<Connector>,
     session: Option<Session>,
+    pacer: Pacer<StoreError>,
+    /// When the newest of the requests that are being served was made.
+    pub(crate) asked: RealInstant,
     /// When the server last answered.
     answered: Instant,
     /// When the last statement was sent.
@@ -68,6 +71,8 @@ impl Reconnecting {
         Self {
             connector,
             session,
+            pacer: Pacer::default(),
+            asked: RealInstant::now(),
             answered: Instant::now(),
             sent: Instant::now(),
             abandoned: None,
@@ -128,6 +133,11 @@ impl Reconnecting {
         self.answered = Instant::now();
         let error = match answer {
             Err(error) if breaks_connection(&error) => error,
+            // A function was dropped. A new session finds out whether an older version is intact.
+            Err(error) if sqlstate(&error).as_deref() == Some("42883") && tries.closed == 0 => {
+                (self.session, tries.closed) = (None, 1);
+                return Ok(None);
+            }
             answer => return answer.map(Some).map_err(Failure::Statement),
         };
         self.abandon();
@@ -149,7 +159,8 @@ impl Reconnecting {
     /// `statement_timeout` has passed.
     async fn connect(&mut self) -> Result<Session, StoreError> {
         const LIMIT: Duration = Duration::from_secs(2);
-        let mut session = self.connector.connect().await?;
+        let attempt = Box::pin(self.connector.connect());
+        let mut session = self.pacer.run(self.asked.elapsed(), attempt).await?;
         let Some(backend) = self.abandoned.take() else {
             return Ok(session);
         };

@@ -8,9 +8,11 @@ use lock_core::{Capabilities, Durability, Finding, Sharing, StoreError, backend:
 use sqlx::{Row, postgres::PgSslMode};
 
 use crate::{
+    builder::Listen,
     connection::{Connector, ServerFacts, Session, no_answer, one},
     error::store_error,
     schema::{self, Names},
+    wait::listener::probe_notifications,
 };
 
 /// What the store reports to programs.
@@ -41,7 +43,8 @@ pub(crate) fn capabilities(
 /// When the server cannot be reached, or lacks the tables.
 pub(crate) async fn findings(
     connector: &Connector,
-    polls: bool,
+    listen: Option<&Listen>,
+    mut polls: bool,
 ) -> Result<Vec<Finding>, StoreError> {
     let mut session = connector.connect().await?;
     let mut findings = vec![version(&mut session).await?];
@@ -84,6 +87,10 @@ pub(crate) async fn findings(
     } else {
         Finding::ok("pooler", "there is no pooler in transaction mode")
     });
+    // Connecting has probed only a separate URL.
+    if !polls && matches!(listen, Some(Listen::SameUrl)) {
+        polls = !probe_notifications(connector, &[connector.primary.host()], &mut session).await;
+    }
     findings.push(waiters(polls));
     Ok(findings)
 }

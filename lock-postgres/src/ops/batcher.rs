@@ -22,7 +22,7 @@ use crate::{
         request::{Answer, Reply, Request},
         session::Statement,
     },
-    error::{is_stuck_commit, sqlstate},
+    error::{is_stuck_commit, is_unknown, sqlstate},
     wait::{
         former,
         heartbeat::{Background, HEARTBEAT, Heartbeat},
@@ -39,6 +39,9 @@ pub(crate) enum Job {
     Statement(Box<dyn Statement>, ReplyTo<Rows>),
 }
 
+/// A job, and when it was submitted. Unlike tokio's clock, this one does not jump in tests that pause time.
+pub(crate) type Submitted = (Job, std::time::Instant);
+
 /// The reply to a [`Statement`].
 pub(crate) struct Rows {
     pub(crate) rows: Vec<PgRow>,
@@ -52,6 +55,8 @@ pub(crate) struct Queued {
     pub(crate) send_by: Option<Instant>,
     /// Since when another session has locked the row of its lock.
     pub(crate) locked: Option<Instant>,
+    /// Whether it was in a batch whose outcome is unknown.
+    pub(crate) may_be_applied: bool,
     pub(crate) reply: ReplyTo<Answer>,
 }
 
@@ -61,7 +66,7 @@ pub(crate) struct Batcher {
     connector: Arc<Connector>,
     waiters: Arc<Waiters>,
     batch_limit: usize,
-    jobs: mpsc::UnboundedReceiver<Job>,
+    jobs: mpsc::UnboundedReceiver<Submitted>,
     /// Requests that are not urgent: they join the next statement.
     delayed: Vec<Queued>,
     last_sent: Arc<Mutex<Option<Instant>>>,
@@ -84,7 +89,7 @@ impl Batcher {
         batch_limit: usize,
         last_sent: Arc<Mutex<Option<Instant>>>,
         background: Option<&Background>,
-        jobs: mpsc::UnboundedReceiver<Job>,
+        jobs: mpsc::UnboundedReceiver<Submitted>,
         session: Option<Session>,
     ) -> Self {
         let beats = |background| Heartbeat::new(connector.clone(), waiters.clone(), background);
@@ -144,7 +149,10 @@ impl Batcher {
         let now = Instant::now();
         let mut requests = Vec::new();
         let mut statements = Vec::new();
-        for job in jobs {
+        self.connection.asked = jobs
+            .last()
+            .map_or_else(std::time::Instant::now, |(_, at)| *at);
+        for (job, _) in jobs {
             match job {
                 Job::Statement(statement, reply) => statements.push((statement, reply)),
                 Job::Request(queued) if queued.send_by.is_some() => self.delayed.push(queued),
@@ -215,8 +223,9 @@ impl Batcher {
                 }
             }
             // A single request may have caused the error, so each is sent separately.
-            Err(Failure::Statement(_)) if requests.len() > 1 => {
-                for queued in batch {
+            Err(Failure::Statement(error)) if requests.len() > 1 => {
+                for mut queued in batch {
+                    queued.may_be_applied |= sqlstate(&error).is_some_and(|it| is_unknown(&it));
                     Box::pin(self.serve_batch(vec![queued], None)).await;
                 }
                 if beat.is_some() {
@@ -289,9 +298,11 @@ impl Batcher {
                 Err(StoreError::transient(message))
             }
             // The first request may have released it.
-            Answer::Release(Release::NotHeld) if reply.repeated => Err(StoreError::transient(
-                "the connection broke during the release, which may have been applied",
-            )),
+            Answer::Release(Release::NotHeld) if reply.repeated || queued.may_be_applied => {
+                Err(StoreError::transient(
+                    "the connection broke during the release, which may have been applied",
+                ))
+            }
             answer => {
                 if let Some(hold) = queued.request.hold() {
                     match &answer {

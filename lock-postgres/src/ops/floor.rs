@@ -5,7 +5,7 @@ use lock_core::StoreError;
 use crate::{
     connection::{Query, Session},
     error::store_error,
-    schema::Names,
+    schema::{FLOOR_IS_LOST, Names},
 };
 
 /// Inserts the row if it is missing. An upsert would need the INSERT permission even if the row exists.
@@ -14,6 +14,8 @@ pub(crate) async fn restore(session: &mut Session, names: &Names) -> Result<(), 
     if session.rows(Query::new(exists)).await?.is_empty() {
         let insert = "INSERT INTO public.distlock_floor (token) VALUES (0) ON CONFLICT DO NOTHING";
         session.rows(Query::new(names.sql(insert))).await?;
+        let table = names.sql("public.distlock_floor");
+        tracing::warn!("the table {table} was emptied; {FLOOR_IS_LOST}");
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::{
 use async_trait::async_trait;
 use lock_core::{
     Claim, Membership, Mode, Moment, OwnerId, StoreError, Ttl,
-    backend::{Group, permits},
+    backend::{Group, connection::may_be_refusal, permits},
 };
 use serde_json::{Value, json};
 use sqlx::{Row, postgres::PgRow};
@@ -83,7 +83,7 @@ pub(super) async fn extend_all(
         match extend(&task, locks).await {
             Ok(groups) => results.extend(groups.into_iter().map(|(key, it)| (key, Ok(it)))),
             // One lock may have caused the error. The engine renews each by itself.
-            Err(error) if !error.is_transient() => {}
+            Err(error) if may_be_refusal(&error) => {}
             Err(error) => {
                 let failed = locks
                     .iter()

@@ -19,7 +19,7 @@ use crate::{
     },
     ops::{
         admin::View,
-        batcher::{Batcher, Job, Queued, ReplyTo, Rows},
+        batcher::{Batcher, Job, Queued, ReplyTo, Rows, Submitted},
     },
     wait::{
         heartbeat::{Background, HEARTBEAT},
@@ -52,7 +52,7 @@ pub(crate) enum Delay {
 
 enum State {
     Idle,
-    Running(mpsc::UnboundedSender<Job>, JoinHandle<()>),
+    Running(mpsc::UnboundedSender<Submitted>, JoinHandle<()>),
     Closed,
 }
 
@@ -104,6 +104,7 @@ impl ConnectionTask {
                 request,
                 send_by,
                 locked: None,
+                may_be_applied: false,
                 reply,
             })
         })
@@ -125,14 +126,14 @@ impl ConnectionTask {
 
     async fn run<T>(&self, job: impl FnOnce(ReplyTo<T>) -> Job) -> Result<T, StoreError> {
         let (reply, answer) = oneshot::channel();
-        self.submit(job(reply))?;
+        self.submit((job(reply), std::time::Instant::now()))?;
         answer.await.unwrap_or_else(|_| {
             let message = "the runtime with the connection has ended";
             Err(StoreError::transient(message))
         })
     }
 
-    fn submit(&self, job: Job) -> Result<(), StoreError> {
+    fn submit(&self, job: Submitted) -> Result<(), StoreError> {
         let mut state = self.state.lock();
         let job = match &*state {
             State::Closed => return Err(StoreError::closed()),

@@ -11,7 +11,11 @@ use std::{
 
 use lock_core::{
     HoldId, StoreError,
-    backend::{Elapsed, backoff, connection::MAX_SILENCE, timeout},
+    backend::{
+        Elapsed,
+        connection::{MAX_SILENCE, listener_pause},
+        timeout,
+    },
 };
 use parking_lot::Mutex;
 use sqlx::{
@@ -241,8 +245,7 @@ pub(crate) async fn listen(
         );
         attempts += 1;
         failures += 1;
-        let pause = backoff(failures, Duration::from_millis(50), Duration::from_secs(3));
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(listener_pause(failures)).await;
     }
 }
 

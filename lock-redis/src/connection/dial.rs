@@ -1,17 +1,23 @@
 //! Reaching a server: its address, a time limit, and what a failure means.
 
-use std::{convert::Infallible, future::ready, net::SocketAddr, time::Duration};
+use std::{
+    convert::Infallible,
+    future::ready,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use lock_core::{
     StoreError,
     backend::{
         self,
         certificates::Certificates,
-        connection::{Addresses, timed_out},
+        connection::{Addresses, MAX_SILENCE, timed_out},
         timeout,
         tls::is_about_certificate,
     },
 };
+use parking_lot::Mutex;
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, PushInfo, PushKind, RedisError,
     RedisFuture, Value, aio::MultiplexedConnection, io::AsyncDNSResolver,
@@ -131,9 +137,29 @@ pub(crate) fn with_messages(
     })
 }
 
-/// The error that a server sends before it closes a new connection at once. redis-rs loses it, so this
-/// opens another connection and reads it.
-pub(crate) async fn read_refusal(address: &ConnectionAddr) -> Option<RedisError> {
+/// Reads the error that a server sends before it closes a new connection at once. redis-rs loses it, so this
+/// opens another connection. The result is kept for a while, or it would double the attempts to connect.
+#[derive(Debug, Default)]
+pub(crate) struct RefusalReader(Mutex<Option<(Instant, Option<RedisError>)>>);
+
+impl RefusalReader {
+    pub(crate) async fn read(&self, address: &ConnectionAddr) -> Option<RedisError> {
+        if let Some((at, refusal)) = &*self.0.lock()
+            && at.elapsed() < MAX_SILENCE
+        {
+            return refusal.clone();
+        }
+        let refusal = read_refusal(address).await;
+        *self.0.lock() = Some((Instant::now(), refusal.clone()));
+        refusal
+    }
+
+    pub(crate) fn forget(&self) {
+        *self.0.lock() = None;
+    }
+}
+
+async fn read_refusal(address: &ConnectionAddr) -> Option<RedisError> {
     let ConnectionAddr::Tcp(host, port) = address else {
         return None;
     };

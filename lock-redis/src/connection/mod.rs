@@ -22,7 +22,7 @@ use futures_util::FutureExt;
 use lock_core::{
     StoreError,
     backend::{
-        connection::{Attempts, NextRequest},
+        connection::{Attempts, NextRequest, Pacer, may_be_refusal},
         jitter, timeout,
     },
 };
@@ -45,7 +45,7 @@ use crate::{
 pub(crate) struct Connection {
     server: Server,
     current: Mutex<Option<Open>>,
-    connecting: tokio::sync::Mutex<Failures>,
+    connecting: tokio::sync::Mutex<Pacer<StoreError>>,
     attempts: Attempts<Link, StoreError>,
     /// The number of the latest connection.
     opened: watch::Sender<u64>,
@@ -68,13 +68,6 @@ pub(crate) struct Reply {
     /// Whether the command was sent before on a connection that broke, and so may have been applied
     /// twice.
     pub(crate) resent: bool,
-}
-
-/// The failures to connect since the last success.
-#[derive(Debug, Default)]
-struct Failures {
-    count: u32,
-    last: Option<(Instant, StoreError)>,
 }
 
 impl Connection {
@@ -149,6 +142,8 @@ impl Connection {
             let read = self.run_by(["EVALSHA_RO", "EVAL_RO"], script, &fill);
             match Box::pin(read).await {
                 Err(error) if error.is(Refusal::NoCommand) => {}
+                // A proxy may have other words for that.
+                Err(Failure { error, .. }) if error.is_transient() && may_be_refusal(&error) => {}
                 answer => return answer,
             }
         }
@@ -334,37 +329,20 @@ impl Connection {
     /// Returns a connection with a larger number than `suspect`.
     async fn reopen(&self, suspect: u64) -> Result<Open, StoreError> {
         let started = Instant::now();
-        let mut failures = self.connecting.lock().await;
+        let pacer = self.connecting.lock().await;
         if let Some(open) = self.usable()?.filter(|it| it.number > suspect) {
             return Ok(open);
         }
-        if let Some((at, error)) = &failures.last
-            && *at >= started
-        {
-            // Another task has failed to connect while this one waited for its turn.
-            return Err(error.clone());
-        }
-        sleep(failures.pause()).await;
-        let server = self.server.clone();
-        let attempt = Box::pin(async move { server.connect().await });
-        match self.attempts.connect(attempt).await {
-            Ok(link) => {
-                *failures = Failures::default();
-                let open = Open {
-                    number: *self.opened.borrow() + 1,
-                    link,
-                };
-                *self.current.lock() = Some(open.clone());
-                self.opened.send_replace(open.number);
-                // The handle may have been closed in the meantime.
-                self.usable().map(|_| open)
-            }
-            Err(error) => {
-                failures.count += 1;
-                failures.last = Some((Instant::now(), error.clone()));
-                Err(error)
-            }
-        }
+        let (server, number) = (self.server.clone(), *self.opened.borrow() + 1);
+        let attempt = Box::pin(async move { server.connect(number > 1).await });
+        let link = pacer
+            .run(started.elapsed(), self.attempts.connect(attempt))
+            .await?;
+        let open = Open { number, link };
+        *self.current.lock() = Some(open.clone());
+        self.opened.send_replace(number);
+        // The handle may have been closed in the meantime.
+        self.usable().map(|_| open)
     }
 
     fn usable(&self) -> Result<Option<Open>, StoreError> {
@@ -392,7 +370,7 @@ impl Connection {
 
 /// Sends a command to the node to which its slot is being moved, over a separate connection.
 async fn ask(node: &Server, command: &Cmd, acks: u32) -> Result<Reply, Failure> {
-    let mut link = node.connect().await?;
+    let mut link = node.connect(false).await?;
     let (value, found) = link.ask(command, acks, node).await?;
     Ok(Reply {
         value: value.extract_error()?,
@@ -405,14 +383,4 @@ fn too_few(found: u32, acks: u32) -> StoreError {
     StoreError::transient(format!(
         "only {found} of {acks} replicas have acknowledged the lock in time"
     ))
-}
-
-impl Failures {
-    /// How long to wait before the next attempt to connect.
-    fn pause(&self) -> Duration {
-        let Some((at, ..)) = &self.last else {
-            return Duration::ZERO;
-        };
-        backoff(self.count).saturating_sub(at.elapsed())
-    }
 }

@@ -16,7 +16,10 @@ use std::{
 use futures_util::future::join_all;
 use lock_core::{
     Finding, StoreError, StoreErrorKind,
-    backend::{certificates::Certificates, connection::MAX_SILENCE},
+    backend::{
+        certificates::Certificates,
+        connection::{MAX_SILENCE, may_be_refusal},
+    },
 };
 use parking_lot::Mutex;
 use redis::{
@@ -458,7 +461,7 @@ async fn listen_to(sentinels: &Weak<Shared>, index: usize) -> Result<(), StoreEr
     };
     let changed = Arc::new(Notify::new());
     let mut connection = match shared.subscribe(index, changed.clone()).await {
-        Err(error) if error.is_transient() => return Err(error),
+        Err(error) if !may_be_refusal(&error) => return Err(error),
         // The restricted user of Sentinel's manual may not subscribe.
         subscribed => subscribed.ok(),
     };

@@ -4,11 +4,16 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{
     StoreError, StoreErrorKind,
-    backend::{Credentials, Rotation, certificates::Certificates, connection::IdleCheck, timeout},
+    backend::{
+        Credentials, Rotation,
+        certificates::Certificates,
+        connection::{IdleCheck, warn_of_failover},
+        timeout,
+    },
 };
 use redis::{
-    AsyncConnectionConfig, ConnectionAddr, ConnectionInfo, Pipeline, ProtocolVersion, RedisError,
-    Value, aio::MultiplexedConnection,
+    AsyncConnectionConfig, Cmd, ConnectionAddr, ConnectionInfo, Pipeline, ProtocolVersion,
+    RedisError, Value, aio::MultiplexedConnection,
 };
 use tokio::sync::watch;
 
@@ -16,7 +21,7 @@ use crate::{
     connection::{
         acks::Acks,
         dial::{
-            self, address, no_answer, reach, read_refusal, with_host, with_messages,
+            self, RefusalReader, address, no_answer, reach, with_host, with_messages,
             without_timeouts,
         },
         metrics,
@@ -48,6 +53,7 @@ pub(crate) struct Server {
     credentials: Option<Credentials>,
     certificates: Option<Certificates>,
     rotation: Rotation,
+    refusal: Arc<RefusalReader>,
     operation_timeout: Duration,
     /// How many replicas must acknowledge a grant or a renewal.
     acks: u32,
@@ -59,7 +65,6 @@ pub(crate) struct Server {
 pub(crate) struct Reached {
     /// Its `run_id`, which changes with a restart; `None` if the user may not read it.
     server: Option<String>,
-    is_connected: bool,
     /// How often the server has changed, or may have.
     changes: u64,
     /// What decides whether its votes count, if it is one of the servers of a Redlock.
@@ -96,6 +101,7 @@ impl Server {
             certificates,
             operation_timeout,
             acks,
+            refusal: Arc::default(),
             last: Arc::default(),
         }
     }
@@ -174,6 +180,7 @@ impl Server {
         Self {
             info: self.info.clone().set_addr(address),
             is_node: true,
+            refusal: Arc::default(),
             last: Arc::default(),
             ..self.clone()
         }
@@ -213,6 +220,9 @@ impl Server {
         reached.mark_unchanged();
         // It cannot fail, since `self` has the sender.
         let _ = reached.changed().await;
+        if self.run_id().is_some() {
+            warn_of_failover();
+        }
     }
 
     pub(crate) fn no_answer(&self) -> StoreError {
@@ -228,7 +238,7 @@ impl Server {
     }
 
     /// A connection for commands, to a server that accepts changes.
-    pub(crate) async fn connect(&self) -> Result<Link, StoreError> {
+    pub(crate) async fn connect(&self, is_replacement: bool) -> Result<Link, StoreError> {
         let link = self.open(None, &without_timeouts()).await?;
         let connection = &link.connection;
         let mut selecting = connection.clone();
@@ -244,7 +254,7 @@ impl Server {
             biased;
             selected,
             self.set_up(connection),
-            self.remember_server(connection.clone())
+            self.remember_server(connection.clone(), is_replacement)
         );
         selected.and(accepted).and(remembered)?;
         metrics::connected("requests");
@@ -275,6 +285,7 @@ impl Server {
     async fn remember_server(
         &self,
         mut connection: MultiplexedConnection,
+        is_replacement: bool,
     ) -> Result<(), StoreError> {
         let question = redis::cmd("INFO").arg("server").take();
         let info = self.reached(async { connection.send_packed_command(&question).await });
@@ -295,9 +306,10 @@ impl Server {
         };
         self.last.send_if_modified(|reached| {
             reached.standing = standing;
-            let is_same = server.is_some() && server == reached.server.as_deref();
-            let is_change = reached.is_connected && !is_same;
-            reached.is_connected = true;
+            let is_change = match (server, &reached.server) {
+                (Some(new), Some(old)) => new != old,
+                _ => is_replacement,
+            };
             reached.server = server.map(str::to_owned);
             reached.changes += u64::from(is_change);
             is_change
@@ -339,12 +351,13 @@ impl Server {
         let connection = self.reached(async {
             match opened.await {
                 Err(error) if error.is_io_error() && !error.is_connection_refusal() => {
-                    Err(read_refusal(&address).await.unwrap_or(error))
+                    Err(self.refusal.read(&address).await.unwrap_or(error))
                 }
                 opened => opened,
             }
         });
         let connection = self.rotation.login(connection.await)?;
+        self.refusal.forget();
         Ok(Link {
             connection,
             master,
@@ -381,21 +394,31 @@ impl Server {
         }
     }
 
-    /// Subscribes to a channel, until the connection is dropped; see [`with_messages`].
+    /// Subscribes to a channel, until the connection is dropped; see [`with_messages`]. Returns also the reply to
+    /// `then`, which follows in the same round trip.
     pub(crate) async fn subscribe(
         &self,
         channel: &str,
         on_message: impl Fn(Option<&[u8]>) + Send + Sync + 'static,
-    ) -> Result<Link, StoreError> {
+        then: Option<&Cmd>,
+    ) -> Result<(Link, Option<Value>), StoreError> {
         let config = with_messages(on_message).set_response_timeout(Some(self.operation_timeout));
         // Only RESP3 has push messages.
         let link = self.open(Some(ProtocolVersion::RESP3), &config).await?;
         let mut subscribing = link.connection.clone();
         let subscribed = self.reached(subscribing.subscribe(channel));
-        let (subscribed, accepted) = tokio::join!(subscribed, self.set_up(&link.connection));
+        let reply = async {
+            link.connection
+                .clone()
+                .send_packed_command(then?)
+                .await
+                .ok()
+        };
+        let (subscribed, accepted, reply) =
+            tokio::join!(biased; subscribed, self.set_up(&link.connection), reply);
         subscribed.and(accepted)?;
         metrics::connected("listen");
-        Ok(link)
+        Ok((link, reply))
     }
 
     async fn reached<T>(

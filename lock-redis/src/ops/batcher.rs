@@ -12,7 +12,7 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 use lock_core::{
     LockKey, StoreError,
-    backend::{self, QueuedRequest, Transport},
+    backend::{self, QueuedRequest, Transport, connection::may_be_refusal},
 };
 use redis::{Cmd, Value};
 use tokio::join;
@@ -44,6 +44,14 @@ impl Commands {
         self.may_batch.load(Ordering::Relaxed)
     }
 
+    /// Whether a failed batch is repeated lock by lock. Stops batching if later ones would certainly fail, too.
+    fn should_split(&self, failure: &Failure) -> bool {
+        if failure.is(Refusal::CrossSlot) {
+            self.may_batch.store(false, Ordering::Relaxed);
+        }
+        may_be_refusal(&failure.error)
+    }
+
     /// Runs a script that returns a reply for each of several locks, in their order. `fill` adds keys
     /// and arguments for some of them.
     pub(crate) async fn run_for_each<T: Sync>(
@@ -60,8 +68,7 @@ impl Commands {
                 Ok(answers) => return answers.into_iter().map(Ok).collect(),
                 Err(error) => error,
             };
-            if error.is(Refusal::CrossSlot) && batch.len() > 1 {
-                self.may_batch.store(false, Ordering::Relaxed);
+            if batch.len() > 1 && self.should_split(&error) {
                 let unbatched = batch.chunks(1).map(|one| self.run_for(script, one, &fill));
                 let answers = join_all(unbatched).await.into_iter();
                 return answers.map(|answer| Ok(answer?.remove(0))).collect();
@@ -129,18 +136,16 @@ impl Commands {
                     }
                 }
             }
-            Err(error) if error.error.is_transient() => {
+            Err(error) if !self.should_split(&error) => {
                 for queued in batch {
                     queued.answer(Err(error.clone()));
                 }
             }
             // A single request may have caused the error.
             answer => {
-                if answer.is_err_and(|error| error.is(Refusal::CrossSlot)) {
-                    self.may_batch.store(false, Ordering::Relaxed);
-                }
+                let may_be_applied = answer.is_err_and(|it| it.error.is_transient());
                 for queued in batch {
-                    queued.send_alone(false);
+                    queued.send_alone(may_be_applied);
                 }
             }
         }

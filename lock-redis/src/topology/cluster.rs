@@ -17,7 +17,7 @@ use futures_util::{
 use lock_core::{
     Busy, Capabilities, Claim, Durability, Finding, LockKey, LockPage, Mode, Page, Release,
     Renewal, SharedRenewal, StoreError, Ttl,
-    backend::{Modes, timeout},
+    backend::{Modes, connection::warn_of_failover, timeout},
 };
 use parking_lot::Mutex;
 use redis::Value;
@@ -395,6 +395,7 @@ impl Cluster {
                 _ = slots.changed() => {
                     let now = slots.borrow();
                     if masters.keys().any(|address| !now.masters.contains_key(address)) {
+                        warn_of_failover();
                         return;
                     }
                 }

@@ -1,4 +1,5 @@
 //! Waiting for a lock: the queue and its notifications.
 
+pub(crate) mod probe;
 pub(crate) mod subscription;
 pub(crate) mod waiters;

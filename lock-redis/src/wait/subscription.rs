@@ -7,7 +7,10 @@ use std::{
 
 use lock_core::{
     Busy, HoldId, OwnerId, StoreError,
-    backend::{connection::MAX_SILENCE, jitter},
+    backend::{
+        connection::{MAX_SILENCE, listener_pause},
+        jitter,
+    },
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -20,10 +23,12 @@ use tokio::{
 use crate::{
     connection::{
         Connection,
-        dial::backoff,
         server::{Link, Server},
     },
-    wait::waiters::{Notifications, Waiters},
+    wait::{
+        probe,
+        waiters::{Notifications, Waiters},
+    },
 };
 
 /// How long a subscription stays open after the last waiter has gone.
@@ -51,6 +56,8 @@ struct Shared {
     commands: watch::Receiver<u64>,
     /// The channel of the latest subscription, to which scripts publish notifications for this store.
     channel: Mutex<Arc<str>>,
+    /// The prefix of the store's keys.
+    prefix: String,
     /// What the names of all its channels begin with.
     channel_prefix: String,
     claim_window: Duration,
@@ -74,12 +81,14 @@ struct Subscription {
     /// The number of the open subscription, from 1 on; `None` while there is none.
     open: Option<u64>,
     opened: u64,
-    failed: u64,
+    /// Whether the last attempt to subscribe has failed.
+    has_failed: bool,
 }
 
 impl Wakeup {
     pub(crate) fn new(
         commands: &Connection,
+        prefix: String,
         channel_prefix: String,
         claim_window: Duration,
         waiters: Waiters,
@@ -89,6 +98,7 @@ impl Wakeup {
                 server: commands.server().clone(),
                 commands: commands.opened(),
                 channel: Mutex::default(),
+                prefix,
                 channel_prefix,
                 claim_window,
                 waiters,
@@ -110,13 +120,12 @@ impl Wakeup {
 
     /// Opens a subscription if there is none, and returns its number.
     ///
-    /// `None` if that takes too long; then waiters have to poll.
+    /// `None` if that takes too long or has failed before; then waiters have to poll.
     pub(crate) async fn listen(&self) -> Option<u64> {
         let mut subscription = self.shared.subscription.subscribe();
-        let failed = subscription.borrow_and_update().failed;
         self.start();
         let settled = subscription
-            .wait_for(|subscription| subscription.open.is_some() || subscription.failed > failed);
+            .wait_for(|subscription| subscription.open.is_some() || subscription.has_failed);
         timeout(SUBSCRIBE_TIMEOUT, settled).await.ok()?.ok()?.open
     }
 
@@ -366,14 +375,17 @@ async fn listen(mut listener: Listener) {
         failures += if error.is_transient() { 1 } else { 20 };
         tracing::debug!(%error, failures, "the subscription for notifications broke");
         shared.subscription.send_modify(|subscription| {
-            subscription.open = None;
-            subscription.failed += 1;
+            subscription.has_failed = subscription.open.take().is_none();
         });
         if shared.state.lock().is_idle() {
             return;
         }
         drop(shared);
-        sleep(backoff(failures) * (1 + failures / 20)).await;
+        select! {
+            () = sleep(listener_pause(failures) * (1 + failures / 20)) => {}
+            // The server is back.
+            Ok(()) = listener.commands.changed() => {}
+        }
     }
 }
 
@@ -393,12 +405,18 @@ impl Listener {
             // After a restart or failover, the queue may be an old copy. Scripts skip its former waiters only if
             // nobody listens on their channel; the current ones try again, with the new channel.
             let channel = format!("{}{:x}", self.channel_prefix, self.server.changes());
-            let link = self.server.subscribe(&channel, on_message).await?;
+            let link = match self.unproven_prefix() {
+                Some(prefix) => {
+                    probe::subscribe(&self.server, &prefix, &channel, on_message).await?
+                }
+                None => self.server.subscribe(&channel, on_message, None).await?.0,
+            };
             *failures = 0;
             if let Some(shared) = self.shared.upgrade() {
                 *shared.channel.lock() = channel.into();
                 shared.subscription.send_modify(|subscription| {
                     subscription.opened += 1;
+                    subscription.has_failed = false;
                     subscription.open = Some(subscription.opened);
                     self.open = subscription.open;
                 });
@@ -410,6 +428,12 @@ impl Listener {
                 return Ok(());
             }
         }
+    }
+
+    /// The prefix of the store's keys, until a subscription has passed the probe.
+    fn unproven_prefix(&self) -> Option<String> {
+        let shared = self.shared.upgrade()?;
+        (shared.subscription.borrow().opened == 0).then(|| shared.prefix.clone())
     }
 
     /// Returns when this subscription is no longer needed, or has to move to another server.

@@ -1,12 +1,13 @@
 //! The conformance suite on a move from Redis to Postgres.
 
-use std::{sync::Arc, thread};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use distlock::{DistributedLock, LockConfig};
 use integration_tests::servers::{postgres::PostgresServer, redis::RedisServer};
-use lock_core::conformance::{ALL, Subject, run};
-use parking_lot::Mutex;
+use lock_core::conformance::Subject;
+
+use crate::suite::conforms;
 
 struct Pair(LockConfig);
 
@@ -21,21 +22,8 @@ impl Subject for Pair {
 #[test]
 #[ignore = "slow"]
 fn a_pair_of_servers_conforms() {
-    const CONCURRENT: usize = 12;
     let (new, old) = (PostgresServer::start(), RedisServer::start());
     let mut config = super::both(&new.url(), &old.url());
     config.move_name = Some("conformance".into());
-    let (pair, remaining) = (Pair(config), Mutex::new(ALL.iter()));
-    let next = || remaining.lock().next();
-    thread::scope(|scope| {
-        for _ in 0..CONCURRENT {
-            scope.spawn(|| {
-                while let Some((name, behavior)) = next() {
-                    let named = thread::Builder::new().name((*name).to_owned());
-                    let running = named.spawn_scoped(scope, || run(behavior(&pair)));
-                    assert!(running.unwrap().join().is_ok(), "{name} failed");
-                }
-            });
-        }
-    });
+    conforms(&Pair(config), 12);
 }

@@ -3,6 +3,7 @@
 mod calls;
 mod connections;
 mod election;
+mod pace;
 
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ test_deployments! {
     each_connection_may_die_silently, except Sqlite: "it has no network";
     a_slow_connection_is_kept, except Sqlite: "it has no network",
         except Zookeeper: "its driver has a single timeout; see docs/stores/zookeeper.md";
+    attempts_to_connect_are_paced, except Sqlite: "it has no network",
+        except Sentinel | Cluster | Redlock | Pair | MysqlPair | Etcd3: "one deployment of each store is enough";
     lookups_may_be_slow, except Sqlite: "it has no network",
         except Zookeeper: "its driver prevents that; see docs/stores/zookeeper.md";
     one_address_of_a_name_may_be_silent, except Sqlite: "it has no network",
@@ -53,6 +56,11 @@ async fn lookups_may_be_slow(deployment: Deployment) {
 #[tokio::main(worker_threads = 2)]
 async fn one_address_of_a_name_may_be_silent(deployment: Deployment) {
     connections::the_first_address_is_silent(deployment).await;
+}
+
+#[tokio::main(worker_threads = 2)]
+async fn attempts_to_connect_are_paced(deployment: Deployment) {
+    pace::the_server_is_down(deployment).await;
 }
 
 fn an_election_survives_failing_networks(deployment: Deployment) {

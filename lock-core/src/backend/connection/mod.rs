@@ -3,17 +3,35 @@
 mod addresses;
 mod attempts;
 mod idle;
+mod pacer;
 
 pub use self::{
     addresses::{Addresses, LOOKUP_TIMEOUT},
     attempts::Attempts,
     idle::{IdleCheck, MAX_SILENCE, NextRequest, check_idle},
+    pacer::{Pacer, listener_pause},
 };
 use crate::{StoreError, StoreErrorKind};
 
 /// Creates the error for a server that did not answer in time. The client prefers to report any other error.
 pub fn timed_out(message: impl Into<String>) -> StoreError {
     StoreError::timeout(message)
+}
+
+/// Creates the error for a reply that the store does not recognize. A proxy may send it while its server is away, or after
+/// the server has applied the request, so it is transient.
+pub fn unknown_error(message: impl Into<String>) -> StoreError {
+    StoreError::unknown(message)
+}
+
+/// Whether the request itself may have caused an error, so that another kind of request is worth a try.
+pub fn may_be_refusal(error: &StoreError) -> bool {
+    !error.is_transient() || error.is_unknown()
+}
+
+/// Logs that a connection certainly leads to another server process than before.
+pub fn warn_of_failover() {
+    tracing::warn!("the store failed over or restarted; renewing all locks");
 }
 
 /// Combines the errors of all members that were tried, each with the member's name or an empty string. The result is

@@ -1,242 +1,27 @@
-//! Examines the settings of the server, and reports what weakens the guarantees.
-
-use std::time::{Duration, SystemTime};
+//! What the settings of a server mean for locks.
 
 use lock_core::{
-    Capabilities, Durability, Finding, Sharing, StoreError, StoreErrorKind, TokenSource,
-    backend::version_numbers,
+    Capabilities, Durability, Finding, Sharing, TokenSource, backend::version_numbers,
 };
-use redis::Value;
-
-use crate::{
-    connection::Connection,
-    error::Refusal,
-    record::{entry, text},
-};
-
-/// Examines the server. Returns also whether it certainly belongs to no cluster: only then may a script
-/// use the keys of several locks.
-///
-/// # Errors
-///
-/// When the server cannot be reached, refuses the user, or is too old.
-pub(crate) async fn examine(connection: &Connection) -> Result<(Capabilities, bool), StoreError> {
-    let answers = Answers::ask(connection).await?;
-    let setup = answers.setup();
-    if setup.is_too_old() {
-        return Err(StoreError::new(
-            StoreErrorKind::NotSupported,
-            format!(
-                "the server is Redis {}; 6.2 or later is needed",
-                setup.version().unwrap_or_default()
-            ),
-        ));
-    }
-    Ok((setup.capabilities(), setup.is_cluster() == Some(false)))
-}
-
-/// The findings for an operator.
-///
-/// # Errors
-///
-/// When the server cannot be reached.
-pub(crate) async fn findings(
-    connection: &Connection,
-    prefix: &str,
-) -> Result<Vec<Finding>, StoreError> {
-    let answers = Answers::ask(connection).await?;
-    let setup = answers.setup();
-    let mut findings = vec![setup.release()];
-    findings.extend(setup.findings());
-    findings.extend(setup.disk());
-    findings.extend(setup.spare_replica());
-    if setup.is_node {
-        findings.extend(cluster(connection).await?);
-    }
-    findings.extend(clock(connection).await?);
-    findings.push(notifications(connection, prefix).await);
-    if let Some(sentinels) = connection.server().sentinels() {
-        findings.extend(sentinels.examine().await);
-    }
-    Ok(findings)
-}
-
-/// How long a failover of this node takes, and whether it is moving slots.
-async fn cluster(connection: &Connection) -> Result<Vec<Finding>, StoreError> {
-    const TIMEOUT: &str = "cluster-node-timeout";
-    let timeout = answer(connection, &["CONFIG", "GET", TIMEOUT]).await?;
-    let timeout = entry(timeout.as_ref(), TIMEOUT).and_then(|it| it.parse().ok());
-    let mut findings = vec![match timeout.map(Duration::from_millis) {
-        // Reports of the failure spread with pings, which are sent after half the timeout (Redis cluster
-        // specification, "Heartbeat and gossip messages").
-        Some(timeout) => Finding::failover(timeout * 3 / 2, TIMEOUT),
-        None => Finding::note(
-            "failover",
-            "it is unknown how long a failover takes",
-            "CONFIG is refused",
-        ),
-    }];
-    let nodes = answer(connection, &["CLUSTER", "NODES"]).await?;
-    // A node lists its own open slots as `[SLOT->-ID]`.
-    match nodes.as_ref().and_then(text).map(|it| it.matches("->-").count()) {
-        Some(0) => {}
-        Some(open) => findings.push(Finding::warning(
-            "migration",
-            format!("slots that are being migrated: {open}"),
-            "their locks cannot be acquired until that ends; `redis-cli --cluster fix` completes an interrupted reshard",
-        )),
-        None => findings.push(Finding::note(
-            "migration",
-            "it is unknown whether slots are being migrated",
-            "CLUSTER NODES is refused",
-        )),
-    }
-    Ok(findings)
-}
-
-async fn clock(connection: &Connection) -> Result<Option<Finding>, StoreError> {
-    let sent = SystemTime::now();
-    let reply = answer(connection, &["TIME"]).await?;
-    let answered = SystemTime::now();
-    let Some(Value::Array(parts)) = reply else {
-        return Ok(None);
-    };
-    let mut parts = parts.iter().map(|part| text(part)?.parse::<u64>().ok());
-    let (Some(Some(seconds)), Some(Some(micros))) = (parts.next(), parts.next()) else {
-        return Ok(None);
-    };
-    let server =
-        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds) + Duration::from_micros(micros);
-    Ok(Some(Finding::clock(server, sent, answered)))
-}
-
-/// Whether the user may notify waiters.
-///
-/// # Errors
-///
-/// When the server cannot be reached.
-pub(crate) async fn can_notify(connection: &Connection, prefix: &str) -> Result<bool, StoreError> {
-    let channel = test_channel(prefix);
-    let published = answer(connection, &["PUBLISH", &channel, ""]).await?;
-    Ok(published.is_some())
-}
-
-/// A channel without subscribers, for which the user needs the same permissions as for the real ones.
-fn test_channel(prefix: &str) -> String {
-    format!("{prefix}:wake:examine")
-}
-
-/// Whether the user may publish, subscribe, and ask for the subscribers of a channel.
-async fn notifications(connection: &Connection, prefix: &str) -> Finding {
-    let channel = test_channel(prefix);
-    let subscribed = connection.server().subscribe(&channel, |_| {}).await;
-    let published = connection
-        .call(redis::cmd("PUBLISH").arg(&channel).arg(""))
-        .await;
-    if let Err(error) = subscribed
-        .map(drop)
-        .and(published.map(drop).map_err(StoreError::from))
-    {
-        return Finding::note(
-            "rights",
-            format!("waiters cannot be notified ({error})"),
-            "they poll twice a second instead",
-        );
-    }
-    let asked = connection
-        .call(redis::cmd("PUBSUB").arg("NUMSUB").arg(&channel))
-        .await;
-    match asked {
-        Ok(_) => Finding::ok("rights", "the user may publish and subscribe"),
-        Err(error) => Finding::note(
-            "rights",
-            format!("the user may not ask for subscribers ({})", error.error),
-            "a waiter that has died delays those behind it by two seconds",
-        ),
-    }
-}
-
-/// The server's answers; `None` where the user may not ask.
-struct Answers {
-    hello: Option<Value>,
-    info: Option<Value>,
-    save: Option<Value>,
-    fsync: Option<Value>,
-    lazy: Option<Value>,
-    policy: Option<Value>,
-    acks: u32,
-    is_node: bool,
-}
-
-impl Answers {
-    async fn ask(connection: &Connection) -> Result<Self, StoreError> {
-        let setting = async |name: &str| answer(connection, &["CONFIG", "GET", name]).await;
-        // Concurrent, so that they take one round trip.
-        let (hello, info, save, fsync, lazy, policy) = tokio::try_join!(
-            answer(connection, &["HELLO"]),
-            answer(connection, &["INFO"]),
-            setting("save"),
-            setting("appendfsync"),
-            setting("no-appendfsync-on-rewrite"),
-            setting("maxmemory-policy"),
-        )?;
-        Ok(Self {
-            hello,
-            info,
-            save,
-            fsync,
-            lazy,
-            policy,
-            acks: connection.server().acks(),
-            is_node: connection.server().is_node(),
-        })
-    }
-
-    fn setup(&self) -> Setup<'_> {
-        Setup {
-            info: self.info.as_ref().and_then(text).unwrap_or_default(),
-            server: entry(self.hello.as_ref(), "server"),
-            version: entry(self.hello.as_ref(), "version"),
-            mode: entry(self.hello.as_ref(), "mode"),
-            save: entry(self.save.as_ref(), "save"),
-            fsync: entry(self.fsync.as_ref(), "appendfsync"),
-            lazy: entry(self.lazy.as_ref(), "no-appendfsync-on-rewrite"),
-            policy: entry(self.policy.as_ref(), "maxmemory-policy"),
-            acks: self.acks,
-            is_node: self.is_node,
-        }
-    }
-}
-
-/// Sends a question; `None` if the user may not ask.
-async fn answer(connection: &Connection, command: &[&str]) -> Result<Option<Value>, StoreError> {
-    let mut request = redis::cmd(command[0]);
-    request.arg(&command[1..]);
-    match connection.call(&request).await {
-        Ok(value) => Ok(Some(value)),
-        Err(error) if error.is(Refusal::NoAccess) || error.error.is_transient() => Err(error.error),
-        Err(_) => Ok(None),
-    }
-}
 
 /// The settings of the server, as far as the user may read them.
 #[derive(Debug, Default)]
-struct Setup<'a> {
-    info: &'a str,
+pub(super) struct Setup<'a> {
+    pub(super) info: &'a str,
     /// `redis` or `valkey`.
-    server: Option<&'a str>,
-    version: Option<&'a str>,
+    pub(super) server: Option<&'a str>,
+    pub(super) version: Option<&'a str>,
     /// `standalone` or `cluster`.
-    mode: Option<&'a str>,
-    save: Option<&'a str>,
-    fsync: Option<&'a str>,
+    pub(super) mode: Option<&'a str>,
+    pub(super) save: Option<&'a str>,
+    pub(super) fsync: Option<&'a str>,
     /// `no-appendfsync-on-rewrite`
-    lazy: Option<&'a str>,
-    policy: Option<&'a str>,
+    pub(super) lazy: Option<&'a str>,
+    pub(super) policy: Option<&'a str>,
     /// How many replicas must acknowledge a lock.
-    acks: u32,
+    pub(super) acks: u32,
     /// Whether it is a node of a cluster that the store uses as a whole.
-    is_node: bool,
+    pub(super) is_node: bool,
 }
 
 impl<'a> Setup<'a> {
@@ -248,23 +33,23 @@ impl<'a> Setup<'a> {
     }
 
     /// The version of Redis; Valkey reports the one with which it is compatible.
-    fn version(&self) -> Option<&'a str> {
+    pub(super) fn version(&self) -> Option<&'a str> {
         self.field("redis_version").or(self.version)
     }
 
-    fn is_too_old(&self) -> bool {
+    pub(super) fn is_too_old(&self) -> bool {
         self.version()
             .is_some_and(|version| version_numbers(version) < [6, 2, 0])
     }
 
-    fn is_cluster(&self) -> Option<bool> {
+    pub(super) fn is_cluster(&self) -> Option<bool> {
         match self.field("cluster_enabled") {
             Some(enabled) => Some(enabled == "1"),
             None => self.mode.map(|mode| mode != "standalone"),
         }
     }
 
-    fn capabilities(&self) -> Capabilities {
+    pub(super) fn capabilities(&self) -> Capabilities {
         let (durability, _) = self.persistence();
         let mut found = Capabilities::new("redis", TokenSource::ServerClock, durability);
         found.sharing = Sharing::Full;
@@ -274,13 +59,13 @@ impl<'a> Setup<'a> {
     }
 
     /// What matters for the guarantees.
-    fn findings(&self) -> Vec<Finding> {
+    pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = vec![self.persistence().1, self.eviction()];
         findings.extend(self.topology());
         findings
     }
 
-    fn release(&self) -> Finding {
+    pub(super) fn release(&self) -> Finding {
         let (name, version) = match (self.field("valkey_version"), self.server) {
             (None, Some("valkey")) => ("Valkey", self.version()),
             (None, _) => ("Redis", self.version()),
@@ -395,7 +180,7 @@ impl<'a> Setup<'a> {
             Some(true) => findings.push(Finding::warning(
                 "cluster",
                 "the server is one node of a cluster",
-                "only locks in its slots can be used; the URL redis-cluster://HOST uses all nodes",
+                "only locks in its slots can be used; unless it is a proxy, the URL redis-cluster://HOST uses all nodes",
             )),
             None => findings.push(Finding::warning(
                 "cluster",
@@ -411,7 +196,7 @@ impl<'a> Setup<'a> {
     }
 
     /// Reports if `acks` needs every replica.
-    fn spare_replica(&self) -> Option<Finding> {
+    pub(super) fn spare_replica(&self) -> Option<Finding> {
         (self.acks > 0 && self.replicas() == Some(self.acks)).then(|| {
             Finding::warning(
                 "availability",
@@ -448,7 +233,7 @@ impl<'a> Setup<'a> {
     }
 
     /// Reports if the server cannot write to its disk.
-    fn disk(&self) -> Option<Finding> {
+    pub(super) fn disk(&self) -> Option<Finding> {
         let failed = ["aof_last_write_status", "rdb_last_bgsave_status"]
             .into_iter()
             .find(|field| self.field(field) == Some("err"))?;

@@ -1,8 +1,10 @@
 //! `distlock doctor`: examines whether the store is fit for locks.
 
+mod trial;
+
 use std::time::{Duration, Instant};
 
-use distlock::{Both, Error, Finding, LockClient, LockKey, Severity, Sharing};
+use distlock::{Both, Error, Finding, LockClient, LockKey, Severity};
 use serde::Serialize;
 
 use crate::{
@@ -26,8 +28,9 @@ pub(crate) struct Report {
 /// Returns whether the store is fit.
 pub(crate) async fn doctor(options: &Doctor, store: &Store) -> Result<bool, Failure> {
     let (client, both) = store.connect_both().await?;
-    let report = examine(&client, both.as_ref()).await?;
-    client.shutdown().await;
+    let rival = store.settings.config.connect().await?;
+    let report = examine(&client, &rival, both.as_ref()).await?;
+    tokio::join!(client.shutdown(), rival.shutdown());
     output::print(&if store.json {
         serde_json::json!(report).to_string()
     } else {
@@ -47,7 +50,11 @@ impl Doctor {
     }
 }
 
-async fn examine(client: &LockClient, both: Option<&Both>) -> Result<Report, Failure> {
+async fn examine(
+    client: &LockClient,
+    rival: &LockClient,
+    both: Option<&Both>,
+) -> Result<Report, Failure> {
     let mut findings = client.examine().await?;
     if let Some(both) = both {
         findings.extend(migration::obstacle(both).await);
@@ -60,10 +67,7 @@ async fn examine(client: &LockClient, both: Option<&Both>) -> Result<Report, Fai
             "locks in this store cannot currently be inspected",
         )
     }));
-    findings.push(take_and_release(client, &key).await);
-    if client.capabilities().sharing != Sharing::None {
-        findings.push(share(client, &key).await);
-    }
+    findings.extend(trial::run(client, rival, &key).await);
     Ok(Report {
         store: client.capabilities().store,
         result: findings
@@ -133,54 +137,6 @@ async fn round_trip(client: &LockClient, key: &LockKey) -> Result<Finding, Error
     } else {
         Finding::ok("round trip", what)
     })
-}
-
-async fn take_and_release(client: &LockClient, key: &LockKey) -> Finding {
-    let sent = Instant::now();
-    let taken = async {
-        let guard = client
-            .lock(key)
-            .label("distlock doctor")
-            .try_acquire()
-            .await?;
-        let token = guard.token();
-        guard.release().await.map(|()| token)
-    };
-    match taken.await {
-        Ok(token) => Finding::ok(
-            "lock",
-            format!(
-                "a lock was acquired and released in {:.1?}, with token {token}",
-                sent.elapsed()
-            ),
-        ),
-        Err(error) => Finding::failure(
-            "lock",
-            with_causes(&error),
-            "locks in this store cannot currently be used",
-        ),
-    }
-}
-
-/// Shared locks use other tables and permissions than exclusive ones.
-async fn share(client: &LockClient, key: &LockKey) -> Finding {
-    let shared = async {
-        let read = client.read(key).label("distlock doctor");
-        let guard = read.try_acquire().await?;
-        guard.renew(guard.ttl()).await?;
-        guard.release().await
-    };
-    match shared.await {
-        Ok(()) => Finding::ok(
-            "shared lock",
-            "a shared lock was acquired, renewed and released",
-        ),
-        Err(error) => Finding::warning(
-            "shared lock",
-            with_causes(&error),
-            "read locks and semaphores cannot currently be used",
-        ),
-    }
 }
 
 #[cfg(test)]

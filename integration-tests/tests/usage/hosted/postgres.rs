@@ -1,0 +1,154 @@
+use integration_tests::servers::{pgbouncer::PgBouncer, postgres::PostgresServer};
+use lock_core::{DistributedLock, Severity};
+use lock_postgres::{Pooler, PostgresLock};
+
+use super::{UNKNOWN_ERROR, distlock, is_refused, waiters_outlast_unknown_errors};
+
+const FUNCTIONS: &str =
+    "SELECT array_agg(proname::text ORDER BY proname) FROM pg_proc WHERE proname LIKE 'distlock%'";
+
+/// Poolers report their own failures as `internal_error`.
+#[tokio::test]
+async fn an_unknown_error_ends_no_waiter() {
+    let server = PostgresServer::start();
+    let client = distlock::connect(&server.url()).await.unwrap();
+    let create = format!(
+        "CREATE FUNCTION away() RETURNS trigger LANGUAGE plpgsql AS
+            $$ BEGIN RAISE internal_error USING MESSAGE = '{UNKNOWN_ERROR}'; END $$;
+         CREATE TRIGGER away BEFORE INSERT OR UPDATE ON distlock_lock EXECUTE FUNCTION away()"
+    );
+    let fail = async |on| {
+        server
+            .sql(if on {
+                &create
+            } else {
+                "DROP FUNCTION away CASCADE"
+            })
+            .await;
+    };
+    waiters_outlast_unknown_errors(&client, fail).await;
+}
+
+/// A restore creates the keys last.
+#[tokio::test]
+async fn a_table_without_its_key_is_refused_and_not_repaired() {
+    let server = PostgresServer::start();
+    let url = server.url();
+    distlock::open(&url).await.unwrap();
+    for (table, key) in [
+        ("lock", "key"),
+        ("queue", "key, hold"),
+        ("process", "id"),
+        ("floor", "id"),
+        ("limit", "key"),
+    ] {
+        let table = format!("distlock_{table}");
+        server
+            .sql(&format!(
+                "ALTER TABLE {table} DROP CONSTRAINT {table}_pkey; CREATE INDEX ON {table} ({key})"
+            ))
+            .await;
+        is_refused(
+            &url,
+            &format!("{table} ({key}), so a lock could have two holders"),
+        )
+        .await;
+        assert_eq!(distlock(&url, "list").await.0, 0);
+        server
+            .sql(&format!("ALTER TABLE {table} ADD PRIMARY KEY ({key})"))
+            .await;
+        distlock::open(&url).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn every_dropped_function_is_restored() {
+    let server = PostgresServer::start();
+    distlock::open(&server.url()).await.unwrap();
+    let all: Vec<String> = server.value(FUNCTIONS).await;
+    for function in &all {
+        server.sql(&format!("DROP FUNCTION {function}")).await;
+        distlock::open(&server.url()).await.unwrap();
+        assert_eq!(
+            server.value::<Vec<String>>(FUNCTIONS).await,
+            all,
+            "{function}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_running_client_falls_back_on_older_functions() {
+    let server = PostgresServer::start();
+    let client = distlock::connect(&server.url()).await.unwrap();
+    let reader = client.read("shared").await.unwrap();
+    server
+        .sql("DROP FUNCTION distlock_run_v4, distlock_share_v4")
+        .await;
+    reader.renew(reader.ttl()).await.unwrap();
+    client.with_lock("k", async |_| ()).await.unwrap();
+    reader.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_migration_gives_its_objects_to_the_owner_of_the_tables() {
+    let schema = include_str!("../../../../lock-postgres/sql/schema.sql");
+    let (first_version, _) = schema.split_once("\n-- Step 2").unwrap();
+    let server = PostgresServer::start();
+    server
+        .sql("CREATE ROLE app; CREATE ROLE visitor LOGIN IN ROLE app")
+        .await;
+    for user in ["postgres", "visitor"] {
+        server
+            .sql(&format!(
+                "GRANT CREATE ON SCHEMA public TO app; SET LOCAL ROLE app; {first_version}"
+            ))
+            .await;
+        distlock::open(&server.url_of(user, "postgres"))
+            .await
+            .unwrap();
+        assert!(
+            server
+                .value::<Vec<String>>(FUNCTIONS)
+                .await
+                .concat()
+                .contains("run_v4")
+        );
+        server.sql(&format!("SET LOCAL ROLE app; {schema}")).await;
+        server.sql("DROP OWNED BY app").await;
+    }
+}
+
+#[tokio::test]
+async fn a_repair_says_what_was_lost() {
+    let server = PostgresServer::start();
+    let url = server.url();
+    assert_eq!(distlock(&url, "run k -- true").await, (0, String::new()));
+    for (table, loss) in [
+        ("lock", "last tokens"),
+        ("floor", "token floor"),
+        ("limit", "limit overrides"),
+    ] {
+        server.sql(&format!("DROP TABLE distlock_{table}")).await;
+        let (code, text) = distlock(&url, "run k -- true").await;
+        assert!(
+            code == 0 && text.contains(loss) && text.lines().count() == 1,
+            "{text}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn notifications_that_do_not_arrive_are_found() {
+    let server = PostgresServer::start();
+    let pooler = PgBouncer::with(
+        &server,
+        &["ignore_startup_parameters = options,extra_float_digits"],
+    );
+    let store = PostgresLock::builder(&pooler.url())
+        .unwrap()
+        .pooler(Pooler::None);
+    let findings = store.connect().await.unwrap().examine().await.unwrap();
+    let waiters = findings.iter().find(|it| it.subject == "waiters").unwrap();
+    assert_eq!(waiters.severity, Severity::Warning, "{waiters}");
+}

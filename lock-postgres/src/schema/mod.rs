@@ -1,0 +1,207 @@
+//! Creates and checks the tables and functions.
+
+mod catalog;
+mod migrate;
+
+use std::sync::Arc;
+
+use lock_core::backend::DEFAULT_PREFIX;
+
+pub(crate) use self::{
+    catalog::{incomplete_version, missing_key, newest_version},
+    migrate::{FLOOR_IS_LOST, check, ensure, lost},
+};
+use crate::settings::DEFAULT_SCHEMA;
+
+/// The tables and functions. They are in a file for operators who migrate by hand.
+const SCHEMA: &str = include_str!("../../sql/schema.sql");
+
+/// How long a statement waits at most for a table that another session alters, or for a name that it
+/// creates. It never waits for an existing row.
+pub(crate) const LOCK_TIMEOUT: &str = "1s";
+
+/// The schema of the tables, and the prefix of their names.
+#[derive(Clone, Debug)]
+pub(crate) struct Names {
+    pub(crate) schema: String,
+    pub(crate) prefix: String,
+}
+
+impl Default for Names {
+    fn default() -> Self {
+        Self {
+            schema: DEFAULT_SCHEMA.to_owned(),
+            prefix: DEFAULT_PREFIX.to_owned(),
+        }
+    }
+}
+
+impl Names {
+    /// Replaces the default names in a statement.
+    pub(crate) fn sql(&self, statement: &str) -> Arc<str> {
+        statement
+            .replace(
+                "public.distlock_",
+                &format!("\"{}\".{}_", self.schema, self.prefix),
+            )
+            .replace(
+                "INDEX IF NOT EXISTS distlock_",
+                &format!("INDEX IF NOT EXISTS {}_", self.prefix),
+            )
+            .into()
+    }
+}
+
+/// The newest version of the functions that this program knows.
+pub(crate) const VERSION: i32 = 4;
+
+/// The version that added shared locks.
+const SHARING: i32 = 3;
+
+/// The version that made the cost of a request independent of dead rows.
+const STEADY_COST: i32 = 4;
+
+/// The steps of [`SCHEMA`]; each adds to the previous ones.
+fn steps() -> impl Iterator<Item = &'static str> {
+    let steps = SCHEMA.split("\n-- Step ").skip(1);
+    steps.map(|step| {
+        step.split_once('\n')
+            .map_or("", |(_title, statements)| statements)
+    })
+}
+
+/// The newest function for batches in a database of this version.
+pub(crate) fn run(version: i32) -> &'static str {
+    match version {
+        ..2 => "public.distlock_run_v1",
+        2..STEADY_COST => "public.distlock_run_v2",
+        _ => "public.distlock_run_v4",
+    }
+}
+
+/// The newest function that writes a group.
+pub(crate) fn share(version: i32) -> &'static str {
+    match version {
+        ..STEADY_COST => "public.distlock_share_v3",
+        _ => "public.distlock_share_v4",
+    }
+}
+
+/// The rows in the queue of the lock `l`.
+pub(crate) fn waiters(version: i32) -> &'static str {
+    match version {
+        ..STEADY_COST => "(SELECT * FROM public.distlock_queue WHERE key = l.key)",
+        _ => "public.distlock_waiters_v4(l.key, l.waiters)",
+    }
+}
+
+/// The condition for the row of the hold `$2` in the queue of the lock `$1`.
+pub(crate) fn waiter(version: i32) -> &'static str {
+    match version {
+        ..STEADY_COST => "key = $1 AND hold = $2",
+        _ => "ctid = (SELECT public.distlock_waiter_v4($1, $2))",
+    }
+}
+
+/// Whether several owners can hold a lock together in a database of this version.
+pub(crate) fn can_share(version: i32) -> bool {
+    version >= SHARING
+}
+
+/// The disadvantage of a database with older functions.
+pub(crate) fn shortcoming(version: i32) -> Option<&'static str> {
+    match version {
+        ..2 => Some(
+            "locks cannot be shared, and the promotion of a standby can change the order of waiters; run \
+             ensure_schema() or sql/schema.sql as the owner of the tables",
+        ),
+        2..SHARING => Some(
+            "locks cannot be shared; run ensure_schema() or sql/schema.sql as the owner of the tables",
+        ),
+        SHARING..STEADY_COST => Some(
+            "a long transaction or a dump slows contended locks down; run ensure_schema() or sql/schema.sql as \
+             the owner of the tables",
+        ),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_catalog_lists_every_function_that_a_step_creates_or_calls() {
+        for (version, step) in (1..).zip(steps()) {
+            let mut created = 0;
+            for (name, _, added, last) in catalog::FUNCTIONS {
+                let name = format!("public.distlock_{name}_v{added}(");
+                assert_eq!(
+                    step.contains(&format!("FUNCTION {name}")),
+                    added == version,
+                    "{name}"
+                );
+                assert!(version <= last || !step.contains(&name), "{name}");
+                created += usize::from(added == version);
+            }
+            assert_eq!(step.matches("REPLACE FUNCTION ").count(), created);
+        }
+        assert_eq!(steps().count(), VERSION as usize);
+    }
+
+    /// `UPDATE=1 cargo test -p lock-postgres --lib` regenerates the file.
+    #[test]
+    fn the_file_for_operators_consists_of_the_parts() {
+        let parts = [
+            include_str!("../../sql/parts/0_header.sql"),
+            include_str!("../../sql/parts/1_tables.sql"),
+            include_str!("../../sql/parts/1_run_superseded.sql"),
+            include_str!("../../sql/parts/2_waiters.sql"),
+            include_str!("../../sql/parts/2_run.sql"),
+            include_str!("../../sql/parts/3_shared.sql"),
+            include_str!("../../sql/parts/4_waiters.sql"),
+            include_str!("../../sql/parts/4_run.sql"),
+            include_str!("../../sql/parts/4_shared.sql"),
+        ];
+        let whole = parts.join("\n");
+        if std::env::var_os("UPDATE").is_some() {
+            let file = concat!(env!("CARGO_MANIFEST_DIR"), "/sql/schema.sql");
+            return std::fs::write(file, whole).expect("a writable file");
+        }
+        assert!(whole == SCHEMA, "edit sql/parts, and run with UPDATE=1");
+    }
+
+    /// A database that has a step never runs it again, so a change would reach only new databases.
+    #[test]
+    fn released_steps_are_frozen() {
+        let checksum = |step: &str| {
+            let statements = step.lines().filter(|line| !line.trim().starts_with("--"));
+            let bytes = statements
+                .flat_map(str::split_whitespace)
+                .flat_map(str::bytes);
+            bytes.fold(0_u32, |sum, byte| {
+                sum.wrapping_mul(31).wrapping_add(byte.into())
+            })
+        };
+        let released: Vec<_> = steps().take(4).map(checksum).collect();
+        assert_eq!(
+            released,
+            [1_836_837_037, 3_765_329_143, 2_776_450_874, 3_288_192_005]
+        );
+    }
+
+    #[test]
+    fn names_are_words() {
+        let is_valid = |schema: &str, prefix: &str| {
+            (crate::settings::SCHEMA.is_valid)(schema) && (crate::settings::PREFIX.is_valid)(prefix)
+        };
+        assert!(is_valid("_App1", "_locks1"));
+        assert!(is_valid(&"s".repeat(63), &"p".repeat(40)));
+        for schema in ["", "1a", "a-b", "ä", &"s".repeat(64)] {
+            assert!(!is_valid(schema, "p"), "{schema}");
+        }
+        for prefix in ["", "1a", "a-b", "A", "aB", &"p".repeat(41)] {
+            assert!(!is_valid("s", prefix), "{prefix}");
+        }
+    }
+}

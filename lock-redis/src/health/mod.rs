@@ -1,0 +1,245 @@
+//! Examines the settings of the server, and reports what weakens the guarantees.
+
+mod setup;
+
+use std::time::{Duration, SystemTime};
+
+use lock_core::{
+    Capabilities, Finding, StoreError, StoreErrorKind, backend::connection::may_be_refusal,
+};
+use redis::Value;
+
+use self::setup::Setup;
+use crate::{
+    connection::Connection,
+    error::Refusal,
+    record::{entry, text},
+    wait::probe,
+};
+
+/// Examines the server. Returns also whether it certainly belongs to no cluster: only then may a script
+/// use the keys of several locks.
+///
+/// # Errors
+///
+/// When the server cannot be reached, refuses the user, or is too old.
+pub(crate) async fn examine(connection: &Connection) -> Result<(Capabilities, bool), StoreError> {
+    let answers = Answers::ask(connection).await?;
+    let setup = answers.setup();
+    if setup.is_too_old() {
+        return Err(StoreError::new(
+            StoreErrorKind::NotSupported,
+            format!(
+                "the server is Redis {}; 6.2 or later is needed",
+                setup.version().unwrap_or_default()
+            ),
+        ));
+    }
+    Ok((setup.capabilities(), setup.is_cluster() == Some(false)))
+}
+
+/// Fails if `acks` is set and the server has no `WAIT`.
+pub(crate) async fn check_acks(connection: &Connection) -> Result<(), StoreError> {
+    if connection.server().acks() == 0 {
+        return Ok(());
+    }
+    match connection.call(redis::cmd("WAIT").arg(0).arg(1)).await {
+        Err(failure) if failure.error.kind() == StoreErrorKind::NotSupported => {
+            let message = format!("`acks` needs WAIT; remove that setting ({})", failure.error);
+            Err(StoreError::new(StoreErrorKind::NotSupported, message))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The findings for an operator.
+///
+/// # Errors
+///
+/// When the server cannot be reached.
+pub(crate) async fn findings(
+    connection: &Connection,
+    prefix: &str,
+) -> Result<Vec<Finding>, StoreError> {
+    let answers = Answers::ask(connection).await?;
+    let setup = answers.setup();
+    let mut findings = vec![setup.release()];
+    findings.extend(setup.findings());
+    findings.extend(setup.disk());
+    findings.extend(setup.spare_replica());
+    if setup.is_node {
+        findings.extend(cluster(connection).await?);
+    } else if setup.is_cluster() == Some(true) && hides_its_nodes(connection).await {
+        findings.retain(|finding| finding.subject != "cluster");
+        findings.push(Finding::note(
+            "cluster",
+            "the server reports a cluster but names no nodes, as a proxy does",
+            "keep the URL redis://HOST; renewals are sent one by one",
+        ));
+    }
+    findings.extend(clock(connection).await?);
+    findings.push(notifications(connection, prefix).await);
+    if let Some(sentinels) = connection.server().sentinels() {
+        findings.extend(sentinels.examine().await);
+    }
+    Ok(findings)
+}
+
+async fn hides_its_nodes(connection: &Connection) -> bool {
+    let slots = connection.call(redis::cmd("CLUSTER").arg("SLOTS")).await;
+    // A missing permission is a permanent error.
+    slots.is_err_and(|it| may_be_refusal(&it.error) && it.error.kind() != StoreErrorKind::Permanent)
+}
+
+/// How long a failover of this node takes, and whether it is moving slots.
+async fn cluster(connection: &Connection) -> Result<Vec<Finding>, StoreError> {
+    const TIMEOUT: &str = "cluster-node-timeout";
+    let timeout = answer(connection, &["CONFIG", "GET", TIMEOUT]).await?;
+    let timeout = entry(timeout.as_ref(), TIMEOUT).and_then(|it| it.parse().ok());
+    let mut findings = vec![match timeout.map(Duration::from_millis) {
+        // Reports of the failure spread with pings, which are sent after half the timeout (Redis cluster
+        // specification, "Heartbeat and gossip messages").
+        Some(timeout) => Finding::failover(timeout * 3 / 2, TIMEOUT),
+        None => Finding::note(
+            "failover",
+            "it is unknown how long a failover takes",
+            "CONFIG is refused",
+        ),
+    }];
+    let nodes = answer(connection, &["CLUSTER", "NODES"]).await?;
+    // A node lists its own open slots as `[SLOT->-ID]`.
+    match nodes.as_ref().and_then(text).map(|it| it.matches("->-").count()) {
+        Some(0) => {}
+        Some(open) => findings.push(Finding::warning(
+            "migration",
+            format!("slots that are being migrated: {open}"),
+            "their locks cannot be acquired until that ends; `redis-cli --cluster fix` completes an interrupted reshard",
+        )),
+        None => findings.push(Finding::note(
+            "migration",
+            "it is unknown whether slots are being migrated",
+            "CLUSTER NODES is refused",
+        )),
+    }
+    Ok(findings)
+}
+
+async fn clock(connection: &Connection) -> Result<Option<Finding>, StoreError> {
+    let sent = SystemTime::now();
+    let reply = answer(connection, &["TIME"]).await?;
+    let answered = SystemTime::now();
+    let Some(Value::Array(parts)) = reply else {
+        return Ok(None);
+    };
+    let mut parts = parts.iter().map(|part| text(part)?.parse::<u64>().ok());
+    let (Some(Some(seconds)), Some(Some(micros))) = (parts.next(), parts.next()) else {
+        return Ok(None);
+    };
+    let server =
+        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds) + Duration::from_micros(micros);
+    Ok(Some(Finding::clock(server, sent, answered)))
+}
+
+/// Whether the user may notify waiters.
+///
+/// # Errors
+///
+/// When the server cannot be reached.
+pub(crate) async fn can_notify(connection: &Connection, prefix: &str) -> Result<bool, StoreError> {
+    let channel = test_channel(prefix);
+    let published = answer(connection, &["PUBLISH", &channel, ""]).await?;
+    Ok(published.is_some())
+}
+
+/// A channel without subscribers, for which the user needs the same permissions as for the real ones.
+fn test_channel(prefix: &str) -> String {
+    format!("{prefix}:wake:examine")
+}
+
+/// Whether notifications arrive, and the user may ask for the subscribers of a channel.
+async fn notifications(connection: &Connection, prefix: &str) -> Finding {
+    let channel = test_channel(prefix);
+    if let Err(error) = probe::subscribe(connection.server(), prefix, &channel, |_| {}).await {
+        return Finding::note(
+            "rights",
+            format!("waiters cannot be notified ({error})"),
+            "they poll twice a second instead",
+        );
+    }
+    let asked = connection
+        .call(redis::cmd("PUBSUB").arg("NUMSUB").arg(&channel))
+        .await;
+    match asked {
+        Ok(_) => Finding::ok("rights", "the user may publish and subscribe"),
+        Err(error) => Finding::note(
+            "rights",
+            format!("the user may not ask for subscribers ({})", error.error),
+            "a waiter that has died delays those behind it by two seconds",
+        ),
+    }
+}
+
+/// The server's answers; `None` where the user may not ask.
+struct Answers {
+    hello: Option<Value>,
+    info: Option<Value>,
+    save: Option<Value>,
+    fsync: Option<Value>,
+    lazy: Option<Value>,
+    policy: Option<Value>,
+    acks: u32,
+    is_node: bool,
+}
+
+impl Answers {
+    async fn ask(connection: &Connection) -> Result<Self, StoreError> {
+        let setting = async |name: &str| answer(connection, &["CONFIG", "GET", name]).await;
+        // Concurrent, so that they take one round trip.
+        let (hello, info, save, fsync, lazy, policy) = tokio::try_join!(
+            answer(connection, &["HELLO"]),
+            answer(connection, &["INFO"]),
+            setting("save"),
+            setting("appendfsync"),
+            setting("no-appendfsync-on-rewrite"),
+            setting("maxmemory-policy"),
+        )?;
+        Ok(Self {
+            hello,
+            info,
+            save,
+            fsync,
+            lazy,
+            policy,
+            acks: connection.server().acks(),
+            is_node: connection.server().is_node(),
+        })
+    }
+
+    fn setup(&self) -> Setup<'_> {
+        Setup {
+            info: self.info.as_ref().and_then(text).unwrap_or_default(),
+            server: entry(self.hello.as_ref(), "server"),
+            version: entry(self.hello.as_ref(), "version"),
+            mode: entry(self.hello.as_ref(), "mode"),
+            save: entry(self.save.as_ref(), "save"),
+            fsync: entry(self.fsync.as_ref(), "appendfsync"),
+            lazy: entry(self.lazy.as_ref(), "no-appendfsync-on-rewrite"),
+            policy: entry(self.policy.as_ref(), "maxmemory-policy"),
+            acks: self.acks,
+            is_node: self.is_node,
+        }
+    }
+}
+
+/// Sends a question; `None` if the user may not ask.
+async fn answer(connection: &Connection, command: &[&str]) -> Result<Option<Value>, StoreError> {
+    let mut request = redis::cmd(command[0]);
+    request.arg(&command[1..]);
+    match connection.call(&request).await {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.is(Refusal::NoAccess) || !may_be_refusal(&error.error) => {
+            Err(error.error)
+        }
+        Err(_) => Ok(None),
+    }
+}
