@@ -183,7 +183,9 @@ impl<'a> Pass<'a> {
             let rank = gate.queued.insert(self.id.1, old, position, &signals);
             gate.refused(Ok(busy.clone()), now);
             if old.is_none() {
-                gate.window.queued(busy.queued);
+                // Without a queue in the store, only this client's own waiters are known.
+                let own = busy.position.map_or(gate.queued.len() as u32, |_| 0);
+                gate.window.queued(own.max(busy.queued));
                 if let Some(max) = self.admission.limits.max_waiters {
                     gate.trim(max);
                     fits = gate.queued.len() <= max as usize;
