@@ -12,6 +12,7 @@ use lock_core::{
 use super::{
     Operation, Server,
     connection::{Connection, Statement},
+    listening::Listening,
     server::{Data, immediately},
 };
 use crate::{Process, check, executor::at, now};
@@ -311,7 +312,11 @@ impl DistributedLock for MemoryStore {
 
     async fn wait(&self, claim: &Claim, busy: &Busy) {
         let locks = self.0.server.data().locks(&claim.key);
-        self.0.notification(locks.wait(claim, busy)).await;
+        let wait = async {
+            let _listening = Listening::begin(&self.0.server, claim);
+            locks.wait(claim, busy).await;
+        };
+        self.0.notification(wait).await;
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
