@@ -6,6 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::{etcd, free_port, postgres::PostgresServer, until};
@@ -16,6 +17,7 @@ use crate::process::Process;
 pub struct Frontend {
     port: u16,
     process: Process,
+    stop: Signal,
     _directory: TempDir,
 }
 
@@ -59,7 +61,10 @@ impl Frontend {
             primary.port(),
             standby.port()
         );
-        Self::start("/usr/sbin/pgpool", "-n -f config", &config, port)
+        let mut pgpool = Self::start("/usr/sbin/pgpool", "-n -f config", &config, port);
+        // If it were killed, its children would stay.
+        pgpool.stop = Signal::INT;
+        pgpool
     }
 
     /// `etcd grpc-proxy`.
@@ -82,6 +87,7 @@ impl Frontend {
         Self {
             port,
             process,
+            stop: Signal::KILL,
             _directory: directory,
         }
     }
@@ -93,9 +99,8 @@ impl Frontend {
 }
 
 impl Drop for Frontend {
-    /// Pgpool-II ends its children only if it is not killed.
     fn drop(&mut self) {
-        self.process.signal(rustix::process::Signal::INT);
+        self.process.signal(self.stop);
         self.process.wait().ok();
     }
 }
