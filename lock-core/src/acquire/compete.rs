@@ -147,6 +147,7 @@ impl<'a> Acquisition<'a> {
             started: self.deadlines.started,
             mode: self.mode,
             owner: self.owner,
+            lookup_by: self.deadlines.lookup_by(now),
             is_holder: is_holder || self.is_holder,
             holds_others: self.holds_others,
             kind,

@@ -52,6 +52,15 @@ impl Deadlines {
         }
     }
 
+    /// When a call that is held back at `now` must know whether its owner holds the lock. That leaves it half of its
+    /// remaining wait for the attempt. A short wait has no such limit, since it is owed an attempt at its end.
+    pub(super) fn lookup_by(self, now: Moment) -> Moment {
+        if self.is_short() {
+            return Moment::NEVER;
+        }
+        now + self.wait_end().since(now) / 2
+    }
+
     /// When the first attempt at a lock ends, if the call turns to that lock at `begin`.
     fn first_attempt_end(self, begin: Moment) -> Moment {
         match self.wait {

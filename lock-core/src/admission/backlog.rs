@@ -21,6 +21,8 @@ pub(crate) struct Call {
     pub(crate) mode: Mode,
     /// An explicit owner, which may already hold the lock in another process.
     pub(crate) owner: Option<OwnerId>,
+    /// When the client must find that out, so that a reentrant call does not time out here.
+    pub(crate) lookup_by: Moment,
     /// Whether it holds the lock in this process, as in an upgrade.
     pub(crate) is_holder: bool,
     /// Whether it is part of a set that holds other locks, which would be idle while it is held back.

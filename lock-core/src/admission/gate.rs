@@ -33,8 +33,8 @@ pub(super) struct Gate {
 struct Holders {
     known: BTreeSet<OwnerId>,
     known_at: Moment,
-    /// Whether an owner that is not among them has arrived since.
-    wants_lookup: bool,
+    /// The deadline for the next lookup, if an owner that is not among them has arrived since.
+    lookup_by: Option<Moment>,
     /// When the last lookup ended; `NEVER` while one is in flight.
     looked_up_at: Option<Moment>,
 }
@@ -50,7 +50,10 @@ impl Gate {
 
     /// Plans to find out whether the owner of a call that is not admitted holds the lock.
     pub(super) fn look_for(&mut self, call: &Call) {
-        self.holders.wants_lookup |= call.owner.is_some();
+        if call.owner.is_some() {
+            let deadline = self.holders.lookup_by.get_or_insert(call.lookup_by);
+            *deadline = call.lookup_by.min(*deadline);
+        }
     }
 
     /// Whether a new call is certain to wait, if the gate has another one.
@@ -179,8 +182,8 @@ impl Gate {
     }
 
     fn next_lookup(&self) -> Option<Moment> {
+        let deadline = self.holders.lookup_by?;
         let last = match self.holders.looked_up_at {
-            _ if !self.holders.wants_lookup => return None,
             Some(Moment::NEVER) => return None,
             Some(last) => last,
             None => return Some(Moment::default()),
@@ -192,14 +195,15 @@ impl Gate {
             }
             _ => 1,
         };
-        Some(last + LOOKUP_INTERVAL * shares.clamp(1, SHORT_QUEUE))
+        let shared = last + LOOKUP_INTERVAL * shares.clamp(1, SHORT_QUEUE);
+        Some(deadline.clamp(last + LOOKUP_INTERVAL, shared))
     }
 
     /// Whether to ask the store now for the lock's holders. One lookup serves all local waiters.
     pub(super) fn start_lookup(&mut self, now: Moment) -> bool {
         let is_due = self.next_lookup().is_some_and(|at| at <= now);
         if is_due {
-            self.holders.wants_lookup = false;
+            self.holders.lookup_by = None;
             self.holders.looked_up_at = Some(Moment::NEVER);
         }
         is_due
@@ -210,7 +214,7 @@ impl Gate {
         self.holders.looked_up_at = Some(now);
         match found {
             Some(holders) => self.set_holders(holders, now),
-            None => self.holders.wants_lookup = true,
+            None => self.holders.lookup_by = Some(now),
         }
     }
 

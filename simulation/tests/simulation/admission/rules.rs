@@ -244,6 +244,25 @@ fn lookups_are_shared_among_many_clients() {
 }
 
 #[test]
+fn lookups_come_within_the_wait_of_a_holder_elsewhere() {
+    run(async || {
+        let (server, pool) = setup(|it| it.strict_fifo(true));
+        let owner = pool.owner();
+        let _read = owner.lock("k").shared().await.unwrap();
+        spawn_waiters(&pool, "k", 300);
+        sleep(10 * MS).await;
+        let client = LockClient::new(server.connect());
+        spawn_waiters(&client, "k", 10);
+        sleep(10 * MS).await;
+        // The lookup for this call uses up the client's share for three seconds.
+        Process::current().spawn(client.owner().lock("k").acquire());
+        sleep(100 * MS).await;
+        let again = client.read("k").owner(&owner).wait(SECOND).await;
+        assert!(again.unwrap().waited() < 520 * MS);
+    });
+}
+
+#[test]
 fn sets_that_hold_a_lock_never_wait_for_a_place() {
     run(async || {
         let (server, client) = setup(|it| it);
