@@ -18,6 +18,7 @@ use crate::{
     stores::Store,
 };
 
+/// Checks settings whose store distlock is to open.
 pub(super) fn check(config: &LockConfig) -> Result<(), InvalidSetting> {
     let url = config.url.expose();
     if url.is_empty() {
@@ -27,6 +28,32 @@ pub(super) fn check(config: &LockConfig) -> Result<(), InvalidSetting> {
     if is_plain(url) {
         return Err(InvalidSetting::new("url", ONLY_AS_ALSO));
     }
+    check_options(config)
+}
+
+/// Like [`check`], but `url` may name a store that the application opens itself.
+pub(super) fn check_for_any_store(config: &LockConfig) -> Result<(), InvalidSetting> {
+    let url = config.url.expose();
+    // RFC 3986, section 3.1
+    let is_scheme = |text: &str| {
+        text.starts_with(|c: char| c.is_ascii_alphabetic())
+            && text
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+    };
+    match url.split_once("://") {
+        // `LockConfig::client` would ignore `also`, and so allow two holders during a move.
+        Some((scheme, _))
+            if is_scheme(scheme) && Store::of(url).is_none() && config.also.is_none() =>
+        {
+            check_options(config)
+        }
+        _ => check(config),
+    }
+}
+
+fn check_options(config: &LockConfig) -> Result<(), InvalidSetting> {
+    let url = config.url.expose();
     for key in keys::client_keys(config) {
         check_value(&key, &key.value)?;
     }

@@ -118,12 +118,15 @@ impl LockConfigLoader {
 
     /// Reads the sources, and checks every key and every value.
     ///
+    /// `url` may have a scheme that distlock does not know, such as `nats://`. Open that store yourself, and pass it to
+    /// [`LockConfig::client`].
+    ///
     /// # Errors
     ///
     /// [`Error::InvalidConfig`], which names the key, its valid values, and the file or variable; also for a
     /// file that cannot be read. It contains no secret.
     pub fn load(self) -> Result<LockConfig> {
-        let (config, ..) = merge(self.read()?)?;
+        let (config, ..) = merge(self.read()?, check::check_for_any_store)?;
         Ok(config)
     }
 
@@ -143,6 +146,7 @@ impl LockConfigLoader {
 /// Merges the sources. Returns the settings, the origin of each, and the values as they were written.
 pub(super) fn merge(
     sources: Vec<(Source, Map<String, Value>)>,
+    check: fn(&LockConfig) -> Result<(), InvalidSetting>,
 ) -> Result<(LockConfig, Origins, Map<String, Value>)> {
     let mut merged = Config::builder();
     let mut origins = BTreeMap::new();
@@ -165,8 +169,7 @@ pub(super) fn merge(
     if settings.url.expose().is_empty() && !url_origins.is_empty() {
         origins.entry("url".to_owned()).or_insert(url_origins);
     }
-    check::check(&settings)
-        .map_err(|error| with_origin(&error.key, &error.to_string(), &origins))?;
+    check(&settings).map_err(|error| with_origin(&error.key, &error.to_string(), &origins))?;
     Ok((settings, origins, values))
 }
 

@@ -219,7 +219,7 @@ impl LockConfig {
     }
 
     /// Returns a client with these options for an open store, such as a [`MemoryLock`](crate::MemoryLock) in a test.
-    /// It does not use `url` and the store's section.
+    /// It does not use `url`, `prefix`, `tls`, the store's section and the settings of a move.
     ///
     /// # Errors
     ///

@@ -10,7 +10,7 @@ use lock_core::backend::{
 
 use super::{
     LockConfig, StoreUrl,
-    check::{ambiguous_prefix, is_valid_duration},
+    check::{ambiguous_prefix, check, is_valid_duration},
     keys::{self, KEYS, format_value, in_section},
     load::{LockConfigLoader, Source, merge},
 };
@@ -63,7 +63,7 @@ impl LockConfigLoader {
         for (source, values) in &mut sources {
             retain(source, values, &urls, &mut passed_over);
         }
-        let (config, origins, values) = merge(sources)?;
+        let (config, origins, values) = merge(sources, check)?;
         passed_over.extend(ambiguous_prefix(&config));
         let values = flatten(&values);
         let used = KEYS

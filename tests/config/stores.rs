@@ -18,7 +18,7 @@ fn an_invalid_url_is_named_with_its_source() {
     for (url, part) in [
         ("\"redis://h\"", "quotes"),
         ("${REDIS_URL}", "variable"),
-        ("mongodb://h", "`redis:`"),
+        ("h:6379", "`redis:`"),
         ("sqlite://locks.db", "three slashes"),
         ("redis://h # prod", "comment"),
         ("postgres://h/d # prod", "comment"),
@@ -251,4 +251,28 @@ fn settings_in_a_redis_url_are_shown_as_in_force() {
     let in_force = loader.load_store().unwrap().in_force;
     let value = |key| &in_force.iter().find(|it| it.key == key).unwrap().value;
     assert_eq!([value("redis.acks"), value("redis.max_ttl")], ["1", "10m"]);
+}
+
+#[tokio::test]
+async fn settings_accompany_a_store_that_the_application_opens() {
+    let text = "url = 'nats://me:hunter2@h'\nprefix = 'shop'\nttl = '7s'";
+    let config = crate::load("locks.toml", text).unwrap();
+    assert!(!format!("{config:?}").contains("hunter2"));
+    let locks = config
+        .client(distlock::open("memory:").await.unwrap())
+        .unwrap();
+    assert_eq!(locks.acquire("k").await.unwrap().ttl().as_secs(), 7);
+
+    let refused = config.connect().await.unwrap_err().to_string();
+    assert!(
+        refused.contains("`url`") && refused.contains("`memory:`"),
+        "{refused}"
+    );
+    for (setting, key) in [("ttl = '0s'", "`ttl`"), ("also = 'memory:'", "`url`")] {
+        let message = error_of(crate::load(
+            "locks.toml",
+            &format!("url = 'nats://h'\n{setting}"),
+        ));
+        assert!(message.contains(key), "{message}");
+    }
 }
