@@ -1,16 +1,15 @@
 //! The conformance suite with the memory store.
 
 mod common;
+mod outside;
 
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 
 use async_trait::async_trait;
 use common::{Fault, Faulty, MS};
 use lock_core::{
-    Attempt, Both, Busy, Capabilities, Claim, DistributedLock, Fairness, Majority, MemoryLock,
-    Sharing, StoreError, TokenOffset,
-    conformance::{BEHAVIOURS, Subject, cancel::drop_acquires, overload, run},
-    store::{Decorated, Decorator},
+    Both, DistributedLock, Majority, MemoryLock, TokenOffset,
+    conformance::{BEHAVIOURS, Subject, cancel::drop_acquires, run},
 };
 
 struct Memory(MemoryLock);
@@ -91,49 +90,6 @@ fn a_thousand_acquires_dropped_before_the_attempt_arrives() {
         let slow = Slow(MemoryLock::new(), Fault::Delayed(3 * MS));
         drop_acquires(&slow, 1000).await;
     });
-}
-
-/// A mutex without a queue.
-#[derive(Debug)]
-struct Unqueued(MemoryLock);
-
-#[async_trait]
-impl Decorator for Unqueued {
-    fn capabilities(&self, store: &dyn DistributedLock) -> Capabilities {
-        let mut capabilities = store.capabilities();
-        (capabilities.fairness, capabilities.sharing) = (Fairness::None, Sharing::None);
-        capabilities
-    }
-
-    async fn try_acquire(
-        &self,
-        store: &dyn DistributedLock,
-        claim: &Claim,
-    ) -> Result<Attempt, StoreError> {
-        let mut claim = claim.clone();
-        claim.queue = false;
-        store.try_acquire(&claim).await
-    }
-
-    async fn wait(&self, _: &dyn DistributedLock, _: &Claim, _: &Busy) {
-        std::future::pending().await
-    }
-}
-
-#[async_trait]
-impl Subject for Unqueued {
-    async fn open(&self) -> Arc<dyn DistributedLock> {
-        Arc::new(Decorated::new(
-            Arc::new(self.0.handle()),
-            Self(self.0.handle()),
-        ))
-    }
-}
-
-#[test]
-fn admission_control_works_without_a_queue() {
-    let subject = Unqueued(MemoryLock::new());
-    run(overload::waiters_that_give_up_cost_few_requests(&subject));
 }
 
 /// A behavior that is missing in the list would never run.

@@ -63,10 +63,15 @@ impl Batch {
         ]
         .iter()
         .filter(|_| topology == Topology::Majority);
+        let hints: &[_] = match topology {
+            Topology::Records => &["fault: stale read"],
+            _ => &["fault: lost notification", "fault: spurious notification"],
+        };
         let count = |event| self.counts.get(event).copied().unwrap_or(0);
         for kind in FAULT_KINDS
             .iter()
             .chain(INHERITANCE)
+            .chain(hints)
             .chain(moves)
             .chain(voters)
             .filter(|kind| count(**kind) == 0)

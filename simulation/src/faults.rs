@@ -30,6 +30,7 @@ pub(crate) enum Disturbance {
     FlakyNetwork,
     /// One renewal of a process fails at some of the servers.
     FailedRenewal,
+    /// Lost and spurious notifications. A record store has none, and gets stale reads instead.
     Notifications,
     Pause,
     BlockedRuntime,
@@ -67,13 +68,11 @@ pub(crate) const FAULT_KINDS: &[&str] = &[
     "fault: duplicated request",
     "fault: late copy",
     "fault: late request",
-    "fault: lost notification",
     "fault: lost reply",
     "fault: lost request",
     "fault: pause",
     "fault: refused request",
     "fault: reset connection",
-    "fault: spurious notification",
     "fault: unpolled future",
 ];
 
@@ -248,6 +247,10 @@ fn apply(
                 });
             }
         }
+        Disturbance::Notifications if plan.topology == Topology::Records => {
+            server.set_stale_reads(pick(&[0.1, 0.5]));
+            at(now() + length, move || server.set_stale_reads(0.0));
+        }
         Disturbance::Notifications => {
             server.set_notification_faults(pick(&[0.1, 0.5, 1.0]), pick(&[0.0, 0.1, 0.9]));
             at(now() + length, move || {
@@ -278,6 +281,8 @@ fn apply(
                 count("fault: data loss");
             }
         }
+        // Within one tick, lost data can repeat a token; see "Limits" in docs/writing-a-store.md.
+        Disturbance::DataLoss if server.has_coarse_clock() => server.restart(length),
         Disturbance::DataLoss => fail_over(fleet, &server),
     }
 }

@@ -28,7 +28,7 @@ pub use grant::change_grant;
 pub use group::{Group, GroupMember, fits, larger, next, shared_asker, sole_member};
 pub use key_batcher::KeyBatcher;
 pub use modes::{Modes, may_be_upgrade};
-pub use queue::{Queue, QueueUpdate, RequestId, request_id};
+pub use queue::{Capacity, Queue, QueueUpdate, RequestId, request_id};
 pub use rotation::Rotation;
 pub use rows::{FRONT, Focus, RowEngine, Rows, Sent, Tried, Update, Written, outcome_unknown};
 pub use setting::{DEFAULT_PREFIX, NameRule, Setting};

@@ -28,6 +28,29 @@ pub struct Queue {
     pub refresh_at: Duration,
 }
 
+/// The most that a lock may have. A further request is refused without joining the queue.
+#[derive(Clone, Copy, Debug)]
+pub struct Capacity {
+    pub holds: usize,
+    pub waiters: usize,
+}
+
+impl Capacity {
+    pub(super) const UNLIMITED: Self = Self {
+        holds: usize::MAX,
+        waiters: usize::MAX,
+    };
+
+    /// Whether the lock has all the holds that it may have, and this is not one of them.
+    pub(crate) fn excludes(self, state: &LockState, hold: HoldId) -> bool {
+        let members = state.group.iter().flat_map(|group| &group.members);
+        let mut holds = members.flat_map(|member| &member.holds);
+        self.holds < usize::MAX
+            && holds.clone().count() >= self.holds
+            && holds.all(|it| it.0 != hold)
+    }
+}
+
 /// The effect of a batch on a queue.
 #[derive(Clone, Debug, Default)]
 pub struct QueueUpdate {
@@ -45,11 +68,21 @@ impl Queue {
         &mut self,
         state: &mut LockState,
         change: &Change,
+        capacity: Capacity,
         update: &mut QueueUpdate,
     ) -> Outcome {
+        if let Change::Enter(claim, mode, _) = change
+            && capacity.excludes(state, claim.hold)
+            && state.admits(claim, *mode)
+        {
+            return state.refusal(change);
+        }
+        let has_room = state.waiters().len() < capacity.waiters;
         let outcome = state.change(change);
         match (change, &outcome) {
-            (Change::Enter(claim, mode, _), Outcome::Busy { has_queued, .. }) if claim.queue => {
+            (Change::Enter(claim, mode, _), Outcome::Busy { has_queued, .. })
+                if claim.queue && (has_room || *has_queued) =>
+            {
                 update.waiting.push(request_id(claim));
                 if !(*has_queued && self.is_fresh(state, claim)) {
                     update.joining.push(self.join(state, claim, *mode));

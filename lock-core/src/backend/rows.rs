@@ -4,7 +4,7 @@ use std::{fmt, num::NonZeroU32, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
-use super::{Change, Group, KeyBatcher, LockState, Outcome, Queue, QueueUpdate, jitter};
+use super::{Capacity, Change, Group, KeyBatcher, LockState, Outcome, Queue, QueueUpdate, jitter};
 use crate::{
     Claim, FencingToken, HoldId, LockKey, Mode, OwnerId, Release, SharedRenewal, StoreError, Ttl,
     host::{Instant, sleep},
@@ -160,6 +160,11 @@ pub trait Rows: fmt::Debug + Send + Sync + 'static {
     /// itself.
     fn queue(_version: &mut Self::Version) -> Option<&mut Queue> {
         None
+    }
+
+    /// The limits for a store with a [`Rows::queue`], once a batch has been losing conflicts for this long.
+    fn capacity(_contended_for: Duration) -> Capacity {
+        Capacity::UNLIMITED
     }
 
     /// Completes a batch that leaves the row as it is, by writing [`Update::queue`]. That must be safe to repeat.
@@ -338,11 +343,12 @@ async fn load_and_store<R: Rows>(
 ) -> Result<Vec<Outcome>, StoreError> {
     let begin = Instant::now();
     for tries in 1.. {
+        let capacity = R::capacity(begin.elapsed());
         let loaded = rows.load_for(key, changes).await?;
         may_be_applied |= loaded.is_repeated;
         let (mut state, mut version) = loaded.reply;
         let (before, limit) = (state.group.clone(), state.limit);
-        let (outcomes, queue) = decide(&mut state, R::queue(&mut version), changes);
+        let (outcomes, queue) = decide(&mut state, R::queue(&mut version), capacity, changes);
         if may_be_applied && outcomes.contains(&Outcome::NotHeld) {
             return Err(outcome_unknown());
         }
@@ -392,11 +398,12 @@ async fn load_and_store<R: Rows>(
 fn decide(
     state: &mut LockState,
     mut queue: Option<&mut Queue>,
+    capacity: Capacity,
     changes: &[Change],
 ) -> (Vec<Outcome>, QueueUpdate) {
     let mut update = QueueUpdate::default();
     let outcomes = changes.iter().map(|change| match &mut queue {
-        Some(queue) => queue.change(state, change, &mut update),
+        Some(queue) => queue.change(state, change, capacity, &mut update),
         None => state.change(change),
     });
     (outcomes.collect(), update)

@@ -43,6 +43,13 @@ pub(super) async fn client(subject: &dyn Subject) -> LockClient {
     LockClient::new(subject.open().await)
 }
 
+impl LockClient {
+    /// [`LONG`], or the store's maximum TTL if that is shorter.
+    pub(super) fn long(&self) -> Duration {
+        LONG.min(self.capabilities().max_ttl.as_duration())
+    }
+}
+
 #[derive(Clone)]
 pub(super) struct Actor {
     pub(super) name: &'static str,
@@ -67,7 +74,7 @@ impl Actor {
                 key: key.clone(),
                 owner: OwnerId::random(),
                 hold: HoldId::random(),
-                ttl: ttl(LONG),
+                ttl: ttl(LONG).min(store.capabilities().max_ttl),
                 queue: false,
                 asker: Arc::new(asker),
             },
@@ -96,7 +103,7 @@ impl Actor {
     }
 
     pub(super) fn with_ttl(mut self, length: Duration) -> Self {
-        self.claim.ttl = ttl(length);
+        self.claim.ttl = ttl(length).min(self.capabilities().max_ttl);
         self
     }
 

@@ -35,6 +35,15 @@
 //! is extended by a second and by the measured stalls of the machine. A check whose lease expires during such a stall
 //! is repeated, and says so on standard error.
 //!
+//! # What is not checked
+//!
+//! The suite follows the store's [capabilities](crate::Capabilities). It skips the checks for a queue, read-write locks
+//! or semaphores that the store lacks, and names each on standard error. It requests no TTL above `max_ttl`, which must
+//! be at least a minute.
+//!
+//! All handles run on one machine against a healthy server. The suite therefore cannot detect leases that use the
+//! client's clock, or show what a store does after a lost reply, a restart or a failover. Test those yourself.
+//!
 //! # The clauses
 //!
 //! | clause | what it says | modules |
@@ -60,6 +69,7 @@
 #![cfg(not(test))]
 
 mod actor;
+mod needs;
 mod operations;
 mod spy;
 mod through_client;
@@ -110,10 +120,13 @@ macro_rules! __with_behaviours {
             holds::queued_claims_of_one_owner_enter_together,
             holds::a_release_counts_once,
             holds::all_holds_end_with_the_lease,
+            holds::a_release_spares_a_concurrent_hold,
+            holds::a_renewal_does_not_undo_a_concurrent_release,
 
             tokens::every_new_grant_has_a_larger_token,
             tokens::re_entry_and_renewal_keep_the_token,
             tokens::a_forgotten_key_does_not_repeat_a_token,
+            tokens::tokens_increase_across_keys,
 
             lease::a_lease_ends_by_itself_and_never_early,
             lease::a_granted_ttl_is_never_shorter_than_asked,

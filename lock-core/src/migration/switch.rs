@@ -9,8 +9,8 @@ use super::{
     record::Record,
 };
 use crate::{
-    Asker, Claim, Holder, LockKey, Mode, Renewal, SharedAttempt, StoreError, TokenSource,
-    host::sleep,
+    Asker, Claim, Holder, LockKey, Mode, Renewal, SharedAttempt, StoreError, StoreErrorKind,
+    TokenSource, host::sleep,
 };
 
 /// A second, in the tokens of a store that takes them from its clock.
@@ -207,11 +207,29 @@ impl Both {
     async fn check_start(&self) -> Result<Option<Switch>, SwitchError> {
         let switch = match self.tokens().await? {
             Tokens::Switched(switch) => self.check_offset().await.map(|()| Some(switch))?,
-            _ => self.next_boundary().await.map(|_| None)?,
+            _ => {
+                self.check_old_tokens().await?;
+                self.next_boundary().await.map(|_| None)?
+            }
         };
         self.check_processes().await?;
         self.check_limits().await?;
         Ok(switch)
+    }
+
+    /// The boundary is the token of a new key. That is no bound for other keys if each counts its own tokens.
+    async fn check_old_tokens(&self) -> Result<(), StoreError> {
+        let first = probe::token(&self.old).await?;
+        for _ in 0..POLLS {
+            if probe::token(&self.old).await? > first {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(self.old.name_error(StoreError::new(
+            StoreErrorKind::NotSupported,
+            "its tokens do not increase across keys, so a move cannot continue them; nothing was changed",
+        )))
     }
 
     async fn check_offset(&self) -> Result<(), SwitchError> {
@@ -267,7 +285,8 @@ impl Both {
             .map(|side| side.store.capabilities().tokens == TokenSource::ServerClock);
         let old = probe::token(&self.old).await?.as_u64();
         let new = probe::token(&self.new).await?.as_u64();
-        let boundary = old.saturating_add(if old_has_clock { MARGIN } else { 0 });
+        let margin = MARGIN + self.old.store.capabilities().clock_error.as_micros() as u64;
+        let boundary = old.saturating_add(if old_has_clock { margin } else { 0 });
         if new > boundary || (new_has_clock && old.saturating_sub(new) <= MAX_LAG) {
             return Ok(boundary);
         }

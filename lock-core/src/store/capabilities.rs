@@ -1,5 +1,7 @@
 //! What a store can do.
 
+use std::time::Duration;
+
 use serde::Serialize;
 
 use crate::{Finding, Mode, Severity, Ttl};
@@ -17,9 +19,9 @@ pub struct Capabilities {
     pub also: Option<&'static str>,
     /// The order in which waiters are served.
     pub fairness: Fairness,
-    /// The minimum TTL. A shorter one is rounded up.
+    /// The minimum TTL. The store rounds a shorter one up.
     pub min_ttl: Ttl,
-    /// The maximum TTL. A longer one is rejected.
+    /// The maximum TTL. The client rejects a longer one.
     pub max_ttl: Ttl,
     /// The setting that determines [`max_ttl`](Self::max_ttl), for error messages.
     #[serde(skip)]
@@ -32,6 +34,9 @@ pub struct Capabilities {
     /// The part of that offset that comes from the settings, and not from the store's record.
     #[serde(skip)]
     pub(crate) configured_offset: u64,
+    /// The most by which readings of the store's clock can be off from each other.
+    #[serde(skip)]
+    pub(crate) clock_error: Duration,
     /// The failures that a granted lock survives.
     pub durability: Durability,
     /// The supported kinds of shared lock.
@@ -66,6 +71,7 @@ impl Capabilities {
             tokens,
             token_offset: 0,
             configured_offset: 0,
+            clock_error: Duration::ZERO,
             durability,
             sharing: Sharing::default(),
             in_order: false,
@@ -120,7 +126,7 @@ const MIN_TTL: Ttl = match Ttl::from_millis(10) {
 pub enum Fairness {
     /// FIFO order across all processes.
     Fifo,
-    /// No guaranteed order.
+    /// No guaranteed order. The store may have no queue at all.
     None,
 }
 
@@ -150,6 +156,9 @@ impl Sharing {
 }
 
 /// The source of a store's fencing tokens.
+///
+/// All keys share one source. A counter per key is not enough, because a [move](crate::Both) to another store
+/// takes the token of a new key as a bound for all earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

@@ -46,6 +46,9 @@ pub use crate::{
 /// token, and who is next. The conformance suite (feature `conformance`) checks that a store
 /// upholds distlock's guarantees. To wrap an existing store, implement [`Decorator`] instead.
 ///
+/// For a database with compare-and-swap, `RecordStore` (feature `records`) is much less work. The
+/// manual's page "Writing a store" compares the two, and lists the rules for this trait.
+///
 /// # Cancel safety
 ///
 /// Every future can be dropped at any await point, although its request may still take effect. A
@@ -110,7 +113,9 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
 
     /// Waits until a queued request should make another attempt.
     ///
-    /// This is only a hint: it may complete early, late or never. The caller has its own timer.
+    /// A store with a queue must complete this when the request's turn has come, even if that was
+    /// before the call. It is still only a hint: the caller has its own timer, so a lost or spurious
+    /// notification does no harm. A store without a queue can sleep for its polling interval.
     async fn wait(&self, claim: &Claim, busy: &Busy);
 
     /// Renews many locks, and returns the results in the order of `claims`.

@@ -13,6 +13,7 @@ mod majority;
 mod migration;
 mod minority;
 mod own_release;
+mod records;
 mod release;
 mod renew;
 mod rows;

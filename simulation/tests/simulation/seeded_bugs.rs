@@ -187,3 +187,9 @@ fn every_seeded_bug_is_found_on_a_majority() {
 fn every_seeded_bug_is_found_on_two_stores() {
     assert_finds_all(Topology::Both);
 }
+
+#[test]
+#[ignore = "slow"]
+fn every_seeded_bug_is_found_on_a_record_store() {
+    assert_finds_all(Topology::Records);
+}

@@ -26,7 +26,6 @@ pub async fn a_closed_handle_says_so(subject: &dyn Subject) {
         store.release(claim).await.map(drop),
         store.inspect(&claim.key).await.map(drop),
         store.list("", Page::default()).await.map(drop),
-        store.examine().await.map(drop),
         store.force_release(&claim.key, None).await.map(drop),
         store
             .request_release(&claim.key, None, "why not")
@@ -40,7 +39,7 @@ pub async fn a_closed_handle_says_so(subject: &dyn Subject) {
             .into_iter()
             .map(|r| r.map(drop)),
     );
-    assert_eq!(errors.len(), 9);
+    assert_eq!(errors.len(), 8);
     for (operation, error) in errors.into_iter().enumerate() {
         let error = error.expect_err("the handle is closed");
         assert_eq!(
@@ -48,6 +47,10 @@ pub async fn a_closed_handle_says_so(subject: &dyn Subject) {
             StoreErrorKind::Closed,
             "operation {operation}: {error}"
         );
+    }
+    // The default implementation sends no request, and so succeeds.
+    if let Err(error) = store.examine().await {
+        assert_eq!(error.kind(), StoreErrorKind::Closed, "{error}");
     }
     // The wait may return or not, but must not panic.
     let busy = crate::Busy::default();
@@ -159,13 +162,13 @@ pub async fn every_outcome_has_its_own_error(subject: &dyn Subject) {
 
     let guard = client
         .lock(&key)
-        .ttl(LONG)
+        .ttl(client.long())
         .manual_renewal()
         .acquire()
         .await
         .expect("the lock");
     assert!(actor.force_release(None).await);
-    let lost = guard.renew(LONG).await.expect_err("it was ended");
+    let lost = guard.renew(client.long()).await.expect_err("it was ended");
     assert!(
         matches!(
             lost,
@@ -180,7 +183,7 @@ pub async fn every_outcome_has_its_own_error(subject: &dyn Subject) {
 
     let guard = client
         .lock(&key)
-        .ttl(LONG)
+        .ttl(client.long())
         .manual_renewal()
         .acquire()
         .await

@@ -2,13 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 
 use crate::{
     Attempt, Release, Renewal,
     conformance::{
         Subject,
         actor::{Actor, SHORT, assert_not_early, key},
+        needs::needs,
     },
 };
 
@@ -69,6 +70,7 @@ pub async fn a_repeat_starts_the_lease_anew(subject: &dyn Subject) {
 
 /// A queued claim that is repeated keeps its position and is queued once. Clauses 2 and 8.
 pub async fn a_queued_claim_again_keeps_its_place(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("repeat-queued");
     let holder = Actor::open(subject, &key, "holder").await;
     let first = Actor::open(subject, &key, "first").await.queueing();
@@ -160,6 +162,7 @@ pub async fn a_second_hold_prolongs_the_lease(subject: &dyn Subject) {
 
 /// The holding owner enters again although others wait. Clauses 3 and 8.
 pub async fn re_entry_does_not_wait_behind_the_queue(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("re-entry-queue");
     let outer = Actor::open(subject, &key, "outer").await;
     let waiter = Actor::open(subject, &key, "waiter").await.queueing();
@@ -177,6 +180,7 @@ pub async fn re_entry_does_not_wait_behind_the_queue(subject: &dyn Subject) {
 /// When a queued claim is granted, the other queued claims of its owner enter as well. Clauses 3
 /// and 8.
 pub async fn queued_claims_of_one_owner_enter_together(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("together");
     let holder = Actor::open(subject, &key, "holder").await;
     let first = Actor::open(subject, &key, "first").await.queueing();
@@ -258,4 +262,45 @@ pub async fn all_holds_end_with_the_lease(subject: &dyn Subject) {
     assert_eq!(outer.release().await, Release::NotHeld);
     assert!(matches!(inner.renew().await, Renewal::Gone { .. }));
     late.expect_renewal().await;
+}
+
+/// How often a race is tried. A store that reads and then writes unconditionally loses about every second one.
+const RACES: usize = 40;
+
+/// Runs two requests at once. They take turns at starting first.
+async fn race(round: usize, one: impl Future, other: impl Future) {
+    if round.is_multiple_of(2) {
+        join(one, other).await;
+    } else {
+        join(other, one).await;
+    }
+}
+
+/// A release is atomic: it does not erase a hold that is granted at the same time. Clauses 1 and 7.
+pub async fn a_release_spares_a_concurrent_hold(subject: &dyn Subject) {
+    let handles = [subject.open().await, subject.open().await];
+    for round in 0..RACES {
+        let first = Actor::on(&handles[0], &key("release-race"), "first");
+        let mut second = first.second_hold("second");
+        second.store = handles[1].clone();
+        first.expect_grant().await;
+        race(round, second.expect_grant(), first.expect_release()).await;
+        second.expect_renewal().await;
+        assert_eq!(second.expect_release().await, 0);
+    }
+}
+
+/// A renewal is atomic: it does not bring back a hold that is released at the same time. Clauses 1 and 7.
+pub async fn a_renewal_does_not_undo_a_concurrent_release(subject: &dyn Subject) {
+    let handles = [subject.open().await, subject.open().await];
+    for round in 0..RACES {
+        let holder = Actor::on(&handles[0], &key("renewal-race"), "holder");
+        let mut second = holder.second_hold("second");
+        second.store = handles[1].clone();
+        holder.expect_grant().await;
+        second.expect_grant().await;
+        race(round, second.expect_release(), holder.renew()).await;
+        assert_eq!(holder.expect_release().await, 0);
+        assert_eq!(holder.inspect().await, None);
+    }
 }

@@ -176,7 +176,7 @@ pub async fn an_unwatched_lease_ends_as_well(subject: &dyn Subject) {
     };
     let abandoned = join_all((0..9).map(|_| abandon())).await;
     let ttl = abandoned[0].1.ttl.as_duration();
-    tokio::time::sleep(ttl * 3 / 2).await;
+    tokio::time::sleep(ttl * 3 / 2 + handle.capabilities().clock_error * 2).await;
     let mut abandoned = abandoned.into_iter();
     let mut next = || abandoned.next().expect("one for each operation");
 

@@ -14,7 +14,7 @@ use tokio::{task::JoinSet, time::timeout};
 use crate::conformance::{
     PATIENCE, Subject,
     actor::{Actor, SHORT, assert_not_early, client, key},
-    sharing::can,
+    needs::needs,
 };
 use crate::{Error, LockKey, Mode};
 
@@ -34,9 +34,7 @@ async fn user(subject: &dyn Subject, key: &LockKey, wants: u32, limit: u32) -> A
 
 /// Users get in as long as their permits fit, and a writer when the last has left. Clause 1.
 pub async fn permits_stay_within_the_limit(subject: &dyn Subject) {
-    if !can(subject, permits(1, 3)).await {
-        return;
-    }
+    needs!(subject, Semaphores);
     let key = key("permits");
     let two = user(subject, &key, 2, 3).await;
     let [one, another] = [
@@ -62,9 +60,7 @@ pub async fn permits_stay_within_the_limit(subject: &dyn Subject) {
 
 /// A waiter for many permits gets them before later waiters for few. Clause 8.
 pub async fn who_asks_for_much_is_not_passed_over(subject: &dyn Subject) {
-    if !can(subject, permits(1, 3)).await {
-        return;
-    }
+    needs!(subject, Semaphores, Queue);
     let key = key("much");
     let [first, second] = [
         user(subject, &key, 2, 4).await,
@@ -95,9 +91,7 @@ pub async fn who_asks_for_much_is_not_passed_over(subject: &dyn Subject) {
 
 /// A claim for more permits than there are gets all of them.
 pub async fn more_than_there_is_means_all(subject: &dyn Subject) {
-    if !can(subject, permits(1, 3)).await {
-        return;
-    }
+    needs!(subject, Semaphores);
     let key = key("all-of-them");
     let greedy = user(subject, &key, 20, 3).await;
     let one = user(subject, &key, 1, 3).await;
@@ -110,9 +104,7 @@ pub async fn more_than_there_is_means_all(subject: &dyn Subject) {
 
 /// While a deployment changes a limit, old claims go by the old one and new ones by the new.
 pub async fn each_claim_is_judged_by_its_own_limit(subject: &dyn Subject) {
-    if !can(subject, permits(1, 3)).await {
-        return;
-    }
+    needs!(subject, Semaphores);
     let key = key("two-limits");
     let old = [
         user(subject, &key, 1, 1).await,
@@ -134,9 +126,7 @@ pub async fn each_claim_is_judged_by_its_own_limit(subject: &dyn Subject) {
 /// A limit that an operator sets applies to all claims: a larger one lets in waiters, a smaller one
 /// ends no hold.
 pub async fn a_limit_replaces_those_of_the_claims(subject: &dyn Subject) {
-    if !can(subject, permits(1, 3)).await {
-        return;
-    }
+    needs!(subject, Semaphores, Queue);
     let key = key("set-limit");
     let [first, second] = [
         user(subject, &key, 1, 1).await,
@@ -176,9 +166,7 @@ pub async fn a_limit_replaces_those_of_the_claims(subject: &dyn Subject) {
 
 /// Holders count with their permits only: being over their own limit keeps out no claim with a larger one.
 pub async fn the_limits_of_holders_block_no_claim(subject: &dyn Subject) {
-    if !can(subject, permits(1, 3)).await {
-        return;
-    }
+    needs!(subject, Semaphores, Queue);
     let key = key("over-own-limit");
     let wide = user(subject, &key, 1, 3).await;
     let set = async |limit| wide.store.set_limit(&key, limit).await.expect("a limit");
@@ -204,9 +192,7 @@ pub async fn the_limits_of_holders_block_no_claim(subject: &dyn Subject) {
 /// A request takes at most as many permits as its own limit, also under a larger limit for all, and its guard
 /// says how many.
 pub async fn permits_are_capped_by_the_limit_of_their_request(subject: &dyn Subject) {
-    if !can(subject, permits(1, 3)).await {
-        return;
-    }
+    needs!(subject, Semaphores);
     let key = key("capped");
     let client = client(subject).await;
     client.set_limit(&key, Some(5)).await.expect("a limit");
@@ -219,9 +205,7 @@ pub async fn permits_are_capped_by_the_limit_of_their_request(subject: &dyn Subj
 
 /// The permits of a user that crashed are free when its lease ends, and not before. Clause 5.
 pub async fn a_crashed_user_gives_its_permits_back(subject: &dyn Subject) {
-    if !can(subject, permits(1, 3)).await {
-        return;
-    }
+    needs!(subject, Semaphores);
     let key = key("crashed-user");
     let stays = user(subject, &key, 1, 3).await;
     let crashes = user(subject, &key, 2, 3).await.with_ttl(SHORT);
@@ -237,10 +221,8 @@ pub async fn a_crashed_user_gives_its_permits_back(subject: &dyn Subject) {
 /// Many users of one semaphore, across several clients, never have more permits than the limit, and all
 /// are served. Clauses 1 and 8.
 pub async fn many_users_stay_within_the_limit(subject: &dyn Subject) {
+    needs!(subject, Semaphores);
     const LIMIT: u32 = 5;
-    if !can(subject, permits(1, 3)).await {
-        return;
-    }
     let key = key("many-users");
     let in_use = Arc::new(AtomicU32::new(0));
     let mut tasks = JoinSet::new();

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use crate::conformance::{
     PATIENCE, Subject,
     actor::{Actor, key},
+    needs::needs,
 };
 use crate::{HoldId, LockKey, Page};
 
@@ -287,6 +288,7 @@ pub async fn a_prefix_is_taken_literally(subject: &dyn Subject) {
 
 /// A waiter is woken whatever the name is. Clauses 9 and 10.
 pub async fn waiters_are_woken_under_any_name(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let unique = HoldId::random().to_string();
     let long = "n".repeat(200 - unique.len());
     let names = [

@@ -10,11 +10,13 @@ use futures_util::future::join_all;
 use crate::conformance::{
     Subject,
     actor::{Actor, LONG, SHORT, key, until},
+    needs::needs,
 };
 use crate::{FencingToken, HoldId, LockKey, Page, Release, Renewal, Severity, StoreErrorKind};
 
 /// Inspection shows the holder, the age and remainder of its lease, and the waiters. Clauses 3 and 8.
 pub async fn inspect_tells_who_holds_and_who_waits(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("inspect");
     let viewer = Actor::open(subject, &key, "viewer").await;
     let holder = Actor::open(subject, &key, "holder").await;
@@ -23,7 +25,8 @@ pub async fn inspect_tells_who_holds_and_who_waits(subject: &dyn Subject) {
     let grant = holder.expect_grant().await;
     holder.second_hold("second").expect_grant().await;
     waiter.expect_position(1).await;
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    let clock_error = viewer.capabilities().clock_error;
+    tokio::time::sleep(Duration::from_millis(50) + clock_error).await;
     // The store's clock counts in whole milliseconds, and is not this one.
     let seen = Duration::from_millis(45);
     let info = viewer.expect_in_use().await;
@@ -50,7 +53,7 @@ pub async fn inspect_tells_who_holds_and_who_waits(subject: &dyn Subject) {
         (waiting.owner, &waiting.asker),
         (waiter.claim.owner, &waiter.claim.asker)
     );
-    assert!(waiting.waiting_for >= seen && waiting.waiting_for <= held.held_for);
+    assert!(waiting.waiting_for >= seen && waiting.waiting_for <= held.held_for + clock_error);
     let listed = viewer
         .store
         .list(key.as_str(), Page::default())
@@ -191,6 +194,7 @@ pub async fn a_forced_release_with_a_token_acts_on_that_grant_only(subject: &dyn
 
 /// The lock goes to the first waiter, as after a release. Clauses 8 and 9.
 pub async fn a_forced_release_serves_the_queue(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("forced-queue");
     let holder = Actor::open(subject, &key, "holder").await;
     let waiter = Actor::open(subject, &key, "waiter").await.queueing();

@@ -5,6 +5,7 @@ use crate::{
     conformance::{
         Subject,
         actor::{Actor, SHORT, key, until},
+        needs::needs,
     },
 };
 
@@ -117,6 +118,7 @@ pub async fn a_claim_is_about_one_key_only(subject: &dyn Subject) {
 
 /// A queued claim is withdrawn by its own owner and hold only, and nothing else with it. Clauses 7 and 8.
 pub async fn only_the_waiter_withdraws_its_claim(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("withdraw");
     let holder = Actor::open(subject, &key, "holder").await;
     let waiter = Actor::open(subject, &key, "waiter").await.queueing();

@@ -1,7 +1,7 @@
 //! Clauses 8, 9 and 11: FIFO order; notifications are hints; no connection per lock or per waiter.
 //!
 //! A store whose capabilities promise no order must still serve every waiter; only the assertions
-//! about order are then left out.
+//! about order are then left out. If it has no queue at all, the checks that need one are skipped.
 
 use std::{
     sync::{
@@ -20,6 +20,7 @@ use crate::{
     conformance::{
         PATIENCE, Subject,
         actor::{Actor, SHORT, assert_not_early, key, poll_times, until},
+        needs::needs,
     },
 };
 
@@ -59,6 +60,7 @@ async fn order_of_grants(waiters: Vec<Actor>, holder: &Actor, retry: Duration) -
 
 /// Queued requests learn their position, and inspection shows the waiters in order. Clause 8.
 pub async fn waiters_see_their_place(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("places");
     let handles = [subject.open().await, subject.open().await];
     let holder = Actor::on(&handles[0], &key, "holder");
@@ -84,6 +86,7 @@ pub async fn waiters_see_their_place(subject: &dyn Subject) {
 
 /// The order of grants is the order of arrival, across all handles. Clause 8.
 pub async fn waiters_are_served_in_the_order_of_arrival(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("fifo");
     let handles = join_all((0..4).map(|_| subject.open())).await;
     let holder = Actor::on(&handles[0], &key, "holder");
@@ -100,6 +103,7 @@ pub async fn waiters_are_served_in_the_order_of_arrival(subject: &dyn Subject) {
 /// Attempts that do not queue never get in before those that wait, nor do later ones that queue.
 /// Clause 8.
 pub async fn nobody_overtakes_a_waiter(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("overtake");
     let handles = join_all((0..4).map(|_| subject.open())).await;
     let holder = Actor::on(&handles[0], &key, "holder");
@@ -152,6 +156,7 @@ pub async fn nobody_overtakes_a_waiter(subject: &dyn Subject) {
 /// Waiters that try again all the time, as after wrong or repeated notifications, neither get in early
 /// nor change their order. Clauses 8 and 9.
 pub async fn waiters_that_wake_up_for_nothing_keep_their_order(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("restless");
     let handles = join_all((0..4).map(|_| subject.open())).await;
     let holder = Actor::on(&handles[0], &key, "holder");
@@ -166,6 +171,7 @@ pub async fn waiters_that_wake_up_for_nothing_keep_their_order(subject: &dyn Sub
 
 /// A waiter learns of a release without another attempt. Clause 9.
 pub async fn a_release_wakes_the_first_waiter(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("wake-up");
     let holder = Actor::open(subject, &key, "holder").await;
     let waiter = Actor::open(subject, &key, "waiter").await.queueing();
@@ -188,6 +194,7 @@ pub async fn a_release_wakes_the_first_waiter(subject: &dyn Subject) {
 
 /// A release notifies the first waiter, not all of them. Clause 9.
 pub async fn a_release_does_not_wake_everybody(subject: &dyn Subject) {
+    needs!(subject, Queue);
     const WAITERS: usize = 16;
     let key = key("herd");
     let handles = join_all((0..4).map(|_| subject.open())).await;
@@ -233,6 +240,7 @@ pub async fn a_release_does_not_wake_everybody(subject: &dyn Subject) {
 
 /// Claims that are given up are gone at once, and those behind move up. Clause 8.
 pub async fn a_withdrawn_waiter_leaves_no_trace(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("withdrawn");
     let handles = [subject.open().await, subject.open().await];
     let holder = Actor::on(&handles[0], &key, "holder");
@@ -256,6 +264,7 @@ pub async fn a_withdrawn_waiter_leaves_no_trace(subject: &dyn Subject) {
 /// The first waiter gives up when the lock was already on its way to it; the next one gets it.
 /// Clauses 8 and 12.
 pub async fn a_waiter_that_gives_up_its_turn_passes_it_on(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let handles = [subject.open().await, subject.open().await];
     for _ in 0..5 {
         let key = key("passed-on");
@@ -275,6 +284,7 @@ pub async fn a_waiter_that_gives_up_its_turn_passes_it_on(subject: &dyn Subject)
 
 /// Waiters whose process is gone are skipped, each after a short while. Clause 8.
 pub async fn a_dead_waiter_does_not_block_the_queue(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("dead");
     let holder = Actor::open(subject, &key, "holder").await;
     let dead = Actor::open(subject, &key, "dead")
@@ -324,6 +334,7 @@ pub async fn a_waiter_gets_a_lock_whose_lease_ends(subject: &dyn Subject) {
 /// A waiter with a short TTL keeps its position for many TTLs, and its lease starts with its grant.
 /// Clauses 5 and 8.
 pub async fn a_waiter_may_wait_longer_than_its_ttl(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("patient");
     let holder = Actor::open(subject, &key, "holder").await;
     let patient = Actor::open(subject, &key, "patient")
@@ -374,6 +385,7 @@ pub async fn a_waiter_may_wait_longer_than_its_ttl(subject: &dyn Subject) {
 
 /// A hundred locks and as many waiters go through one handle. Clause 11.
 pub async fn many_locks_and_waiters_share_one_handle(subject: &dyn Subject) {
+    needs!(subject, Queue);
     const LOCKS: usize = 100;
     let handle = subject.open().await;
     let holders: Vec<_> = (0..LOCKS)

@@ -7,6 +7,7 @@ use tokio::time::timeout;
 use crate::conformance::{
     PATIENCE, Subject,
     actor::{Actor, LONG, SHORT, client, key},
+    needs::needs,
 };
 use crate::{FencingToken, Page, Renewal};
 
@@ -15,6 +16,7 @@ const REASON: &str = "it's 100 % {urgent}, \"ключ\" \\ $1 : /";
 /// The holder learns of a release request through renewals, and others through inspection; the lock is unchanged. A
 /// free lock has no holder to ask, and the first reason is kept. Clause 2.
 pub async fn a_holder_is_asked_to_release(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("asked");
     let holder = Actor::open(subject, &key, "holder").await;
     let waiter = Actor::open(subject, &key, "waiter").await.queueing();
@@ -172,11 +174,11 @@ pub async fn a_guard_tells_that_it_is_asked(subject: &dyn Subject) {
         guard.release().await.expect("it was held");
     }
 
-    let by_hand = here.lock(&key).ttl(LONG).manual_renewal();
+    let by_hand = here.lock(&key).ttl(here.long()).manual_renewal();
     let guard = by_hand.acquire().await.expect("the lock");
     assert!(asker.request_release(&key, REASON).await.expect("asked"));
     assert_eq!(guard.release_requested(), None);
-    guard.renew(LONG).await.expect("it is held");
+    guard.renew(here.long()).await.expect("it is held");
     assert_eq!(guard.release_request().await, REASON);
     guard.release().await.expect("it was held");
     assert!(!asker.request_release(&key, REASON).await.expect("free"));

@@ -15,16 +15,11 @@ use crate::{
     Error, Handoff, LockClient, LockKey, Mode, OwnerId, Renewal, Sharing, StoreErrorKind,
     conformance::{
         PATIENCE, Subject,
-        actor::{Actor, LONG, SHORT, Stalls, WATCHED, assert_not_early, client, key, until},
+        actor::{Actor, SHORT, Stalls, WATCHED, assert_not_early, client, key, until},
+        needs::needs,
         spy::Spy,
     },
 };
-
-/// Whether the store has the mode that a behavior needs.
-pub(in crate::conformance) async fn can(subject: &dyn Subject, mode: Mode) -> bool {
-    let store = subject.open().await;
-    store.capabilities().sharing.allows(mode)
-}
 
 /// A new reader with its own handle.
 pub(in crate::conformance) async fn reader(
@@ -38,9 +33,7 @@ pub(in crate::conformance) async fn reader(
 /// Readers hold a lock together, across all handles, and no writer gets in before the last has left.
 /// Clause 1.
 pub async fn readers_hold_a_lock_together(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("readers");
     let writer = Actor::open(subject, &key, "writer").await;
     let before = writer.expect_grant().await.token;
@@ -72,9 +65,7 @@ pub async fn readers_hold_a_lock_together(subject: &dyn Subject) {
 
 /// All members have the ticket of the first, also when that one has left. Clause 4.
 pub async fn a_group_has_one_ticket(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("ticket");
     let [first, second] = [
         reader(subject, &key, "first").await,
@@ -100,9 +91,7 @@ pub async fn a_group_has_one_ticket(subject: &dyn Subject) {
 /// A reader that wakes up late, after others have joined and the founder has left, gets the group's ticket
 /// and keeps it. Clause 4.
 pub async fn a_late_reader_gets_the_ticket_of_its_group(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers, Queue);
     let key = key("late-ticket");
     let founder = reader(subject, &key, "founder").await;
     let writer = Actor::open(subject, &key, "writer").await.queueing();
@@ -124,9 +113,7 @@ pub async fn a_late_reader_gets_the_ticket_of_its_group(subject: &dyn Subject) {
 
 /// When a waiting writer gives up, the store notifies the readers behind it. Clause 9.
 pub async fn readers_behind_a_canceled_writer_are_notified(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers, Queue);
     let key = key("canceled-writer");
     let holder = reader(subject, &key, "holder").await;
     let writer = Actor::open(subject, &key, "writer").await.queueing();
@@ -152,9 +139,7 @@ pub async fn readers_behind_a_canceled_writer_are_notified(subject: &dyn Subject
 /// An abandoned write hold ends with its own lease, although its owner keeps renewing a read hold.
 /// Clause 5.
 pub async fn an_abandoned_write_hold_of_a_reader_expires(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("abandoned-write");
     let read = reader(subject, &key, "read").await;
     let write = read.second_hold("write").on_new_handle(subject).await;
@@ -172,9 +157,7 @@ pub async fn an_abandoned_write_hold_of_a_reader_expires(subject: &dyn Subject) 
 
 /// A writer renews and releases its hold although its owner has begun to read in another process. Clause 3.
 pub async fn a_writer_keeps_its_hold_beside_its_own_reader(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("read-in-write");
     let write = Actor::open(subject, &key, "write").await;
     let [here, there] = [
@@ -191,9 +174,7 @@ pub async fn a_writer_keeps_its_hold_beside_its_own_reader(subject: &dyn Subject
 
 /// A renewal extends the lease of a write hold whose owner also reads, and never shortens it. Clause 5.
 pub async fn a_renewed_write_hold_of_a_reader_stays(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("renewed-write");
     let read = reader(subject, &key, "read").await;
     let write = read.second_hold("write");
@@ -216,9 +197,7 @@ pub async fn a_renewed_write_hold_of_a_reader_stays(subject: &dyn Subject) {
 
 /// A writer that waits gets its turn, however many readers come after it. Clause 8.
 pub async fn no_reader_overtakes_a_writer(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers, Queue);
     let key = key("writer-first");
     let early = reader(subject, &key, "early").await;
     let writer = Actor::open(subject, &key, "writer").await.queueing();
@@ -243,9 +222,7 @@ pub async fn no_reader_overtakes_a_writer(subject: &dyn Subject) {
 
 /// When a writer leaves, all readers up to the next writer get in at once. Clauses 8 and 9.
 pub async fn readers_behind_a_writer_enter_together(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers, Queue);
     let key = key("together");
     let writer = Actor::open(subject, &key, "writer").await;
     writer.expect_grant().await;
@@ -269,9 +246,7 @@ pub async fn readers_behind_a_writer_enter_together(subject: &dyn Subject) {
 
 /// The lease of a crashed reader ends, although the others renew theirs. Clauses 5 and 7.
 pub async fn each_reader_has_its_own_lease(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("own-lease");
     let stays = reader(subject, &key, "stays").await;
     let crashes = reader(subject, &key, "crashes").await.with_ttl(SHORT);
@@ -293,9 +268,7 @@ pub async fn each_reader_has_its_own_lease(subject: &dyn Subject) {
 /// An owner that reads may enter once more while a writer waits: otherwise each would wait for the other.
 /// Clause 3.
 pub async fn a_member_enters_again_while_a_writer_waits(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers, Queue);
     let key = key("member-again");
     let first = reader(subject, &key, "first").await;
     let second = first.second_hold("second").sharing(Mode::READ);
@@ -312,9 +285,7 @@ pub async fn a_member_enters_again_while_a_writer_waits(subject: &dyn Subject) {
 /// A writer that died while it waited keeps readers out for a short while only, though the lock is
 /// never free. Clause 8.
 pub async fn a_dead_writer_does_not_keep_readers_out(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("dead-writer");
     let first = reader(subject, &key, "first").await;
     let dead = Actor::open(subject, &key, "dead").await.queueing();
@@ -327,9 +298,7 @@ pub async fn a_dead_writer_does_not_keep_readers_out(subject: &dyn Subject) {
 
 /// An operator ends a whole group, or one member of it.
 pub async fn a_group_ends_as_a_whole_or_one_by_one(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("operator");
     let [first, second] = [
         reader(subject, &key, "first").await,
@@ -350,9 +319,7 @@ pub async fn a_group_ends_as_a_whole_or_one_by_one(subject: &dyn Subject) {
 
 /// A request to release reaches every member, and the next group begins without.
 pub async fn a_group_is_asked_to_release(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("asked-group");
     let [first, second] = [
         reader(subject, &key, "first").await,
@@ -376,9 +343,7 @@ pub async fn a_group_is_asked_to_release(subject: &dyn Subject) {
 /// A release request reaches the owners that are members at that time, with their later holds. Owners that
 /// join afterwards see only a later request.
 pub async fn later_members_are_not_asked(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("asked-members");
     let first = reader(subject, &key, "first").await;
     let again = first.second_hold("again").sharing(Mode::READ);
@@ -424,9 +389,7 @@ pub async fn later_members_are_not_asked(subject: &dyn Subject) {
 
 /// Clients that read and write at random never see a writer beside another holder. Clauses 1 and 8.
 pub async fn readers_and_writers_never_meet(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("never-meet");
     let inside = Arc::new(AtomicI32::new(0));
     let mut tasks = JoinSet::new();
@@ -459,9 +422,7 @@ pub async fn readers_and_writers_never_meet(subject: &dyn Subject) {
 
 /// The watchdog keeps a reader's lease, and a writer gets in when it is released. Clauses 5 and 6.
 pub async fn a_reader_is_renewed(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("renewed-reader");
     let mut stalls = Stalls::watch();
     let client = client(subject).await;
@@ -483,12 +444,11 @@ pub async fn a_reader_is_renewed(subject: &dyn Subject) {
 /// A reader's lock moves to another process like any other; a handoff without a mode is that of
 /// version 0.1. Clause 7.
 pub async fn a_reader_is_handed_over(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("reader-moves");
     let [here, there] = [client(subject).await, client(subject).await];
-    let [other, guard] = [here.read(&key), here.read(&key)].map(|read| read.ttl(LONG).acquire());
+    let [other, guard] =
+        [here.read(&key), here.read(&key)].map(|read| read.ttl(here.long()).acquire());
     let other = other.await.expect("the lock");
     let guard = guard.await.expect("the lock");
     let ticket = guard.ticket();

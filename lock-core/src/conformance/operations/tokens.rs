@@ -1,5 +1,7 @@
 //! Clause 4: every new grant of a key has a larger token than every earlier one.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 
 use crate::conformance::{
@@ -73,4 +75,27 @@ pub async fn a_forgotten_key_does_not_repeat_a_token(subject: &dyn Subject) {
         .expect_grant()
         .await;
     assert!(later.token > token, "{} after {token}", later.token);
+}
+
+/// Tokens are not counted per key: a new key soon gets a larger one than an older key had. A move to another store
+/// relies on that. Clause 4.
+pub async fn tokens_increase_across_keys(subject: &dyn Subject) {
+    let handle = subject.open().await;
+    let token_of = async |key| {
+        let actor = Actor::on(&handle, &key, "owner");
+        let token = actor.expect_grant().await.token;
+        actor.expect_release().await;
+        token
+    };
+    let used = key("used");
+    token_of(used.clone()).await;
+    let token = token_of(used).await;
+    // The clock may be coarse, or differ between shards.
+    for _ in 0..100 {
+        if token_of(key("new")).await > token {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    panic!("no new key gets a token above {token}");
 }

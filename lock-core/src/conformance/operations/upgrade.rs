@@ -6,21 +6,20 @@ use tokio::time::timeout;
 
 use crate::conformance::{
     PATIENCE, Subject,
-    actor::{Actor, LONG, client, key, until},
-    sharing::{can, reader},
+    actor::{Actor, client, key, until},
+    needs::needs,
+    sharing::reader,
 };
 use crate::{Error, LockClient, LockGuard, LockKey, Mode};
 
 async fn reads(client: &LockClient, key: &LockKey) -> LockGuard {
-    let read = client.read(key).ttl(LONG).wait(PATIENCE);
+    let read = client.read(key).ttl(client.long()).wait(PATIENCE);
     read.acquire().await.expect("the lock")
 }
 
 /// A sole reader is upgraded with a larger token, and downgraded with the same one. Clauses 1 and 4.
 pub async fn a_reader_becomes_a_writer_and_a_reader_again(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("up-and-down");
     let client = client(subject).await;
     let other = reader(subject, &key, "other").await;
@@ -47,9 +46,7 @@ pub async fn a_reader_becomes_a_writer_and_a_reader_again(subject: &dyn Subject)
 
 /// An upgrade is granted when the last other reader has released, and no reader joins meanwhile. Clauses 1 and 8.
 pub async fn an_upgrade_waits_for_the_other_readers(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers, Queue);
     let key = key("upgrade-waits");
     let client = client(subject).await;
     let others = [
@@ -86,9 +83,7 @@ pub async fn an_upgrade_waits_for_the_other_readers(subject: &dyn Subject) {
 
 /// Two readers that upgrade would wait for each other: one gets an error at once, and is still a reader.
 pub async fn of_two_upgrades_one_succeeds(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers, Queue);
     let key = key("two-upgrades");
     let clients = [client(subject).await, client(subject).await];
     let viewer = Actor::open(subject, &key, "viewer").await;
@@ -122,9 +117,7 @@ pub async fn of_two_upgrades_one_succeeds(subject: &dyn Subject) {
 
 /// The same for a writer that waits, also when the reader's owner comes from another process.
 pub async fn an_upgrade_behind_a_writer_is_refused_at_once(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers, Queue);
     let key = key("behind-a-writer");
     let clients = [client(subject).await, client(subject).await];
     let writer = Actor::open(subject, &key, "writer").await.queueing();
@@ -144,9 +137,7 @@ pub async fn an_upgrade_behind_a_writer_is_refused_at_once(subject: &dyn Subject
 
 /// An upgrade that is dropped leaves the reader as it was, and lets others in. Clause 12.
 pub async fn a_cancelled_upgrade_leaves_a_reader(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers);
     let key = key("cancelled-upgrade");
     let client = client(subject).await;
     let other = reader(subject, &key, "other").await;
@@ -163,12 +154,10 @@ pub async fn a_cancelled_upgrade_leaves_a_reader(subject: &dyn Subject) {
 
 /// A writer that becomes a reader lets in the waiting readers, but no writer before them. Clause 8.
 pub async fn a_downgrade_lets_readers_in_and_no_writer(subject: &dyn Subject) {
-    if !can(subject, Mode::READ).await {
-        return;
-    }
+    needs!(subject, Readers, Queue);
     let key = key("downgrade");
     let client = client(subject).await;
-    let writes = client.write(&key).ttl(LONG).acquire();
+    let writes = client.write(&key).ttl(client.long()).acquire();
     let mut guard = writes.await.expect("the lock");
     let waiting = reader(subject, &key, "reader").await.queueing();
     let writer = Actor::open(subject, &key, "writer").await.queueing();

@@ -8,7 +8,8 @@ use crate::{
     Attempt,
     conformance::{
         PATIENCE, Subject,
-        actor::{Actor, LONG, client, key, poll_times, until},
+        actor::{Actor, client, key, poll_times, until},
+        needs::needs,
         queue::stops_listening,
     },
 };
@@ -51,6 +52,7 @@ pub async fn a_dropped_attempt_can_be_withdrawn(subject: &dyn Subject) {
 /// A wait that is dropped at any poll costs nothing: the claim keeps its position, and is notified in
 /// its turn. Clauses 9 and 12.
 pub async fn a_dropped_wait_keeps_the_place(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("dropped-wait");
     let holder = Actor::open(subject, &key, "holder").await;
     let waiter = Actor::open(subject, &key, "waiter").await.queueing();
@@ -96,7 +98,11 @@ pub async fn drop_acquires(subject: &dyn Subject, drops: usize) -> Duration {
             if is_busy {
                 holder.expect_grant().await;
             }
-            let acquire = client.lock(&key).ttl(LONG).wait(PATIENCE).acquire();
+            let acquire = client
+                .lock(&key)
+                .ttl(client.long())
+                .wait(PATIENCE)
+                .acquire();
             let polled = async { poll_times(acquire, polls).await };
             if is_busy {
                 let (acquired, _) = tokio::join!(polled, async {
@@ -137,6 +143,7 @@ pub async fn drop_acquires(subject: &dyn Subject, drops: usize) -> Duration {
 
 /// A waiter that is canceled just when it gets the lock passes it on. Clauses 8 and 12.
 pub async fn a_cancelled_waiter_passes_the_lock_on(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let clients = [client(subject).await, client(subject).await];
     let holders = subject.open().await;
     join_all((0..12_u64).map(async |round| {
@@ -145,7 +152,7 @@ pub async fn a_cancelled_waiter_passes_the_lock_on(subject: &dyn Subject) {
         holder.expect_grant().await;
         let mut waiting = Vec::new();
         for (place, client) in clients.iter().enumerate() {
-            let acquire = client.lock(&key).ttl(LONG).wait(PATIENCE);
+            let acquire = client.lock(&key).ttl(client.long()).wait(PATIENCE);
             waiting.push(tokio::spawn(acquire.acquire()));
             until("it queues", || async {
                 holder.expect_in_use().await.waiters.len() > place
@@ -184,9 +191,13 @@ pub async fn an_outer_time_out_leaves_nothing(subject: &dyn Subject) {
         if busy {
             holder.expect_grant().await;
         }
-        let all = client.lock(&key).ttl(LONG).wait(PATIENCE).run(async |_| {
-            std::future::pending::<()>().await;
-        });
+        let all = client
+            .lock(&key)
+            .ttl(client.long())
+            .wait(PATIENCE)
+            .run(async |_| {
+                std::future::pending::<()>().await;
+            });
         assert!(
             tokio::time::timeout(Duration::from_millis(200), all)
                 .await

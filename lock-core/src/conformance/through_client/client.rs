@@ -18,7 +18,8 @@ use crate::{
     OwnerId, Wait,
     conformance::{
         PATIENCE, Subject,
-        actor::{Actor, LONG, SHORT, Stalls, WATCHED, assert_not_early, client, key, until},
+        actor::{Actor, SHORT, Stalls, WATCHED, assert_not_early, client, key, until},
+        needs::needs,
         spy::{Notifications, Spy},
     },
 };
@@ -66,7 +67,7 @@ pub async fn a_wait_ends_at_its_limit(subject: &dyn Subject) {
     let spy = Spy::on(subject.open().await);
     let waiter = LockClient::new(spy.store());
     // A TTL that is much longer than the wait, and one that is much shorter.
-    for (ttl, wait) in [(LONG, 300), (SHORT, 1500)] {
+    for (ttl, wait) in [(waiter.long(), 300), (SHORT, 1500)] {
         let wait = Duration::from_millis(wait);
         let (stalls, start) = (Stalls::watch(), Instant::now());
         let refused = waiter.lock(&key).ttl(ttl).wait(wait).acquire().await;
@@ -107,6 +108,7 @@ pub async fn a_wait_ends_at_its_limit(subject: &dyn Subject) {
 
 /// A wait without limit lasts as long as the holder, for longer than a TTL of either. Clause 8.
 pub async fn a_wait_without_limit_outlasts_every_ttl(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let (holder, waiter) = (client(subject).await, client(subject).await);
     let mut stalls = Stalls::watch();
     loop {
@@ -141,6 +143,7 @@ pub async fn a_wait_without_limit_outlasts_every_ttl(subject: &dyn Subject) {
 /// Clients that wait are served in the order of their arrival, one at a time and with growing tokens.
 /// Clauses 1, 4 and 8.
 pub async fn clients_are_served_in_the_order_of_arrival(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let stores = join_all((0..4).map(|_| subject.open())).await;
     served_in_order(subject, stores, Duration::ZERO).await;
 }
@@ -148,6 +151,7 @@ pub async fn clients_are_served_in_the_order_of_arrival(subject: &dyn Subject) {
 /// Notifications that are early, repeated or wrong change neither the order nor the exclusion. Clauses 8
 /// and 9.
 pub async fn garbage_wake_ups_are_harmless(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let stores = join_all((0..3).map(|_| subject.open())).await;
     let restless = |store| Spy::on(store).notifying(Notifications::Constant).store();
     served_in_order(
@@ -177,7 +181,12 @@ async fn served_in_order(
             order.clone(),
         );
         waiting.spawn(async move {
-            let guard = client.lock(key).ttl(LONG).wait(PATIENCE).acquire().await;
+            let guard = client
+                .lock(key)
+                .ttl(client.long())
+                .wait(PATIENCE)
+                .acquire()
+                .await;
             let guard = guard.expect("its turn comes");
             order.lock().push((place, guard.token()));
             tokio::time::sleep(work).await;
@@ -205,6 +214,7 @@ async fn served_in_order(
 
 /// A waiter whose notifications are all lost still gets the lock. Clause 9.
 pub async fn a_waiter_that_hears_nothing_gets_its_turn(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("deaf");
     let holder = Actor::open(subject, &key, "holder").await;
     holder.expect_grant().await;
@@ -255,7 +265,7 @@ pub async fn clients_that_give_up_leave_no_trace(subject: &dyn Subject) {
     let client = client(subject).await;
     let refusals = join_all((0..20).map(|_| {
         let wait = Duration::from_millis(300);
-        client.lock(&key).ttl(LONG).wait(wait).acquire()
+        client.lock(&key).ttl(client.long()).wait(wait).acquire()
     }));
     for refused in refusals.await {
         assert!(matches!(refused, Err(Error::Timeout { .. })), "{refused:?}");
@@ -322,7 +332,7 @@ async fn count_up(
     counter: &AtomicU64,
     grants: &Mutex<Vec<(FencingToken, OwnerId)>>,
 ) {
-    let acquire = client.lock(key).ttl(LONG).wait(Wait::Forever);
+    let acquire = client.lock(key).ttl(client.long()).wait(Wait::Forever);
     let done = acquire.run(async |guard| {
         let read = counter.load(Ordering::SeqCst);
         grants.lock().push((guard.token(), guard.owner()));
@@ -342,7 +352,7 @@ pub async fn opposite_orders_end_in_a_time_out(subject: &dyn Subject) {
         let (mine, other) = (keys[task].clone(), keys[1 - task].clone());
         let met = met.clone();
         tasks.spawn(async move {
-            let guard = client.lock(mine).ttl(LONG).acquire().await;
+            let guard = client.lock(mine).ttl(client.long()).acquire().await;
             met.wait().await;
             let wait = Duration::from_millis(300);
             let second = client.lock(other).wait(wait).acquire().await;
@@ -367,10 +377,15 @@ pub async fn opposite_orders_end_in_a_time_out(subject: &dyn Subject) {
 
 /// A shutdown releases all locks and ends all waits, and says so. Clauses 12 and 13.
 pub async fn a_shutdown_releases_everything(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let client = client(subject).await;
     let other = subject.open().await;
     let keys: Vec<_> = (0..20).map(|_| key("shutdown")).collect();
-    let guards = join_all(keys.iter().map(|key| client.lock(key).ttl(LONG).acquire())).await;
+    let guards = join_all(
+        keys.iter()
+            .map(|key| client.lock(key).ttl(client.long()).acquire()),
+    )
+    .await;
     let guards: Vec<_> = guards
         .into_iter()
         .map(|guard| guard.expect("the lock"))

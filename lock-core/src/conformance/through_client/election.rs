@@ -9,7 +9,8 @@ use tokio::{
 
 use crate::conformance::{
     PATIENCE, Subject,
-    actor::{LONG, client, key, until},
+    actor::{client, key, until},
+    needs::needs,
 };
 use crate::{Holder, Observer};
 
@@ -24,12 +25,16 @@ async fn observes(observer: &mut Observer, expected: impl Fn(Option<&Holder>) ->
 /// A standby leads after the leader has resigned, in a later term. An observer sees the label and the term of
 /// each, and then that there is no leader. Clauses 1, 4 and 8.
 pub async fn a_standby_succeeds_the_leader_and_is_observed(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("election");
     let clients = [client(subject).await, client(subject).await];
     let (elected, mut terms) = mpsc::unbounded_channel();
     let (first_leads, resign) = (Notify::new(), Notify::new());
     let campaign = async |index: usize, label| {
-        let candidate = clients[index].lock(&key).ttl(LONG).label(label);
+        let candidate = clients[index]
+            .lock(&key)
+            .ttl(clients[index].long())
+            .label(label);
         let led = candidate.lead(async |term| {
             elected.send(term.token()).expect("it is received");
             resign.notified().await;
@@ -69,10 +74,10 @@ pub async fn a_standby_succeeds_the_leader_and_is_observed(subject: &dyn Subject
 pub async fn a_deposed_leader_campaigns_again(subject: &dyn Subject) {
     let (key, client) = (key("deposed"), client(subject).await);
     let first = std::sync::OnceLock::new();
-    let led = client.lock(&key).ttl(LONG).lead(async |term| {
+    let led = client.lock(&key).ttl(client.long()).lead(async |term| {
         if first.set(term.token()).is_ok() {
             assert!(client.force_release(&key, None).await.expect("a reply"));
-            term.renew(LONG).await.expect_err("it is gone");
+            term.renew(client.long()).await.expect_err("it is gone");
         }
         term.token()
     });

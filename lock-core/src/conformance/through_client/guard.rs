@@ -15,6 +15,7 @@ use crate::{
     conformance::{
         PATIENCE, Subject,
         actor::{Actor, LONG, SHORT, Stalls, WATCHED, client, key, poll_times, until},
+        needs::needs,
         spy::Spy,
     },
 };
@@ -88,12 +89,14 @@ pub async fn a_lock_is_lost_before_anybody_else_gets_it(subject: &dyn Subject) {
 /// After a wait a guard has the full lease, as after the grant of a free lock: it is not about to end,
 /// and needs no renewal yet. Clauses 5 and 6.
 pub async fn a_lock_that_was_waited_for_has_its_full_lease(subject: &dyn Subject) {
+    needs!(subject, Queue);
     for ttl in [Duration::from_secs(10), LONG] {
         let key = key("waited-for");
         let holder = Actor::open(subject, &key, "holder").await;
         holder.expect_grant().await;
         let spy = Spy::on(subject.open().await);
         let client = LockClient::new(spy.store());
+        let ttl = ttl.min(client.long());
         let waiting = tokio::spawn(client.lock(&key).ttl(ttl).wait(PATIENCE).acquire());
         until("it queues", || async {
             !holder.expect_in_use().await.waiters.is_empty()
@@ -139,17 +142,18 @@ pub async fn a_guard_renews_by_hand(subject: &dyn Subject) {
     let key = key("by-hand");
     let client = client(subject).await;
     let viewer = Actor::open(subject, &key, "viewer").await;
-    let acquire = client.lock(&key).ttl(LONG).manual_renewal();
+    let ttl = LONG.min(client.capabilities().max_ttl.as_duration() / 4);
+    let acquire = client.lock(&key).ttl(ttl).manual_renewal();
     let guard = acquire.acquire().await.expect("the lock");
-    assert!(guard.valid_for() < LONG && guard.valid_for() > LONG / 2);
-    guard.renew(LONG * 2).await.expect("it is held");
+    assert!(guard.valid_for() < ttl && guard.valid_for() > ttl / 2);
+    guard.renew(ttl * 2).await.expect("it is held");
     let longer = guard.valid_for();
-    assert!(longer > LONG && longer < LONG * 2);
+    assert!(longer > ttl && longer < ttl * 2);
     guard.renew(SHORT).await.expect("it is held");
-    assert!(guard.valid_for() > LONG, "a lease is never shortened");
-    guard.ensure(LONG).await.expect("it is held");
-    guard.ensure(LONG * 3).await.expect("it is renewed");
-    assert!(guard.valid_for() >= LONG * 3 - PATIENCE);
+    assert!(guard.valid_for() > ttl, "a lease is never shortened");
+    guard.ensure(ttl).await.expect("it is held");
+    guard.ensure(ttl * 3).await.expect("it is renewed");
+    assert!(guard.valid_for() >= ttl * 3 - PATIENCE.min(ttl));
     let held = viewer.expect_in_use().await.holder.expect("a holder");
     assert!(held.remaining >= guard.valid_for());
     guard.release().await.expect("it was held");
@@ -249,7 +253,7 @@ pub async fn min_hold_outlasts_the_guard(subject: &dyn Subject) {
     let client = client(subject).await;
     let rivals = subject.open().await;
     let time = Duration::from_millis(1500);
-    let acquire = |key| client.lock(key).ttl(LONG).min_hold(time);
+    let acquire = |key| client.lock(key).ttl(client.long()).min_hold(time);
     let (released, dropped, done) = (key("released"), key("dropped"), key("done"));
     let start = Instant::now();
     let guard = acquire(&released).acquire().await.expect("the lock");
@@ -268,11 +272,12 @@ pub async fn min_hold_outlasts_the_guard(subject: &dyn Subject) {
 
 /// After a wait, too, the lease alone keeps a lock for its `min_hold`. Clause 6.
 pub async fn min_hold_is_leased_after_a_wait(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let key = key("leased");
     let client = client(subject).await;
     let holder = Actor::open(subject, &key, "holder").await;
     holder.expect_grant().await;
-    let time = Duration::from_secs(600);
+    let time = client.long() * 2 / 3;
     let acquire = client.lock(&key).ttl(SHORT).min_hold(time).wait(PATIENCE);
     let waiting = tokio::spawn(acquire.acquire());
     until("it queues", || async {
@@ -324,7 +329,11 @@ pub async fn a_dropped_guard_is_released(subject: &dyn Subject) {
     let client = client(subject).await;
     let viewers = subject.open().await;
     let keys: Vec<_> = (0..6).map(|_| key("dropped")).collect();
-    let guards = join_all(keys.iter().map(|key| client.lock(key).ttl(LONG).acquire())).await;
+    let guards = join_all(
+        keys.iter()
+            .map(|key| client.lock(key).ttl(client.long()).acquire()),
+    )
+    .await;
     let mut guards = guards.into_iter().map(|guard| guard.expect("the lock"));
     let mut next = || guards.next().expect("a guard");
 
@@ -373,7 +382,7 @@ pub async fn a_guard_outlives_its_runtime(subject: &dyn Subject) {
             .enable_all()
             .build()
             .expect("a runtime");
-        let guard = runtime.block_on(client.lock(name).ttl(LONG).acquire());
+        let guard = runtime.block_on(client.lock(name).ttl(client.long()).acquire());
         runtime.shutdown_background();
         send.send(()).ok();
         drop(guard.expect("the lock"));

@@ -7,6 +7,7 @@ use futures_util::poll;
 use crate::conformance::{
     PATIENCE, Subject,
     actor::{WATCHED, client, key, until},
+    needs::needs,
     spy::Spy,
 };
 use crate::{Error, FenceGate, LockClient, LockKey, Mode, RunError, Sharing};
@@ -15,10 +16,6 @@ use crate::{Error, FenceGate, LockClient, LockKey, Mode, RunError, Sharing};
 async fn modes(client: &LockClient, key: &LockKey) -> Vec<Mode> {
     let group = client.inspect_group(key).await.expect("an inspection");
     group.members.iter().map(|member| member.mode).collect()
-}
-
-fn shares(client: &LockClient) -> bool {
-    client.capabilities().sharing.allows(Mode::READ)
 }
 
 /// Every `run` reports a loss that only the release reveals. Clause 1.
@@ -71,10 +68,8 @@ pub async fn an_owner_reenters_through_a_set(subject: &dyn Subject) {
 
 /// A write is renewed and released at any moment while reads of its owner begin and end. Clauses 1 and 3.
 pub async fn a_write_outlasts_the_reads_inside_it(subject: &dyn Subject) {
+    needs!(subject, Readers);
     let (client, key) = (client(subject).await, key("outlast"));
-    if !shares(&client) {
-        return;
-    }
     let owner = client.owner();
     let read = async || owner.lock(&key).shared().await.expect("its own lock");
     for _ in 0..10 {
@@ -94,10 +89,8 @@ pub async fn a_write_outlasts_the_reads_inside_it(subject: &dyn Subject) {
 /// A read inside a write becomes a plain read when the write ends; a write inside a read leaves the reader
 /// with a valid ticket. Clauses 3 and 4.
 pub async fn reads_and_writes_of_one_owner_nest_either_way(subject: &dyn Subject) {
+    needs!(subject, Readers);
     let (client, key) = (client(subject).await, key("nested"));
-    if !shares(&client) {
-        return;
-    }
     let (owner, gate) = (client.owner(), FenceGate::default());
     let write = owner.lock(&key).await.expect("a free lock");
     let read = owner.lock(&key).shared().await.expect("its own lock");
@@ -115,11 +108,9 @@ pub async fn reads_and_writes_of_one_owner_nest_either_way(subject: &dyn Subject
 
 /// An upgrade that is dropped at any step leaves a reader, whose ticket is soon that of its group. Clause 12.
 pub async fn an_upgrade_dropped_at_any_step_leaves_a_reader(subject: &dyn Subject) {
+    needs!(subject, Readers);
     let spy = Spy::on(subject.open().await);
     let client = LockClient::new(spy.store());
-    if !shares(&client) {
-        return;
-    }
     spy.seen.delay_replies(Duration::from_millis(2));
     // The attempt, the renewal and the release.
     for requests in 1..=3 {
@@ -146,10 +137,8 @@ pub async fn an_upgrade_dropped_at_any_step_leaves_a_reader(subject: &dyn Subjec
 
 /// A write hold can be handed off while its owner also reads, and an upgraded permit keeps its size. Clause 3.
 pub async fn a_handoff_keeps_what_its_owner_shares(subject: &dyn Subject) {
+    needs!(subject, Readers);
     let (client, next, key) = (client(subject).await, client(subject).await, key("handoff"));
-    if !shares(&client) {
-        return;
-    }
     let owner = client.owner();
     let read = owner.lock(&key).shared().await.expect("a free lock");
     let write = owner.lock(&key).await.expect("the only reader writes");

@@ -9,7 +9,8 @@ use tokio::time::timeout;
 
 use crate::conformance::{
     PATIENCE, Subject,
-    actor::{LONG, client, key, until},
+    actor::{client, key, until},
+    needs::needs,
     spy::Spy,
 };
 use crate::{Acquire, Error, LockClient, LockGuard, LockKey, Mode, Result, Sharing, Wait};
@@ -116,6 +117,7 @@ pub async fn sets_that_give_up_cost_few_requests(subject: &dyn Subject) {
 /// Clause 8: a large burst of patient waiters reaches the store's queue, and is served in order except
 /// for calls that were on their way at the same time. A grant takes a few requests, however long the queue is.
 pub async fn a_paced_burst_keeps_its_order(subject: &dyn Subject) {
+    needs!(subject, Queue);
     const WAITERS: usize = 100;
     let (holder, key) = (client(subject).await, key("paced"));
     let held = holder.acquire(&key).await.expect("a free lock");
@@ -154,6 +156,7 @@ pub async fn a_paced_burst_keeps_its_order(subject: &dyn Subject) {
 
 /// Clause 8: in overload a patient waiter gets its turn, and a holder reenters from another client.
 pub async fn overload_shuts_out_neither_patient_waiters_nor_holders(subject: &dyn Subject) {
+    needs!(subject, Queue);
     let (elsewhere, client, key) = (client(subject).await, client(subject).await, key("rush"));
     let shares = client.capabilities().sharing.allows(Mode::READ);
     let owner = elsewhere.owner();
@@ -242,13 +245,10 @@ pub async fn a_future_that_is_not_polled_stalls_no_other_lock(subject: &dyn Subj
 
 /// Clause 11: hundreds of readers enter one lock at once, renew it and leave it.
 pub async fn a_large_group_enters_renews_and_leaves(subject: &dyn Subject) {
+    needs!(subject, Readers);
     const READERS: usize = 200;
     let (client, key) = (client(subject).await, key("large-group"));
-    let capabilities = client.capabilities();
-    if !capabilities.sharing.allows(Mode::READ) {
-        return;
-    }
-    let ttl = LONG.min(capabilities.max_ttl.as_duration());
+    let ttl = client.long();
     let read = |_| client.read(&key).ttl(ttl).wait(PATIENCE).acquire();
     let readers = join_all((0..READERS).map(read)).await.into_iter();
     let readers: Vec<_> = readers.map(|it| it.expect("a reader enters")).collect();

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use crate::conformance::{
     PATIENCE, Subject,
-    actor::{Actor, LONG, SHORT, client, key, until},
+    actor::{Actor, SHORT, client, key, until},
     spy::Spy,
 };
 use crate::{Error, LockClient, OwnerId, Wait};
@@ -22,7 +22,7 @@ pub async fn an_owner_enters_again_without_a_request(subject: &dyn Subject) {
     let owner = client.owner();
     let outer = owner
         .lock(&key)
-        .ttl(LONG)
+        .ttl(client.long())
         .acquire()
         .await
         .expect("the lock");
@@ -64,13 +64,13 @@ pub async fn processes_share_an_owner(subject: &dyn Subject) {
         let [first, second] = [0, 1].map(|place| clients[place].owner_from(id));
         let outer = first
             .lock(&key)
-            .ttl(LONG)
+            .ttl(clients[0].long())
             .acquire()
             .await
             .expect("the lock");
         let inner = second
             .lock(&key)
-            .ttl(LONG)
+            .ttl(clients[0].long())
             .try_acquire()
             .await
             .expect("the same owner");
@@ -127,7 +127,11 @@ pub async fn simultaneous_entries_share_a_hold(subject: &dyn Subject) {
     let id = OwnerId::random();
     let entering = (0..8).map(|task| {
         let owner = clients[task % 2].owner_from(id);
-        owner.lock(&key).ttl(LONG).wait(PATIENCE).acquire()
+        owner
+            .lock(&key)
+            .ttl(clients[0].long())
+            .wait(PATIENCE)
+            .acquire()
     });
     let guards: Vec<_> = join_all(entering)
         .await
@@ -158,7 +162,7 @@ pub async fn too_many_holds_are_refused(subject: &dyn Subject) {
     let mut guards = Vec::new();
     for place in 0..3 {
         let builder = LockClient::builder(subject.open().await)
-            .ttl(LONG)
+            .ttl(viewer.claim.ttl.as_duration())
             .max_holds(2);
         let owner = builder.build().expect("a client").owner_from(id);
         let entered = owner.lock(&key).try_acquire().await;

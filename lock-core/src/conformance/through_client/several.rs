@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 
 use crate::conformance::{
     PATIENCE, Subject,
-    actor::{LONG, client, key, poll_times, until},
+    actor::{client, key, poll_times, until},
 };
 use crate::{Error, Fairness, LostReason};
 
@@ -24,7 +24,10 @@ pub async fn several_locks_are_held_together(subject: &dyn Subject) {
     let all = clients.iter().zip(orders).map(async |(client, order)| {
         let mut tokens = Vec::new();
         for _ in 0..3 {
-            let set = client.lock_all(order.clone()).ttl(LONG).wait(PATIENCE);
+            let set = client
+                .lock_all(order.clone())
+                .ttl(client.long())
+                .wait(PATIENCE);
             let set = set.acquire().await.expect("their turn comes");
             tokens.push(set.iter().map(|guard| guard.token()).collect::<Vec<_>>());
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -46,25 +49,46 @@ pub async fn several_locks_are_held_together(subject: &dyn Subject) {
 pub async fn a_set_that_is_refused_leaves_nothing(subject: &dyn Subject) {
     let keys = [key("refused-a"), key("refused-b")];
     let client = client(subject).await;
-    let busy = client.lock(&keys[1]).ttl(LONG).acquire().await;
+    let busy = client.lock(&keys[1]).ttl(client.long()).acquire().await;
     let busy = busy.expect("it is free");
-    let refused = client.lock_all(&keys).ttl(LONG).try_acquire().await;
+    let refused = client
+        .lock_all(&keys)
+        .ttl(client.long())
+        .try_acquire()
+        .await;
     assert!(matches!(refused, Err(Error::Busy { .. })), "{refused:?}");
     let wait = Duration::from_millis(50);
-    let late = client.lock_all(&keys).ttl(LONG).wait(wait).acquire().await;
+    let late = client
+        .lock_all(&keys)
+        .ttl(client.long())
+        .wait(wait)
+        .acquire()
+        .await;
     assert!(matches!(late, Err(Error::Timeout { .. })), "{late:?}");
     for polls in 0..8 {
-        let dropped = client.lock_all(&keys).ttl(LONG).wait(PATIENCE).acquire();
+        let dropped = client
+            .lock_all(&keys)
+            .ttl(client.long())
+            .wait(PATIENCE)
+            .acquire();
         poll_times(dropped, polls).await;
     }
-    let free = client.lock(&keys[0]).ttl(LONG).wait(PATIENCE).acquire();
+    let free = client
+        .lock(&keys[0])
+        .ttl(client.long())
+        .wait(PATIENCE)
+        .acquire();
     free.await
         .expect("nobody has it")
         .release()
         .await
         .expect("it was held");
     busy.release().await.expect("it was held");
-    let set = client.lock_all(&keys).ttl(LONG).wait(PATIENCE).acquire();
+    let set = client
+        .lock_all(&keys)
+        .ttl(client.long())
+        .wait(PATIENCE)
+        .acquire();
     set.await
         .expect("both are free")
         .release()
@@ -77,9 +101,12 @@ pub async fn a_waiting_set_holds_no_later_lock(subject: &dyn Subject) {
     let mut keys = ["a", "b", "c", "d"].map(|name| key(&format!("waiting-{name}")));
     keys.sort();
     let (client, rival) = (client(subject).await, client(subject).await);
-    let busy = rival.lock(&keys[2]).ttl(LONG).acquire().await;
+    let busy = rival.lock(&keys[2]).ttl(rival.long()).acquire().await;
     let busy = busy.expect("it is free");
-    let set = client.lock_all(&keys).ttl(LONG).min_hold(LONG);
+    let set = client
+        .lock_all(&keys)
+        .ttl(client.long())
+        .min_hold(client.long());
     let in_order = async {
         let is_queued = async || {
             let info = rival.inspect(&keys[2]).await.expect("an answer");
@@ -88,7 +115,11 @@ pub async fn a_waiting_set_holds_no_later_lock(subject: &dyn Subject) {
         if rival.capabilities().fairness == Fairness::Fifo {
             until("the set waits", is_queued).await;
         }
-        let later = rival.lock(&keys[3]).ttl(LONG).wait(PATIENCE).acquire();
+        let later = rival
+            .lock(&keys[3])
+            .ttl(rival.long())
+            .wait(PATIENCE)
+            .acquire();
         let later = later.await.expect("the set does not hold it");
         busy.release().await.expect("it was held");
         later.release().await.expect("it was held");
@@ -102,7 +133,7 @@ pub async fn a_waiting_set_holds_no_later_lock(subject: &dyn Subject) {
 pub async fn a_set_is_lost_with_its_first_lock(subject: &dyn Subject) {
     let keys = [key("lost-a"), key("lost-b")];
     let client = client(subject).await;
-    let set = client.lock_all(&keys).ttl(LONG).acquire().await;
+    let set = client.lock_all(&keys).ttl(client.long()).acquire().await;
     let set = set.expect("both are free");
     assert!(set.is_held());
     assert!(
@@ -112,11 +143,15 @@ pub async fn a_set_is_lost_with_its_first_lock(subject: &dyn Subject) {
             .expect("an answer")
     );
     let guard = set.get(keys[1].as_str()).expect("it is one of them");
-    guard.renew(LONG).await.expect_err("it is gone");
+    guard.renew(client.long()).await.expect_err("it is gone");
     assert!(!set.is_held());
     assert_eq!(set.lost().await, (&keys[1], LostReason::ForceReleased));
     set.release().await.expect_err("one was lost");
-    let free = client.lock(&keys[0]).ttl(LONG).wait(PATIENCE).acquire();
+    let free = client
+        .lock(&keys[0])
+        .ttl(client.long())
+        .wait(PATIENCE)
+        .acquire();
     free.await
         .expect("it was released")
         .release()

@@ -1,0 +1,138 @@
+//! Locks in a key-value bucket of NATS JetStream 2.9 or later.
+
+use std::{
+    error::Error,
+    time::{Duration, SystemTime},
+};
+
+use async_nats::jetstream::{self, kv, stream::LastRawMessageErrorKind};
+use distlock::{
+    LockKey, StoreError,
+    records::{RecordStore, Snapshot},
+    store::{Capabilities, Durability, TokenSource, async_trait},
+};
+use futures_util::{TryStreamExt, future::try_join};
+
+type Result<T> = std::result::Result<T, StoreError>;
+
+/// A connection to one bucket.
+pub struct Bucket {
+    url: String,
+    client: async_nats::Client,
+    kv: kv::Store,
+}
+
+impl Bucket {
+    /// Connects, and creates the bucket if it is missing. An existing one must not expire its entries.
+    pub async fn open(url: &str, name: &str) -> Result<Self> {
+        // The default backoff grows to seconds, which a holder would lose from its lease.
+        let options = async_nats::ConnectOptions::new().reconnect_delay_callback(|attempt| {
+            Duration::from_millis(if attempt > 1 { 500 } else { 0 })
+        });
+        let client = options.connect(url).await.map_err(failed)?;
+        let jetstream = jetstream::new(client.clone());
+        let config = kv::Config {
+            bucket: name.to_owned(),
+            ..Default::default()
+        };
+        let kv = match jetstream.get_key_value(name).await {
+            Ok(kv) => kv,
+            Err(_) => jetstream.create_key_value(config).await.map_err(failed)?,
+        };
+        Ok(Self {
+            url: url.to_owned(),
+            client,
+            kv,
+        })
+    }
+
+    /// Asks the stream's leader. `kv::Store::entry` may ask a replica, which can be behind.
+    async fn record(&self, key: &LockKey) -> Result<Option<(Vec<u8>, u64)>> {
+        let subject = format!("{}{}", self.kv.prefix, name_of(key));
+        match self
+            .kv
+            .stream
+            .get_last_raw_message_by_subject(&subject)
+            .await
+        {
+            Ok(message) => Ok(Some((message.payload.into(), message.sequence))),
+            Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => Ok(None),
+            Err(error) => Err(failed(error)),
+        }
+    }
+
+    /// JetStream's replies lack the current time, but the account's statistics have it.
+    async fn time(&self) -> Result<SystemTime> {
+        let reply = self
+            .client
+            .request("$SYS.REQ.ACCOUNT.PING.STATZ", "{}".into())
+            .await;
+        let reply: serde_json::Value =
+            serde_json::from_slice(&reply.map_err(failed)?.payload).map_err(failed)?;
+        humantime::parse_rfc3339(reply["server"]["time"].as_str().unwrap_or_default())
+            .map_err(failed)
+    }
+}
+
+#[async_trait]
+impl RecordStore for Bucket {
+    type Version = u64;
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::new("nats", TokenSource::ServerClock, Durability::Disk)
+    }
+
+    // Any server of a cluster may report the time, so their clocks must agree this closely.
+    fn clock_error(&self) -> Duration {
+        Duration::from_millis(100)
+    }
+
+    async fn read(&self, key: &LockKey) -> Result<Snapshot<u64>> {
+        let (record, time) = try_join(self.record(key), self.time()).await?;
+        Ok(Snapshot::new(record, time))
+    }
+
+    async fn replace(
+        &self,
+        key: &LockKey,
+        expected: Option<&u64>,
+        record: Vec<u8>,
+    ) -> Result<bool> {
+        // Revision 0 means that the key must not exist.
+        let revision = expected.copied().unwrap_or(0);
+        match self.kv.update(name_of(key), record.into(), revision).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == kv::UpdateErrorKind::WrongLastRevision => Ok(false),
+            Err(error) => Err(failed(error)),
+        }
+    }
+
+    async fn keys(&self, _prefix: &str) -> Result<Vec<LockKey>> {
+        let subjects = self
+            .kv
+            .stream
+            .info_with_subjects(">")
+            .await
+            .map_err(failed)?;
+        let subjects: Vec<_> = subjects.try_collect().await.map_err(failed)?;
+        Ok(subjects.iter().filter_map(|(it, _)| key_of(it)).collect())
+    }
+
+    async fn dedicated(&self) -> Result<Self> {
+        Self::open(&self.url, &self.kv.name).await
+    }
+}
+
+/// A lock's key can be any text, but NATS allows only a few characters.
+fn name_of(key: &LockKey) -> String {
+    hex::encode(key.as_str())
+}
+
+fn key_of(subject: &str) -> Option<LockKey> {
+    let bytes = hex::decode(subject.rsplit('.').next()?).ok()?;
+    LockKey::new(String::from_utf8(bytes).ok()?).ok()
+}
+
+fn failed(error: impl Error + Send + Sync + 'static) -> StoreError {
+    StoreError::transient("a request to NATS failed").with_source(error)
+}

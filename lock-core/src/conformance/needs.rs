@@ -1,0 +1,65 @@
+//! Skips the checks for features that a store does not claim to have, and reports that.
+
+use std::io::Write;
+
+use super::{
+    Subject,
+    actor::{Actor, key},
+};
+use crate::{Fairness, Mode, Sharing};
+
+/// An optional feature of a store.
+#[derive(Clone, Copy)]
+pub(super) enum Feature {
+    Queue,
+    Readers,
+    Semaphores,
+}
+
+/// Returns from a check unless the store has all these features.
+macro_rules! needs {
+    ($subject:expr, $($feature:ident),+) => {
+        let features = [$($crate::conformance::needs::Feature::$feature),+];
+        let path = std::any::type_name_of_val(&|| ());
+        if !$crate::conformance::needs::has_all($subject, &features, path).await {
+            return;
+        }
+    };
+}
+pub(super) use needs;
+
+/// `path` names a closure within the check.
+pub(super) async fn has_all(subject: &dyn Subject, features: &[Feature], path: &str) -> bool {
+    let actor = Actor::open(subject, &key("needs"), "holder").await;
+    let sharing = actor.capabilities().sharing;
+    for feature in features {
+        let missing = match feature {
+            Feature::Queue if !has_queue(&actor).await => "queue",
+            Feature::Readers if !sharing.allows(Mode::READ) => "read-write locks",
+            Feature::Semaphores if sharing != Sharing::Full => "semaphores",
+            _ => continue,
+        };
+        let check = path
+            .rsplit("::")
+            .find(|it| !it.starts_with('{'))
+            .unwrap_or(path);
+        // The test harness captures `eprintln!`, and shows it only after a failure.
+        let line = format!("skipped {check}: the store has no {missing}\n");
+        std::io::stderr().write_all(line.as_bytes()).ok();
+        return false;
+    }
+    true
+}
+
+/// A store that promises no order may still have a queue.
+async fn has_queue(holder: &Actor) -> bool {
+    if holder.capabilities().fairness == Fairness::Fifo {
+        return true;
+    }
+    let waiter = holder.rival("waiter").queueing();
+    holder.expect_grant().await;
+    let position = waiter.expect_busy().await.position;
+    waiter.release().await;
+    holder.expect_release().await;
+    position.is_some()
+}

@@ -1,0 +1,151 @@
+//! Each test seeds one bug in a correct store.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use lock_core::{
+    conformance::{Subject, exclusion, holds, run, tokens},
+    records::RecordLock,
+    store::*,
+    *,
+};
+use parking_lot::Mutex;
+
+use super::records::Map;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Bug {
+    BlindGrant,
+    BlindRenewal,
+    BlindRelease,
+    TokensRestart,
+    TokensPerKey,
+}
+
+#[derive(Clone, Debug)]
+struct Broken {
+    bug: Bug,
+    map: Map,
+    grants: Arc<Mutex<BTreeMap<LockKey, u64>>>,
+}
+
+impl Broken {
+    fn new(bug: Bug) -> Self {
+        Self {
+            bug,
+            map: Map::default(),
+            grants: Arc::default(),
+        }
+    }
+
+    fn blind_if(&self, bug: Bug) -> RecordLock<Map> {
+        RecordLock::new(Map {
+            is_blind: self.bug == bug,
+            ..self.map.clone()
+        })
+    }
+}
+
+#[async_trait]
+impl Decorator for Broken {
+    async fn try_acquire(
+        &self,
+        _: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Attempt, StoreError> {
+        let mut attempt = self.blind_if(Bug::BlindGrant).try_acquire(claim).await?;
+        if let (Attempt::Granted(grant), Bug::TokensRestart | Bug::TokensPerKey) =
+            (&mut attempt, self.bug)
+        {
+            let mut grants = self.grants.lock();
+            let count = grants.entry(claim.key.clone()).or_default();
+            *count += 1;
+            grant.token = FencingToken::new(*count).expect("it is positive");
+        }
+        Ok(attempt)
+    }
+
+    async fn renew_all(
+        &self,
+        _: &dyn DistributedLock,
+        claims: &[Claim],
+    ) -> Vec<Result<Renewal, StoreError>> {
+        self.blind_if(Bug::BlindRenewal).renew_all(claims).await
+    }
+
+    async fn release(&self, _: &dyn DistributedLock, claim: &Claim) -> Result<Release, StoreError> {
+        if self.bug == Bug::TokensRestart {
+            self.grants.lock().remove(&claim.key);
+        }
+        self.blind_if(Bug::BlindRelease).release(claim).await
+    }
+
+    async fn force_release(
+        &self,
+        store: &dyn DistributedLock,
+        key: &LockKey,
+        _: Option<FencingToken>,
+    ) -> Result<bool, StoreError> {
+        store.force_release(key, None).await
+    }
+}
+
+#[async_trait]
+impl Subject for Broken {
+    async fn open(&self) -> Arc<dyn DistributedLock> {
+        Arc::new(Decorated::new(self.map.open().await, self.clone()))
+    }
+}
+
+#[test]
+#[should_panic(expected = "right: 1")]
+fn an_unconditional_grant_is_caught() {
+    run(exclusion::of_many_rivals_one_wins(&Broken::new(
+        Bug::BlindGrant,
+    )));
+}
+
+#[test]
+#[should_panic(expected = "left: 1")]
+fn an_unconditional_renewal_is_caught() {
+    run(holds::a_renewal_does_not_undo_a_concurrent_release(
+        &Broken::new(Bug::BlindRenewal),
+    ));
+}
+
+#[test]
+#[should_panic(expected = "second should still hold the lock")]
+fn an_unconditional_release_is_caught() {
+    run(holds::a_release_spares_a_concurrent_hold(&Broken::new(
+        Bug::BlindRelease,
+    )));
+}
+
+#[test]
+#[should_panic(expected = "round 4: 1 after")]
+fn tokens_that_restart_are_caught() {
+    run(tokens::every_new_grant_has_a_larger_token(&Broken::new(
+        Bug::TokensRestart,
+    )));
+}
+
+#[test]
+#[should_panic(expected = "no new key gets a token above 2")]
+fn tokens_per_key_are_caught() {
+    run(tokens::tokens_increase_across_keys(&Broken::new(
+        Bug::TokensPerKey,
+    )));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_move_from_tokens_per_key_is_refused_before_it_is_recorded() {
+    let old = Broken::new(Bug::TokensPerKey).open().await;
+    let both = Both::open(Arc::new(MemoryLock::new()), old)
+        .await
+        .expect("two stores");
+    let both = both.with_move("m").expect("a valid name");
+    for refused in [both.check_switch().await, both.switch_tokens().await] {
+        let message = refused.expect_err("tokens would fall").to_string();
+        assert!(message.contains("do not increase across keys"), "{message}");
+    }
+    assert!(!both.is_switched().await.expect("a healthy store"));
+}
