@@ -145,3 +145,8 @@ pub(crate) fn switch_confirmed() {
         history.tokens_disagree_until = history.tokens_disagree_until.map(|it| it.min(now()))
     });
 }
+
+/// Records that a server has answered a read with an outdated record.
+pub(crate) fn read_stale(key: &LockKey) {
+    with(|history| history.key(key).stale_read_at = Some(now()));
+}

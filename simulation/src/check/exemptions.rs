@@ -45,6 +45,7 @@ use Limit::{Leases, Until};
 
 const GUARANTEES: &str = "guarantees.md";
 const REDLOCK: &str = "stores/redlock.md";
+const RECORDS: &str = "writing-a-store.md";
 const RELIABILITY: &str = "reliability.md";
 const SWITCHING: &str = "switching-stores.md";
 
@@ -79,6 +80,8 @@ exemptions! {
         "For up to two TTLs, calls can fail with a transient error or be overtaken.";
     REFUSED_REENTRY: "a voter refuses a reentrant call", Until("the faults are over"), REDLOCK,
         "A reentrant call from another process can find the lock busy.";
+    STALE_READ: "a stale read refuses a reentrant call", Until("that job ends"), RECORDS,
+        "If reads can be outdated, a call can find the lock busy although it is free or held by its own owner.";
     CHANGED_QUEUE: "order between two voters' queues", Until("that call returns"), REDLOCK,
         "Waiters move to the end of the second server's queue until that is empty, and the two queues can overtake each \
          other.";

@@ -38,7 +38,7 @@ use crate::{
 };
 use exemptions::{
     BARE_MAJORITY, CONTENTION, DISAGREEMENT, ENDED_GRANT, LOST_SWITCH, RECOVERY, REFUSED_REENTRY,
-    SPLIT_TICKET,
+    SPLIT_TICKET, STALE_READ,
 };
 
 thread_local! {
@@ -86,6 +86,8 @@ struct KeyState {
     refused_votes: BTreeMap<usize, Duration>,
     /// When a job last held the lock.
     held_at: Duration,
+    /// When a server last answered a read with an outdated record.
+    stale_read_at: Option<Duration>,
     has_operator: bool,
     force_released_at: Option<Duration>,
     /// The tokens of the grants that a forced release has ended in a voter.
@@ -302,8 +304,10 @@ impl Job {
     /// Checks that a reentrant call was refused, although its owner held the lock.
     pub(crate) fn refused_reentry(&self, key: &LockKey) {
         let is_exempt = with(|history| {
-            let is_calm = history.is_calm_since(history.jobs[self.id()].started);
+            let started = history.jobs[self.id()].started;
+            let is_calm = history.is_calm_since(started);
             REFUSED_REENTRY.covers(history.rules.has_voters && !is_calm)
+                || STALE_READ.covers(history.keys[key].stale_read_at >= Some(started))
                 || history.may_disagree_on(key)
         });
         self.expect(key, is_exempt, "clause 3", "its owner was refused");
