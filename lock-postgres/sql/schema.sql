@@ -14,8 +14,6 @@
 -- nullable or have a constant default; but a new column stops logical subscribers that lack it. A
 -- step's last statement creates a function with the step's version, which marks the step as
 -- complete. Programs use the newest version that they know.
---
--- schema.sql is generated from the files in parts/.
 
 -- Step 1 (frozen): leases and waiters.
 

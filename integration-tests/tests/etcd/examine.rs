@@ -40,7 +40,7 @@ async fn a_sound_cluster_has_nothing_but_its_version_against_it() {
     }
 }
 
-/// A cluster that takes nothing new says so, and one member is a note.
+/// `examine` reports an alarm that blocks writes, and notes that the cluster has only one member.
 #[tokio::test]
 async fn an_alarm_is_found() {
     let cluster = EtcdCluster::with(1, &["--quota-backend-bytes", "400000"]);

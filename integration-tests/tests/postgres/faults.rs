@@ -434,7 +434,7 @@ async fn a_closed_connection_fails_no_request() {
         cut();
         client.acquire("k").await.unwrap().release().await.unwrap();
     }
-    // With its last words, which no table of errors knows.
+    // A pooler may also send an unknown fatal error before it closes the connection.
     let held = claim_for("k", 30_000);
     grant_of(store.try_acquire(&held).await.unwrap());
     let words = last_words("XX000", "no connection to check out");

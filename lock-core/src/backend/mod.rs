@@ -2,40 +2,17 @@
 //! use it.
 
 mod adapter;
-mod batcher;
-pub mod certificates;
-pub mod config;
+mod batching;
 pub mod connection;
-mod grant;
-mod group;
-mod key_batcher;
-mod modes;
-pub mod parameter;
-mod queue;
-mod rotation;
 mod rows;
-pub mod security;
-mod setting;
-mod state;
-mod sweep;
+mod settings;
 mod text;
 mod time;
-pub mod tls;
-pub mod url;
 
-pub use batcher::{Batcher, QueuedRequest, Transport};
-pub use grant::change_grant;
-pub use group::{Group, GroupMember, fits, larger, next, shared_asker, sole_member};
-pub use key_batcher::KeyBatcher;
-pub use modes::{Modes, may_be_upgrade};
-pub use queue::{Capacity, Queue, QueueUpdate, RequestId, request_id};
-pub use rotation::Rotation;
-pub use rows::{FRONT, Focus, RowEngine, Rows, Sent, Tried, Update, Written, outcome_unknown};
-pub use setting::{DEFAULT_PREFIX, NameRule, Setting};
-pub use state::{
-    Change, GroupRecord, LockState, Outcome, Permits, Queued, millis, moment, permits,
-};
-pub use sweep::{SweepRound, SweepSchedule};
+pub use batching::*;
+pub use connection::{Rotation, certificates, tls};
+pub use rows::*;
+pub use settings::*;
 pub use text::{end_of_prefix, version_numbers};
 pub use time::{backoff, jitter};
 

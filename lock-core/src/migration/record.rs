@@ -49,7 +49,7 @@ impl Record {
         }
     }
 
-    /// Returns the number, given the limit of [`Self::key`].
+    /// Reads the low half of the number, and combines it with `high`, the limit override of [`Self::key`].
     pub(super) async fn read_rest(
         &self,
         store: &dyn DistributedLock,

@@ -149,28 +149,6 @@ mod tests {
         assert_eq!(steps().count(), VERSION as usize);
     }
 
-    /// `UPDATE=1 cargo test -p lock-postgres --lib` regenerates the file.
-    #[test]
-    fn the_file_for_operators_consists_of_the_parts() {
-        let parts = [
-            include_str!("../../sql/parts/0_header.sql"),
-            include_str!("../../sql/parts/1_tables.sql"),
-            include_str!("../../sql/parts/1_run_superseded.sql"),
-            include_str!("../../sql/parts/2_waiters.sql"),
-            include_str!("../../sql/parts/2_run.sql"),
-            include_str!("../../sql/parts/3_shared.sql"),
-            include_str!("../../sql/parts/4_waiters.sql"),
-            include_str!("../../sql/parts/4_run.sql"),
-            include_str!("../../sql/parts/4_shared.sql"),
-        ];
-        let whole = parts.join("\n");
-        if std::env::var_os("UPDATE").is_some() {
-            let file = concat!(env!("CARGO_MANIFEST_DIR"), "/sql/schema.sql");
-            return std::fs::write(file, whole).expect("a writable file");
-        }
-        assert!(whole == SCHEMA, "edit sql/parts, and run with UPDATE=1");
-    }
-
     /// A database that has a step never runs it again, so a change would reach only new databases.
     #[test]
     fn released_steps_are_frozen() {

@@ -2,8 +2,11 @@
 
 mod addresses;
 mod attempts;
+pub mod certificates;
 mod idle;
 mod pacer;
+mod rotation;
+pub mod tls;
 
 pub use self::{
     addresses::{Addresses, LOOKUP_TIMEOUT},
@@ -12,6 +15,7 @@ pub use self::{
     pacer::{Pacer, listener_pause},
 };
 use crate::{StoreError, StoreErrorKind};
+pub use rotation::Rotation;
 
 /// Creates the error for a server that did not answer in time. The client prefers to report any other error.
 pub fn timed_out(message: impl Into<String>) -> StoreError {

@@ -13,7 +13,7 @@ use std::{fmt, sync::Arc};
 pub use key::{Key, Range, Value};
 pub use target::{StoreUrl, Target, TlsConfig};
 
-use super::{
+use crate::backend::{
     Boxed, NameRule,
     security::needs_tls,
     url::{Parts, has_scheme},

@@ -4,9 +4,10 @@ use std::{fmt, num::NonZeroU32, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
-use super::{Capacity, Change, Group, KeyBatcher, LockState, Outcome, Queue, QueueUpdate, jitter};
+use super::{Capacity, Change, Group, LockState, Outcome, Queue, QueueUpdate};
 use crate::{
     Claim, FencingToken, HoldId, LockKey, Mode, OwnerId, Release, SharedRenewal, StoreError, Ttl,
+    backend::{KeyBatcher, jitter},
     host::{Instant, sleep},
 };
 

@@ -12,7 +12,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::config::{InvalidSetting, TlsConfig};
+use crate::backend::config::{InvalidSetting, TlsConfig};
 
 /// The contents of the files in a [`TlsConfig`]. It has no `Debug`, because of the key.
 #[derive(Clone, PartialEq)]
