@@ -90,8 +90,16 @@ impl Clock for SystemClock {
 /// A clock for tests that moves only when you advance it. Clones share the same time.
 ///
 /// See [`LockClientBuilder::clock`](crate::LockClientBuilder::clock) for an example.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct ManualClock(Arc<Mutex<Manual>>);
+
+impl std::fmt::Debug for ManualClock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ManualClock")
+            .field("now", &self.now())
+            .finish_non_exhaustive()
+    }
+}
 
 #[derive(Debug)]
 struct Manual {

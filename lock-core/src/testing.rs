@@ -42,12 +42,19 @@ const MAX_YIELDS: u32 = 256;
 /// # Ok::<(), lock_core::Error>(()) })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 pub struct TestStore {
     clock: ManualClock,
     store: MemoryLock,
     watchdogs: Arc<InlineWatchdogs>,
     network: Mutex<Network>,
+}
+
+impl std::fmt::Debug for TestStore {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TestStore")
+            .field("clock", &self.clock)
+            .finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug, Default)]

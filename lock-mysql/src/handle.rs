@@ -37,7 +37,6 @@ use crate::{
 /// guard.release().await?;
 /// # Ok(()) }
 /// ```
-#[derive(Debug)]
 pub struct MySqlLock {
     pub(crate) connection: Arc<Connection>,
     pub(crate) waiters: Arc<Waiters>,
@@ -48,6 +47,12 @@ pub struct MySqlLock {
     pub(crate) sweeps: Option<SweepSchedule>,
     /// Whether the store only reads, and has found no tables.
     pub(crate) may_lack_tables: bool,
+}
+
+impl std::fmt::Debug for MySqlLock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MySqlLock").finish_non_exhaustive()
+    }
 }
 
 impl MySqlLock {

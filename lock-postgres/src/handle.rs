@@ -38,7 +38,6 @@ use std::sync::Arc;
 /// guard.release().await?;
 /// # Ok(()) }
 /// ```
-#[derive(Debug)]
 pub struct PostgresLock {
     pub(crate) connector: Arc<Connector>,
     pub(crate) waiters: Arc<Waiters>,
@@ -51,6 +50,14 @@ pub struct PostgresLock {
     pub(crate) sweeper: Option<Sweeper>,
     /// A table or column for shared locks that the database has lost.
     lost: Option<String>,
+}
+
+impl std::fmt::Debug for PostgresLock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PostgresLock")
+            .field("connector", &self.connector)
+            .finish_non_exhaustive()
+    }
 }
 
 impl PostgresLock {

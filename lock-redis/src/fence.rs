@@ -28,8 +28,13 @@ use crate::error::store_error;
 /// guard.release().await?;
 /// # Ok(()) }
 /// ```
-#[derive(Debug)]
 pub struct ScriptFence(Script);
+
+impl std::fmt::Debug for ScriptFence {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ScriptFence").finish_non_exhaustive()
+    }
+}
 
 impl ScriptFence {
     /// Creates a fenced script from `body`, which receives the caller's `KEYS` and `ARGV` and can

@@ -44,7 +44,7 @@ impl fmt::Debug for RedisLock {
         match &self.0 {
             Deployment::Server(node) => text
                 .field("server", node.server())
-                .field("options", node.options()),
+                .field("prefix", &node.options().prefix),
             Deployment::Cluster(cluster) => text.field("cluster", cluster),
         };
         text.finish_non_exhaustive()

@@ -33,7 +33,6 @@ use std::{
 ///
 /// It uses one connection for writing and one for reading, regardless of the number of locks and
 /// waiters.
-#[derive(Debug)]
 pub struct SqliteLock {
     pub(crate) settings: Settings,
     pub(crate) writer: Connection,
@@ -48,6 +47,14 @@ pub struct SqliteLock {
     pub(crate) file: File,
     pub(crate) capabilities: Capabilities,
     pub(crate) closed: AtomicBool,
+}
+
+impl std::fmt::Debug for SqliteLock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SqliteLock")
+            .field("path", &self.file.path)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Drop for SqliteLock {

@@ -27,10 +27,15 @@ use crate::{
 };
 
 /// A store that keeps locks in ZooKeeper; see the [crate documentation](crate).
-#[derive(Debug)]
 pub struct ZooKeeperLock {
     shared: Arc<StoreState>,
     closed: AtomicBool,
+}
+
+impl std::fmt::Debug for ZooKeeperLock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ZooKeeperLock").finish_non_exhaustive()
+    }
 }
 
 impl ZooKeeperLock {

@@ -28,6 +28,7 @@ test_deployments! {
     a_run_within_a_run_enters_the_lock_again, except MysqlPair: "its replica changes nothing here";
     the_command_line_uses_the_locks_of_an_application, except MysqlPair: "its replica changes nothing here";
     the_store_reports_its_capabilities;
+    debug_output_is_short_and_names_no_owner;
     jobs_go_on_after_a_quiet_spell_and_a_restart, except Sqlite: "it has no network",
         except MysqlPair: "its replica changes nothing here";
     #[ignore = "slow"]
@@ -293,4 +294,18 @@ async fn the_store_reports_its_capabilities(deployment: Deployment) {
     let reported = locks.capabilities();
     let reported = (reported.sharing, reported.tokens, reported.durability);
     assert_eq!(reported, deployment.capabilities());
+}
+
+async fn debug_output_is_short_and_names_no_owner(deployment: Deployment) {
+    let servers = deployment.shared();
+    let locks = distlock::connect(&servers.url()).await.unwrap();
+    let (holder, waiter) = (locks.owner(), locks.owner());
+    let _guard = holder.lock("debug").await.unwrap();
+    tokio::spawn(waiter.lock("debug").acquire());
+    integration_tests::claims::queued(&**locks.store(), "debug", 1).await;
+    let text = format!("{locks:?} {:?}", locks.store());
+    assert!(text.len() < 800, "{text}");
+    for owner in [holder.id(), waiter.id()] {
+        assert!(!text.contains(&owner.to_string()), "{text}");
+    }
 }

@@ -85,9 +85,18 @@ use crate::{
 /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct LockClient {
     pub(crate) inner: Arc<Inner>,
+}
+
+impl std::fmt::Debug for LockClient {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LockClient")
+            .field("store", &self.capabilities().store)
+            .field("label", &self.inner.asker.label())
+            .finish_non_exhaustive()
+    }
 }
 
 impl LockClient {

@@ -55,7 +55,6 @@ impl LockClient {
 /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 #[must_use = "nothing is observed before `next`"]
 pub struct Observer {
     client: LockClient,
@@ -65,6 +64,15 @@ pub struct Observer {
     /// Kept here, so that it survives a call of `next` that is dropped.
     in_flight: Option<Request>,
     reported: Reported,
+}
+
+impl std::fmt::Debug for Observer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Observer")
+            .field("key", &self.key)
+            .field("interval", &self.interval)
+            .finish_non_exhaustive()
+    }
 }
 
 /// One poll of the store.

@@ -40,18 +40,29 @@ use crate::{Fenced, FencingToken, LockKey, OwnerId, Ticket};
 /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct FenceGate {
     keys: Mutex<HashMap<LockKey, Arc<tokio::sync::Mutex<Newest>>>>,
+}
+
+impl std::fmt::Debug for FenceGate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FenceGate").finish_non_exhaustive()
+    }
 }
 
 type Newest = Option<(FencingToken, OwnerId)>;
 
 /// Permission to write, returned by [`FenceGate::pass`]. Other requests for the key wait until it
 /// is dropped.
-#[derive(Debug)]
 #[must_use = "the next request may pass as soon as this is dropped"]
 pub struct Passage(#[allow(dead_code)] OwnedMutexGuard<Newest>);
+
+impl std::fmt::Debug for Passage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Passage").finish_non_exhaustive()
+    }
+}
 
 impl FenceGate {
     /// Waits until the key's previous [`Passage`] is dropped, then checks and records `ticket`.

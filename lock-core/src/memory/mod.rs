@@ -43,12 +43,17 @@ use crate::{
 /// # Ok::<(), lock_core::Error>(()) })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 pub struct MemoryLock {
     shared: Arc<Shared>,
     closed: AtomicBool,
     /// Shared with this handle's dedicated ones.
     unreachable: Arc<AtomicBool>,
+}
+
+impl std::fmt::Debug for MemoryLock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MemoryLock").finish_non_exhaustive()
+    }
 }
 
 impl Default for MemoryLock {

@@ -66,7 +66,7 @@ use crate::{
 /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Both {
     new: Side,
     old: Side,
@@ -74,6 +74,15 @@ pub struct Both {
     mark: Option<Arc<Mark>>,
     requests: Arc<Requests>,
     metrics: Metrics,
+}
+
+impl std::fmt::Debug for Both {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Both")
+            .field("new", &self.new.name)
+            .field("old", &self.old.name)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Both {

@@ -54,11 +54,18 @@ const YIELD_MS: u64 = 250;
 /// let guard = locks.acquire("stock").await?;
 /// # Ok(()) }
 /// ```
-#[derive(Debug)]
 pub struct PlainLock {
     connection: Arc<Connection>,
     template: Template,
     capabilities: Capabilities,
+}
+
+impl std::fmt::Debug for PlainLock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PlainLock")
+            .field("template", &self.template)
+            .finish_non_exhaustive()
+    }
 }
 
 impl PlainLock {

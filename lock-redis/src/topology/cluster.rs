@@ -51,7 +51,6 @@ pub(crate) struct Cluster {
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Cluster")
-            .field("masters", &self.topology)
             .field("options", self.options())
             .finish_non_exhaustive()
     }
