@@ -13,7 +13,7 @@
 //! println!("working with fencing token {}", guard.token());
 //! guard.release().block()?;
 //!
-//! locks.with_lock("report", async |guard| write_report(guard)).block()?;
+//! locks.lock("report").with(async |guard| write_report(guard)).block()?;
 //! # fn write_report(_: &distlock::LockGuard) {}
 //! # Ok::<(), distlock::Error>(())
 //! ```

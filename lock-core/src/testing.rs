@@ -27,8 +27,9 @@ const MAX_YIELDS: u32 = 256;
 /// # Examples
 ///
 /// ```
+/// # use lock_core as distlock;
 /// use std::time::Duration;
-/// use lock_core::testing::TestStore;
+/// use distlock::testing::TestStore;
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
 /// let store = TestStore::new();

@@ -15,8 +15,9 @@ use crate::{EtcdLock, connection::Cluster, handle::Handle, settings, url};
 /// # Examples
 ///
 /// ```no_run
+/// # mod distlock { pub use {lock_core::*, lock_etcd as etcd}; }
 /// use std::time::Duration;
-/// use lock_etcd::EtcdLock;
+/// use distlock::etcd::EtcdLock;
 ///
 /// # async fn example() -> lock_core::Result<()> {
 /// let store = EtcdLock::builder("etcd://app:secret@one:2379,two:2379,three:2379")?
@@ -125,10 +126,11 @@ impl EtcdLockBuilder {
     /// # Examples
     ///
     /// ```no_run
+    /// # mod distlock { pub use {lock_core::*, lock_etcd as etcd}; }
     /// # use lock_core::StoreError;
     /// # async fn password() -> Result<String, std::io::Error> { Ok(String::new()) }
     /// # async fn example() -> lock_core::Result<()> {
-    /// let store = lock_etcd::EtcdLock::builder("etcd://one,two,three")?
+    /// let store = distlock::etcd::EtcdLock::builder("etcd://one,two,three")?
     ///     .credentials(|| async {
     ///         let password = password().await;
     ///         let password = password.map_err(|error| StoreError::transient(error.to_string()))?;

@@ -17,10 +17,11 @@ use crate::error::Failure;
 /// # Examples
 ///
 /// ```no_run
+/// # mod distlock { pub use {lock_core::*, lock_etcd as etcd}; }
 /// # async fn example(locks: lock_core::LockClient, client: etcd_client::Client)
 /// #     -> lock_core::Result<()> {
 /// use etcd_client::TxnOp;
-/// use lock_etcd::TxnFence;
+/// use distlock::etcd::TxnFence;
 ///
 /// let fence = TxnFence::new("stock/42/fence")?;
 /// let guard = locks.acquire("stock/42").await?;

@@ -24,9 +24,10 @@
 //! # Examples
 //!
 //! ```no_run
+//! # mod distlock { pub use {lock_core::*, lock_etcd as etcd}; }
 //! use std::sync::Arc;
-//! use lock_core::LockClient;
-//! use lock_etcd::EtcdLock;
+//! use distlock::LockClient;
+//! use distlock::etcd::EtcdLock;
 //!
 //! # async fn example() -> lock_core::Result<()> {
 //! let store = EtcdLock::connect("etcd://one:2379,two:2379,three:2379").await?;
@@ -41,7 +42,6 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod builder;
-#[doc(hidden)]
 pub mod config;
 mod connection;
 mod error;

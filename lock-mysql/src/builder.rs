@@ -16,8 +16,9 @@ use crate::{MySqlLock, settings};
 /// # Examples
 ///
 /// ```no_run
+/// # mod distlock { pub use {lock_core::*, lock_mysql as mysql}; }
 /// use std::time::Duration;
-/// use lock_mysql::MySqlLock;
+/// use distlock::mysql::MySqlLock;
 ///
 /// # async fn example() -> lock_core::Result<()> {
 /// let store = MySqlLock::builder("mysql://app@db/shop")?

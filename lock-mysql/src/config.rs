@@ -1,4 +1,4 @@
-//! The store's URL schemes and its section of the settings. The `distlock` crate re-exports the types.
+//! The store's section of `LockConfig`.
 
 use std::time::Duration;
 

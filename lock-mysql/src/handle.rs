@@ -26,9 +26,10 @@ use crate::{
 /// # Examples
 ///
 /// ```no_run
+/// # mod distlock { pub use {lock_core::*, lock_mysql as mysql}; }
 /// use std::sync::Arc;
-/// use lock_core::LockClient;
-/// use lock_mysql::MySqlLock;
+/// use distlock::LockClient;
+/// use distlock::mysql::MySqlLock;
 ///
 /// # async fn example() -> lock_core::Result<()> {
 /// let store = MySqlLock::connect("mysql://app@localhost/shop").await?;

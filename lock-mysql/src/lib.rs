@@ -21,7 +21,6 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod builder;
-#[doc(hidden)]
 pub mod config;
 mod connection;
 mod error;

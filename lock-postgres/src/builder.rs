@@ -20,7 +20,8 @@ use crate::{
 /// # Examples
 ///
 /// ```no_run
-/// use lock_postgres::PostgresLock;
+/// # mod distlock { pub use {lock_core::*, lock_postgres as postgres}; }
+/// use distlock::postgres::PostgresLock;
 ///
 /// # async fn example() -> lock_core::Result<()> {
 /// let store = PostgresLock::builder("postgres://app@pooler:6432/shop")?
@@ -157,9 +158,10 @@ impl PostgresLockBuilder {
     /// # Examples
     ///
     /// ```
+    /// # mod distlock { pub use {lock_core::*, lock_postgres as postgres}; }
     /// # fn example() -> lock_core::Result<()> {
     /// use std::time::Duration;
-    /// use lock_postgres::PostgresLock;
+    /// use distlock::postgres::PostgresLock;
     ///
     /// let store = PostgresLock::builder("postgres://app@db/shop")?
     ///     .prefix("billing")
@@ -173,6 +175,7 @@ impl PostgresLockBuilder {
     }
 
     /// Deprecated alias of [`prefix`](Self::prefix).
+    #[doc(hidden)]
     #[deprecated(note = "use `prefix`")]
     pub fn table_prefix(self, prefix: impl Into<String>) -> Self {
         self.prefix(prefix)
@@ -226,6 +229,7 @@ impl PostgresLockBuilder {
     }
 
     /// Deprecated alias of [`operation_timeout`](Self::operation_timeout).
+    #[doc(hidden)]
     #[deprecated(note = "use `operation_timeout`")]
     pub fn request_timeout(self, limit: Duration) -> Self {
         self.operation_timeout(limit)

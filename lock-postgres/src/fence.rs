@@ -17,9 +17,10 @@ use crate::{error::store_error, transaction::catch};
 /// ```
 ///
 /// ```no_run
+/// # mod distlock { pub use {lock_core::*, lock_postgres as postgres}; }
 /// # async fn example(locks: lock_core::LockClient, pool: sqlx::PgPool)
 /// #     -> Result<(), Box<dyn std::error::Error>> {
-/// use lock_postgres::RowFence;
+/// use distlock::postgres::RowFence;
 ///
 /// let fence = RowFence::new("stock", "id")?;
 /// let guard = locks.acquire("stock/42").await?;

@@ -27,9 +27,10 @@ use std::sync::Arc;
 /// # Examples
 ///
 /// ```no_run
+/// # mod distlock { pub use {lock_core::*, lock_postgres as postgres}; }
 /// use std::{num::NonZeroU32, sync::Arc, time::Duration};
-/// use lock_core::LockClient;
-/// use lock_postgres::PostgresLock;
+/// use distlock::LockClient;
+/// use distlock::postgres::PostgresLock;
 ///
 /// # async fn example() -> lock_core::Result<()> {
 /// let store = PostgresLock::connect("postgres://app@localhost/shop").await?;

@@ -28,8 +28,9 @@ use crate::{
 /// # Examples
 ///
 /// ```no_run
+/// # mod distlock { pub use {lock_core::*, lock_redis as redis}; }
 /// use std::time::Duration;
-/// use lock_redis::RedisLock;
+/// use distlock::redis::RedisLock;
 ///
 /// # async fn example() -> lock_core::Result<()> {
 /// let store = RedisLock::builder("redis://:secret@127.0.0.1/2")?
@@ -207,10 +208,11 @@ impl RedisLockBuilder {
     /// # Examples
     ///
     /// ```no_run
+    /// # mod distlock { pub use {lock_core::*, lock_redis as redis}; }
     /// # use lock_core::StoreError;
     /// # async fn new_token() -> Result<String, std::io::Error> { Ok(String::new()) }
     /// # async fn example() -> lock_core::Result<()> {
-    /// let store = lock_redis::RedisLock::builder("redis://127.0.0.1/")?
+    /// let store = distlock::redis::RedisLock::builder("redis://127.0.0.1/")?
     ///     .credentials(|| async {
     ///         let token = new_token().await;
     ///         let token = token.map_err(|error| StoreError::transient(error.to_string()))?;

@@ -16,9 +16,10 @@ use crate::error::store_error;
 /// # Examples
 ///
 /// ```no_run
+/// # mod distlock { pub use {lock_core::*, lock_redis as redis}; }
 /// # async fn example(locks: lock_core::LockClient, mut connection: redis::aio::MultiplexedConnection)
 /// #     -> lock_core::Result<()> {
-/// use lock_redis::ScriptFence;
+/// use distlock::redis::ScriptFence;
 ///
 /// let sell = ScriptFence::new("return redis.call('DECRBY', KEYS[1], ARGV[1])");
 /// let guard = locks.acquire("stock/42").await?;

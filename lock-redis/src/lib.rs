@@ -46,9 +46,10 @@
 //! # Examples
 //!
 //! ```no_run
+//! # mod distlock { pub use {lock_core::*, lock_redis as redis}; }
 //! use std::sync::Arc;
-//! use lock_core::LockClient;
-//! use lock_redis::RedisLock;
+//! use distlock::LockClient;
+//! use distlock::redis::RedisLock;
 //!
 //! # async fn example() -> lock_core::Result<()> {
 //! let store = RedisLock::connect("redis://127.0.0.1/").await?;
@@ -63,7 +64,6 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod builder;
-#[doc(hidden)]
 pub mod config;
 mod connection;
 mod error;

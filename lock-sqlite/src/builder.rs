@@ -17,8 +17,9 @@ use crate::{SqliteLock, handle, settings};
 /// # Examples
 ///
 /// ```
+/// # mod distlock { pub use {lock_core::*, lock_sqlite as sqlite}; }
 /// use std::time::Duration;
-/// use lock_sqlite::SqliteLock;
+/// use distlock::sqlite::SqliteLock;
 ///
 /// let store = SqliteLock::builder("/var/lib/app/locks.db").busy_timeout(Duration::from_secs(2));
 /// ```

@@ -6,33 +6,25 @@
 //!
 //! # Examples
 //!
-//! Applications pass the store to a `LockClient`, which handles waiting, renewal and cleanup. This
-//! example calls it directly:
-//!
 //! ```
-//! use lock_core::{Asker, Attempt, Claim, DistributedLock, HoldId, OwnerId, Ttl};
-//! use lock_sqlite::SqliteLock;
+//! # mod distlock { pub use {lock_core::*, lock_sqlite as sqlite}; }
+//! use std::sync::Arc;
+//! use distlock::LockClient;
+//! use distlock::sqlite::SqliteLock;
 //!
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
 //! # let directory = tempfile::tempdir()?;
 //! # let path = directory.path().join("locks.db");
 //! let store = SqliteLock::open(&path).await?;
-//! let claim = Claim {
-//!     key: "orders/42".parse()?,
-//!     owner: OwnerId::random(),
-//!     hold: HoldId::random(),
-//!     ttl: Ttl::from_millis(30_000)?,
-//!     queue: false,
-//!     asker: Asker::this_process(None)?.into(),
-//! };
-//! assert!(matches!(store.try_acquire(&claim).await?, Attempt::Granted(_)));
-//! store.release(&claim).await?;
+//! let client = LockClient::new(Arc::new(store));
+//! let guard = client.acquire("orders/42").await?;
+//! // ... critical section ...
+//! guard.release().await?;
 //! # Ok::<(), Box<dyn std::error::Error>>(()) })?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
 mod builder;
-#[doc(hidden)]
 pub mod config;
 mod connection;
 mod disk;

@@ -25,8 +25,9 @@ use crate::{
 /// # Examples
 ///
 /// ```
+/// # mod distlock { pub use {lock_core::*, lock_zookeeper as zookeeper}; }
 /// use std::time::Duration;
-/// use lock_zookeeper::ZooKeeperLock;
+/// use distlock::zookeeper::ZooKeeperLock;
 ///
 /// # fn example() -> lock_core::Result<()> {
 /// let store = ZooKeeperLock::builder("zk://zk1,zk2,zk3/apps")?
@@ -132,10 +133,11 @@ impl ZooKeeperLockBuilder {
     /// # Examples
     ///
     /// ```no_run
+    /// # mod distlock { pub use {lock_core::*, lock_zookeeper as zookeeper}; }
     /// # use lock_core::StoreError;
     /// # async fn password() -> Result<String, std::io::Error> { Ok(String::new()) }
     /// # async fn example() -> lock_core::Result<()> {
-    /// let store = lock_zookeeper::ZooKeeperLock::builder("zk://zk1,zk2,zk3?auth=sasl")?
+    /// let store = distlock::zookeeper::ZooKeeperLock::builder("zk://zk1,zk2,zk3?auth=sasl")?
     ///     .credentials(|| async {
     ///         let password = password().await;
     ///         let password = password.map_err(|error| StoreError::transient(error.to_string()))?;

@@ -28,9 +28,10 @@
 //! # Examples
 //!
 //! ```no_run
+//! # mod distlock { pub use {lock_core::*, lock_zookeeper as zookeeper}; }
 //! use std::sync::Arc;
-//! use lock_core::LockClient;
-//! use lock_zookeeper::ZooKeeperLock;
+//! use distlock::LockClient;
+//! use distlock::zookeeper::ZooKeeperLock;
 //!
 //! # async fn example() -> lock_core::Result<()> {
 //! let store = ZooKeeperLock::connect("zk://zk1,zk2,zk3").await?;
@@ -43,7 +44,6 @@
 
 mod builder;
 mod claims;
-#[doc(hidden)]
 pub mod config;
 mod connection;
 mod error;

@@ -11,7 +11,7 @@ mod tools;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use lock_core::backend::config::{StoreConfig, duration};
+use lock_core::backend::config::{StoreConfig, StoreUrl, TlsConfig, duration};
 use serde::Deserialize;
 
 use crate::{DistributedLock, LockClient, Result, Wait, stores::with_stores};
@@ -19,8 +19,6 @@ use crate::{DistributedLock, LockClient, Result, Wait, stores::with_stores};
 pub use load::LockConfigLoader;
 #[doc(hidden)]
 pub use lock_core::backend::config::duration::parse as parse_duration;
-#[doc(inline)]
-pub use lock_core::backend::config::{StoreUrl, TlsConfig};
 pub use tools::{SettingInForce, StoreSettings};
 
 /// Defines `LockConfig` with a field for each store that is compiled in.

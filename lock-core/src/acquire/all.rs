@@ -203,6 +203,7 @@ impl AcquireAll {
     }
 
     /// Like [`with_spawned`](Self::with_spawned), but with the error of [`run`](Self::run).
+    #[doc(hidden)]
     pub async fn run_spawned<F>(
         self,
         work: impl FnOnce(Arc<GuardSet>) -> F + Send + 'static,

@@ -1,16 +1,5 @@
 //! The options of an acquisition.
 
-pub(crate) mod acquisition;
-pub(crate) mod all;
-mod compete;
-pub(crate) mod once;
-pub(crate) mod options;
-pub(crate) mod ordered;
-pub(crate) mod pending;
-pub(crate) mod retry;
-pub(crate) mod run;
-pub(crate) mod shorthand;
-
 use std::{num::NonZeroU32, pin::Pin, sync::Arc, time::Duration};
 
 use crate::{
@@ -26,12 +15,11 @@ use crate::{
 /// Options that you do not set default to the client's. To start the acquisition, await the builder
 /// or call one of these methods:
 ///
+/// * [`with`](Self::with) holds the lock while a closure runs.
+/// * [`with_spawned`](Self::with_spawned) finishes the work even if the caller is dropped.
 /// * [`acquire`](Self::acquire) and [`try_acquire`](Self::try_acquire) return a guard.
-/// * [`run`](Self::run) and [`run_fallible`](Self::run_fallible) hold the lock while a closure
-///   runs.
-/// * [`run_spawned`](Self::run_spawned) finishes the work even if the caller is dropped.
-/// * [`with`](Self::with) and [`with_spawned`](Self::with_spawned) do the same, and fail with a
-///   plain [`Error`].
+/// * [`run`](Self::run) and [`run_fallible`](Self::run_fallible) are like `with`, with other error
+///   types.
 /// * [`run_once`](Self::run_once) skips the work if the lock is busy.
 /// * [`lead`](Self::lead) runs the work again whenever this process is elected leader.
 ///
@@ -141,7 +129,7 @@ impl Acquire {
         self
     }
 
-    /// Limits the total time that the lock can be held, regardless of renewals.
+    /// Ends the guard after this time. Others wait until it is dropped or its lease expires.
     ///
     /// When the limit elapses, the guard is lost with
     /// [`LostReason::MaxHold`](crate::LostReason::MaxHold). It must be greater than zero. See
@@ -383,6 +371,7 @@ impl Acquire {
     }
 
     /// Like [`with_spawned`](Self::with_spawned), but with the error of [`run`](Self::run).
+    #[doc(hidden)]
     pub async fn run_spawned<F>(
         self,
         work: impl FnOnce(Arc<LockGuard>) -> F + Send + 'static,
@@ -414,3 +403,15 @@ impl IntoFuture for Acquire {
         Box::pin(self.acquire())
     }
 }
+
+// These come last, because rustdoc lists methods in the order of their declarations.
+pub(crate) mod acquisition;
+pub(crate) mod all;
+mod compete;
+pub(crate) mod once;
+pub(crate) mod options;
+pub(crate) mod ordered;
+pub(crate) mod pending;
+pub(crate) mod retry;
+pub(crate) mod run;
+pub(crate) mod shorthand;

@@ -6,6 +6,7 @@ use crate::{
 
 impl LockClient {
     /// Shorthand for `lock(key).with(work)`; see [`Acquire::with`].
+    #[doc(hidden)]
     pub async fn with_lock<K, T>(
         &self,
         key: K,
@@ -19,6 +20,7 @@ impl LockClient {
     }
 
     /// Shorthand for `lock(key).run(work)`; see [`Acquire::run`].
+    #[doc(hidden)]
     pub async fn run<K, T>(
         &self,
         key: K,
@@ -32,6 +34,7 @@ impl LockClient {
     }
 
     /// Shorthand for `lock(key).run_fallible(work)`; see [`Acquire::run_fallible`].
+    #[doc(hidden)]
     pub async fn run_fallible<K, T, E>(
         &self,
         key: K,

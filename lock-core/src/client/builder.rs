@@ -75,7 +75,8 @@ impl LockClientBuilder {
         self
     }
 
-    /// Limits the total time that a lock can be held. By default there is no limit.
+    /// Ends each guard after this time; see [`Acquire::max_hold`](crate::Acquire::max_hold). By default
+    /// there is no limit.
     ///
     /// Without a limit, the lock of a stuck task or a leaked guard is renewed for as long as the
     /// process lives. The limit must be greater than zero.
@@ -131,8 +132,9 @@ impl LockClientBuilder {
     /// # Examples
     ///
     /// ```
+    /// # use lock_core as distlock;
     /// use std::sync::Arc;
-    /// use lock_core::{Error, LockClient, MemoryLock};
+    /// use distlock::{Error, LockClient, MemoryLock};
     ///
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
     /// let locks = LockClient::builder(Arc::new(MemoryLock::new())).max_waiters(1).build()?;
@@ -178,8 +180,9 @@ impl LockClientBuilder {
     /// # Examples
     ///
     /// ```
+    /// # use lock_core as distlock;
     /// use std::{sync::Arc, time::Duration};
-    /// use lock_core::{LockClient, ManualClock, MemoryLock};
+    /// use distlock::{LockClient, ManualClock, MemoryLock};
     ///
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
     /// let clock = ManualClock::new();

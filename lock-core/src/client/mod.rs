@@ -1,14 +1,5 @@
 //! The client that applications use to acquire locks.
 
-pub(crate) mod admin;
-pub(crate) mod builder;
-pub(crate) mod inner;
-pub(crate) mod owner;
-pub(crate) mod random_ids;
-pub(crate) mod reentry;
-pub(crate) mod sharing;
-pub(crate) mod shutdown;
-
 use std::sync::Arc;
 
 pub(crate) use self::inner::Inner;
@@ -100,6 +91,72 @@ impl std::fmt::Debug for LockClient {
 }
 
 impl LockClient {
+    /// Prepares an exclusive acquisition of `key`.
+    ///
+    /// Nothing is sent until you await or run the result, which is also when an invalid key is
+    /// reported. See [`Acquire`] for the options and examples.
+    pub fn lock<K>(&self, key: K) -> Acquire
+    where
+        K: TryInto<LockKey>,
+        Error: From<K::Error>,
+    {
+        Acquire::new(self.clone(), key.try_into().map_err(Error::from))
+    }
+
+    /// Acquires `key` if it is available, without waiting.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use lock_core::*;
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
+    /// let _guard = locks.try_acquire("nightly").await?;
+    ///
+    /// match locks.try_acquire("nightly").await {
+    ///     Err(Error::Busy { busy, .. }) => println!("held by {:?}", busy.holder),
+    ///     other => panic!("expected a busy lock, got {other:?}"),
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Acquire::try_acquire`]. [`Error::Busy`] identifies the holder, how long it has
+    /// held the lock and when its lease expires.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`Acquire::acquire`].
+    pub async fn try_acquire<K>(&self, key: K) -> Result<LockGuard>
+    where
+        K: TryInto<LockKey>,
+        Error: From<K::Error>,
+    {
+        self.lock(key).try_acquire().await
+    }
+
+    /// Acquires `key` with the client's options, waiting if the lock is busy.
+    ///
+    /// See [Acquiring a lock](Self#acquiring-a-lock) for an example.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Acquire::acquire`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`Acquire::acquire`].
+    pub async fn acquire<K>(&self, key: K) -> Result<LockGuard>
+    where
+        K: TryInto<LockKey>,
+        Error: From<K::Error>,
+    {
+        self.lock(key).acquire().await
+    }
+
     /// Creates a client with the default options: a TTL of 30 s, a wait of 35 s and an operation
     /// timeout of 5 s.
     ///
@@ -159,72 +216,6 @@ impl LockClient {
                 lifecycle: Lifecycle::default(),
             }),
         }
-    }
-
-    /// Prepares an exclusive acquisition of `key`.
-    ///
-    /// Nothing is sent until you await or run the result, which is also when an invalid key is
-    /// reported. See [`Acquire`] for the options and examples.
-    pub fn lock<K>(&self, key: K) -> Acquire
-    where
-        K: TryInto<LockKey>,
-        Error: From<K::Error>,
-    {
-        Acquire::new(self.clone(), key.try_into().map_err(Error::from))
-    }
-
-    /// Acquires `key` with the client's options, waiting if the lock is busy.
-    ///
-    /// See [Acquiring a lock](Self#acquiring-a-lock) for an example.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`Acquire::acquire`].
-    ///
-    /// # Cancel safety
-    ///
-    /// Same as [`Acquire::acquire`].
-    pub async fn acquire<K>(&self, key: K) -> Result<LockGuard>
-    where
-        K: TryInto<LockKey>,
-        Error: From<K::Error>,
-    {
-        self.lock(key).acquire().await
-    }
-
-    /// Acquires `key` if it is available, without waiting.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::sync::Arc;
-    /// # use lock_core::*;
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-    /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));
-    /// let _guard = locks.try_acquire("nightly").await?;
-    ///
-    /// match locks.try_acquire("nightly").await {
-    ///     Err(Error::Busy { busy, .. }) => println!("held by {:?}", busy.holder),
-    ///     other => panic!("expected a busy lock, got {other:?}"),
-    /// }
-    /// # Ok::<(), Box<dyn std::error::Error>>(()) })?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// Same as [`Acquire::try_acquire`]. [`Error::Busy`] identifies the holder, how long it has
-    /// held the lock and when its lease expires.
-    ///
-    /// # Cancel safety
-    ///
-    /// Same as [`Acquire::acquire`].
-    pub async fn try_acquire<K>(&self, key: K) -> Result<LockGuard>
-    where
-        K: TryInto<LockKey>,
-        Error: From<K::Error>,
-    {
-        self.lock(key).try_acquire().await
     }
 
     /// Creates an owner with a random ID, for reentrant locking.
@@ -306,8 +297,20 @@ impl LockClient {
     }
 
     /// Deprecated alias of [`held_count`](Self::held_count).
+    #[doc(hidden)]
     #[deprecated(note = "use `held_count`")]
     pub fn held(&self) -> usize {
         self.held_count()
     }
 }
+
+// These come last, because rustdoc lists methods in the order of their declarations.
+pub(crate) mod sharing;
+
+pub(crate) mod admin;
+pub(crate) mod builder;
+pub(crate) mod inner;
+pub(crate) mod owner;
+pub(crate) mod random_ids;
+pub(crate) mod reentry;
+pub(crate) mod shutdown;

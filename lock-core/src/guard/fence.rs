@@ -20,9 +20,10 @@ use crate::{Fenced, FencingToken, LockKey, OwnerId, Ticket};
 /// # Examples
 ///
 /// ```
+/// # use lock_core as distlock;
 /// # use std::sync::Arc;
 /// # use lock_core::{LockClient, MemoryLock};
-/// use lock_core::FenceGate;
+/// use distlock::FenceGate;
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
 /// # let locks = LockClient::new(Arc::new(MemoryLock::new()));

@@ -343,6 +343,7 @@ impl LockGuard {
     }
 
     /// Deprecated alias of [`release_request`](Self::release_request).
+    #[doc(hidden)]
     #[deprecated(note = "use `release_request`")]
     pub async fn revocation(&self) -> &str {
         self.release_request().await

@@ -50,8 +50,9 @@ use crate::{
 /// # Examples
 ///
 /// ```
+/// # use lock_core as distlock;
 /// use std::sync::Arc;
-/// use lock_core::{DistributedLock, LockClient, Majority, MemoryLock};
+/// use distlock::{DistributedLock, LockClient, Majority, MemoryLock};
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
 /// let stores = [(); 3].map(|()| Arc::new(MemoryLock::new()) as Arc<dyn DistributedLock>);

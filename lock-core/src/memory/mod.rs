@@ -32,8 +32,9 @@ use crate::{
 /// # Examples
 ///
 /// ```
+/// # use lock_core as distlock;
 /// use std::sync::Arc;
-/// use lock_core::{LockClient, MemoryLock};
+/// use distlock::{LockClient, MemoryLock};
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
 /// let client = LockClient::new(Arc::new(MemoryLock::new()));

@@ -95,7 +95,8 @@ impl Capabilities {
     /// # Examples
     ///
     /// ```
-    /// use lock_core::{Capabilities, Durability, Finding, TokenSource};
+    /// # use lock_core as distlock;
+    /// use distlock::{Capabilities, Durability, Finding, TokenSource};
     ///
     /// let mut store = Capabilities::new("mine", TokenSource::ServerClock, Durability::Volatile);
     /// store.warn([Finding::warning("persistence", "it has no disk", "a restart loses locks")]);

@@ -19,8 +19,9 @@ use crate::{
 /// # Examples
 ///
 /// ```
+/// # use lock_core as distlock;
 /// use std::sync::Arc;
-/// use lock_core::{LockClient, MemoryLock, StoreError, store::*};
+/// use distlock::{LockClient, MemoryLock, StoreError, store::*};
 ///
 /// /// Logs every exclusive grant.
 /// #[derive(Debug)]

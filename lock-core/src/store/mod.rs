@@ -4,7 +4,8 @@
 //! applications also use, such as [`LockKey`] and [`StoreError`].
 //!
 //! ```
-//! use lock_core::{LockKey, OwnerId, Ttl, store::{Claim, HoldId}};
+//! # use lock_core as distlock;
+//! use distlock::{LockKey, OwnerId, Ttl, store::{Claim, HoldId}};
 //!
 //! /// The columns that store a lock request.
 //! fn row_of(claim: &Claim) -> (&LockKey, OwnerId, HoldId, Ttl) {

@@ -15,7 +15,8 @@ pub(crate) const MOVE_RECORDS: &str = "distlock/moved/";
 /// # Examples
 ///
 /// ```
-/// use lock_core::LockKey;
+/// # use lock_core as distlock;
+/// use distlock::LockKey;
 ///
 /// let key: LockKey = "orders/42".parse()?;
 /// assert_eq!(key.as_str(), "orders/42");

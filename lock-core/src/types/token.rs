@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 /// # Examples
 ///
 /// ```
-/// use lock_core::FencingToken;
+/// # use lock_core as distlock;
+/// use distlock::FencingToken;
 ///
 /// let token: FencingToken = "41".parse().unwrap();
 /// assert!(FencingToken::new(42).unwrap() > token);

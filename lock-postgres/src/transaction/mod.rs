@@ -117,10 +117,11 @@ impl PostgresLock {
     /// # Examples
     ///
     /// ```no_run
+    /// # mod distlock { pub use {lock_core::*, lock_postgres as postgres}; }
     /// # async fn example(
     /// #     store: std::sync::Arc<lock_postgres::PostgresLock>, pool: sqlx::PgPool,
     /// # ) -> Result<(), Box<dyn std::error::Error>> {
-    /// let client = lock_core::LockClient::new(store.clone());
+    /// let client = distlock::LockClient::new(store.clone());
     /// let guard = client.acquire("stock/7").await?;
     /// // ... long work under the lease, outside any transaction ...
     /// let mut transaction = pool.begin().await?;

@@ -41,9 +41,10 @@ const YIELD_MS: u64 = 250;
 /// # Examples
 ///
 /// ```no_run
+/// # mod distlock { pub use {lock_core::*, lock_redis as redis}; }
 /// use std::sync::Arc;
-/// use lock_core::{Both, LockClient};
-/// use lock_redis::{PlainLock, RedisLock};
+/// use distlock::{Both, LockClient};
+/// use distlock::redis::{PlainLock, RedisLock};
 ///
 /// # async fn example() -> lock_core::Result<()> {
 /// let new = RedisLock::connect("redis://cache").await?;
