@@ -6,7 +6,7 @@ use humantime::format_duration;
 use lock_core::backend::{
     NameRule,
     config::{InvalidSetting, Key, Range, StoreConfig, Target, Value, duration},
-    tls::NEEDS_FEATURE,
+    tls::{self, NEEDS_FEATURE},
     url::has_scheme,
 };
 
@@ -251,7 +251,7 @@ fn check_tls(config: &LockConfig) -> Result<(), InvalidSetting> {
     let Some(tls) = &config.tls else {
         return Ok(());
     };
-    if !cfg!(feature = "tls-no-provider") {
+    if !tls::IS_ENABLED {
         return Err(InvalidSetting::new("tls", format!("it {NEEDS_FEATURE}")));
     }
     // `None` for a store that is not compiled in.

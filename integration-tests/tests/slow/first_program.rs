@@ -11,9 +11,6 @@ use std::{
 
 use integration_tests::program::cargo;
 
-/// What the documents show instead of an address that exists.
-const ADDRESS: &str = "https://distlock.example/distlock";
-
 fn sources() -> PathBuf {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     sources.canonicalize().unwrap()
@@ -71,30 +68,31 @@ fn the_quick_start_runs_in_an_empty_directory() {
     run_first_example("docs/quick-start.md");
 }
 
+/// Creates a package with the first dependencies that a page shows. Returns the page's text.
+fn write_manifest(folder: &Path, page: &str) -> String {
+    let page = fs::read_to_string(sources().join(page)).unwrap();
+    let package = "[package]\nname = \"first\"\nversion = \"0.1.0\"\nedition = \"2024\"\n\n";
+    let dependencies = block(&page, "toml").replace("../distlock", sources().to_str().unwrap());
+    fs::write(
+        folder.join("Cargo.toml"),
+        format!("{package}{dependencies}"),
+    )
+    .unwrap();
+    page
+}
+
 fn run_first_example(page: &str) {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);
     fs::create_dir(at("src")).unwrap();
-    let instead = format!(
-        "[url \"file://{}\"]\ninsteadOf = {ADDRESS}\n",
-        sources().display()
-    );
-    fs::write(at("gitconfig"), instead).unwrap();
-    let from_here = |cargo: &mut Command| {
-        cargo.env("CARGO_NET_GIT_FETCH_WITH_CLI", "true");
-        cargo.env("GIT_CONFIG_GLOBAL", at("gitconfig"));
-    };
-    let page = fs::read_to_string(sources().join(page)).unwrap();
-    let package = "[package]\nname = \"first\"\nversion = \"0.1.0\"\nedition = \"2024\"\n\n";
-    let manifest = format!("{package}{}", block(&page, "toml"));
-    fs::write(at("Cargo.toml"), manifest).unwrap();
+    let page = write_manifest(folder.path(), page);
     fs::write(at("src/main.rs"), block(&page, "rust,no_run")).unwrap();
-    let said = run(folder.path(), from_here);
+    let said = run(folder.path(), |_| ());
     assert!(said.contains("with fencing token "), "{said}");
 
     // It has no other stores; the URLs of those lead to the features.
     fs::write(at("src/main.rs"), OTHER_STORES).unwrap();
-    let said = run(folder.path(), from_here);
+    let said = run(folder.path(), |_| ());
     for (line, feature) in said.lines().zip(["postgres", "etcd"]) {
         let advice = format!("is not compiled in; enable the feature `{feature}`");
         assert!(line.contains(&advice), "{line}");

@@ -7,7 +7,7 @@ use integration_tests::servers::{
     tls::{STORES, TlsServer},
 };
 
-use super::{in_application, sources, succeeded};
+use super::{cargo, in_application, sources, succeeded, write_manifest};
 
 const LOCKED_WITH_OWN_PROVIDER: &str = "locked\nprovider: AwsLcRs\nown TLS: AwsLcRs\n";
 
@@ -83,4 +83,20 @@ fn tls_no_provider_uses_the_provider_of_the_application_and_installs_none() {
         let is_untouched = said.ends_with("provider: none\nown TLS: AwsLcRs\n");
         assert!(is_untouched, "{store}: {said}");
     });
+}
+
+#[test]
+fn tls_for_one_store_locks_no_other_driver() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = |name| folder.path().join(name);
+    write_manifest(folder.path(), "docs/tls.md");
+    fs::create_dir(at("src")).unwrap();
+    fs::write(at("src/lib.rs"), "").unwrap();
+    fs::copy(sources().join("Cargo.lock"), at("Cargo.lock")).unwrap();
+    succeeded(cargo().arg("tree").current_dir(&folder));
+    let locked = fs::read_to_string(at("Cargo.lock")).unwrap();
+    assert!(locked.contains("tokio-rustls"));
+    for driver in ["sqlx", "etcd-client", "zookeeper-client"] {
+        assert!(!locked.contains(driver), "{driver}");
+    }
 }

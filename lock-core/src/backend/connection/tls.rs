@@ -1,5 +1,8 @@
 //! The crypto provider for TLS connections, and their errors.
 
+/// Whether any store is built with TLS, through its own feature or that of `distlock`.
+pub const IS_ENABLED: bool = cfg!(feature = "_tls-no-provider");
+
 /// Completes a message about something that needs TLS, in a build without it.
 pub const NEEDS_FEATURE: &str = "needs the feature `tls` or `tls-no-provider`";
 
