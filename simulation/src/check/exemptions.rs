@@ -60,7 +60,7 @@ exemptions! {
     ENDED_GRANT: "a job loses its ended grant", Until("that job ends"), GUARANTEES,
         "A forced release ends a grant early, and so does a failover that loses it.";
     REVIVED_GRANT: "the token of a revived grant", Until("the next writer of another owner"), GUARANTEES,
-        "A failover that loses a release revives that grant, and whoever joins it gets its old token.";
+        "After a failover that loses data, a token can repeat: a released grant can come back";
     REPEATED_TOKEN: "an owner gets its token again", Until("another owner is granted"), GUARANTEES,
         "If a release has not reached the store, the owner's next acquisition is reentrant and gets the same token.";
     OWN_UPGRADE: "a reader's ticket after its own upgrade", ONE_LEASE, GUARANTEES,

@@ -7,6 +7,7 @@ mod admission;
 mod both;
 mod deadline;
 mod drain;
+mod durations;
 mod edges;
 mod late_requests;
 mod majority;
