@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use integration_tests::{
+    concurrent_model,
     model::{HandOver, compare},
     servers::mysql::MySqlServer,
     shared_model,
@@ -39,4 +40,11 @@ async fn mysql_answers_as_the_model_does() {
 async fn mysql_shares_locks_as_the_model_does() {
     let place = Place::shared();
     shared_model::compare(&place.store().await, 12, 3).await;
+}
+
+#[tokio::test]
+async fn concurrent_changes_of_a_group_follow_the_model() {
+    let place = Place::shared();
+    let (store, other) = (place.store().await, place.store().await);
+    concurrent_model::check([&store, &other], 12).await;
 }
