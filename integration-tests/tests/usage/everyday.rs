@@ -296,6 +296,7 @@ async fn the_store_reports_its_capabilities(deployment: Deployment) {
     assert_eq!(reported, deployment.capabilities());
 }
 
+#[tokio::main(worker_threads = 2)]
 async fn debug_output_is_short_and_names_no_owner(deployment: Deployment) {
     let servers = deployment.shared();
     let locks = distlock::connect(&servers.url()).await.unwrap();

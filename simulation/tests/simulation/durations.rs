@@ -26,7 +26,7 @@ fn assert_free(seconds: u32, at: u32, fault: fn(Process), expected: RangeInclusi
             });
             sleep(at * SECOND).await;
             fault(holder);
-            next.lock("k").wait(Wait::Forever).await.unwrap();
+            let _guard = next.lock("k").wait(Wait::Forever).await.unwrap();
             assert!(expected.contains(&now().as_secs()), "{:?}", now());
         }
     });

@@ -84,12 +84,12 @@ fn all_locks_are_renewed_at_once_when_the_store_may_have_forgotten_them() {
     let mut agenda = Agenda::default();
     watch(&mut agenda, 1, NOW, 30 * SECOND);
     watch(&mut agenda, 2, NOW, 300 * SECOND);
-    assert_eq!(renewed(&mut agenda, NOW + SECOND), []);
+    assert_eq!(renewed(&mut agenda, NOW + SECOND), [0_u64; 0]);
     assert_eq!(agenda.renew_all(NOW + SECOND), 2);
     let mut now = renewed(&mut agenda, NOW + SECOND);
     now.sort_unstable();
     assert_eq!(now, [1, 2]);
-    assert_eq!(renewed(&mut agenda, NOW + SECOND), [], "once each");
+    assert_eq!(renewed(&mut agenda, NOW + SECOND), [0_u64; 0], "once each");
 }
 
 #[test]
@@ -102,9 +102,9 @@ fn a_renewal_is_due_at_a_third_of_the_ttl_and_sent_once() {
     let (_, wakes) = watch(&mut agenda, 2, NOW, 30 * SECOND);
     assert!(!wakes, "it is awake before that");
     agenda.forget(2);
-    assert_eq!(renewed(&mut agenda, NOW + 8 * SECOND), []);
+    assert_eq!(renewed(&mut agenda, NOW + 8 * SECOND), [0_u64; 0]);
     assert_eq!(renewed(&mut agenda, NOW + 11 * SECOND), [1]);
-    assert_eq!(renewed(&mut agenda, NOW + 12 * SECOND), []);
+    assert_eq!(renewed(&mut agenda, NOW + 12 * SECOND), [0_u64; 0]);
 
     // The next one counts from when the last was sent.
     let (sent, ttl) = (NOW + 11 * SECOND, ttl(30 * SECOND));
@@ -113,7 +113,7 @@ fn a_renewal_is_due_at_a_third_of_the_ttl_and_sent_once() {
         revocation: None,
     };
     agenda.answered(1, sent, sent + 5 * SECOND, Ok(answer));
-    assert_eq!(renewed(&mut agenda, sent + 8 * SECOND), []);
+    assert_eq!(renewed(&mut agenda, sent + 8 * SECOND), [0_u64; 0]);
     assert_eq!(renewed(&mut agenda, sent + 11 * SECOND), [1]);
 }
 
@@ -129,7 +129,7 @@ fn renewals_that_are_nearly_due_join_a_batch() {
             watched.renew_at = NOW + SECOND + after;
             watched.index(id, &mut agenda.due);
         }
-        assert_eq!(renewed(&mut agenda, NOW + 999 * MS), []);
+        assert_eq!(renewed(&mut agenda, NOW + 999 * MS), [0_u64; 0]);
         assert_eq!(renewed(&mut agenda, NOW + SECOND), [1, 2]);
         assert_eq!(renewed(&mut agenda, NOW + SECOND + early + MS), [3]);
     }
@@ -148,10 +148,10 @@ fn a_renewal_that_failed_is_repeated_inside_what_is_left() {
     assert_eq!(renewed(&mut agenda, now), [1]);
     agenda.answered(1, now, now, Err(refused()));
     let soonest = held.lease.valid_for(now) / 32;
-    assert_eq!(renewed(&mut agenda, now + soonest - MS), []);
+    assert_eq!(renewed(&mut agenda, now + soonest - MS), [0_u64; 0]);
     assert_eq!(renewed(&mut agenda, now + 2 * soonest), [1]);
     // Without a reply the lock is lost at its deadline, and nothing is left to do.
-    assert_eq!(renewed(&mut agenda, NOW + 30 * SECOND), []);
+    assert_eq!(renewed(&mut agenda, NOW + 30 * SECOND), [0_u64; 0]);
     assert_eq!(held.lease.state(), Err(LostReason::Unreachable));
     assert_eq!(agenda.watched(), 0);
 }
@@ -182,7 +182,7 @@ fn a_holder_is_warned_once_for_each_lease() {
         };
         assert!(held.renewed(sent, granted));
         agenda.renewed(1, granted);
-        assert_eq!(renewed(&mut agenda, sent + 8 * SECOND), []);
+        assert_eq!(renewed(&mut agenda, sent + 8 * SECOND), [0_u64; 0]);
     }
 }
 
