@@ -5,7 +5,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_nats::jetstream::{self, kv, stream::LastRawMessageErrorKind};
+use async_nats::jetstream::{
+    self, kv,
+    stream::{self, LastRawMessageErrorKind},
+};
 use distlock::{
     LockKey, StoreError,
     records::{RecordStore, Snapshot},
@@ -31,14 +34,19 @@ impl Bucket {
         });
         let client = options.connect(url).await.map_err(failed)?;
         let jetstream = jetstream::new(client.clone());
-        let config = kv::Config {
-            bucket: name.to_owned(),
+        // A bucket is such a stream (NATS ADR-8). `create_key_value` cannot parse the replies of NATS 2.9.
+        let config = stream::Config {
+            name: format!("KV_{name}"),
+            subjects: vec![format!("$KV.{name}.>")],
+            max_messages_per_subject: 1,
+            discard: stream::DiscardPolicy::New,
             ..Default::default()
         };
-        let kv = match jetstream.get_key_value(name).await {
-            Ok(kv) => kv,
-            Err(_) => jetstream.create_key_value(config).await.map_err(failed)?,
-        };
+        jetstream
+            .get_or_create_stream(config)
+            .await
+            .map_err(failed)?;
+        let kv = jetstream.get_key_value(name).await.map_err(failed)?;
         Ok(Self {
             url: url.to_owned(),
             client,

@@ -94,6 +94,19 @@ pub async fn every_loss_is_observed_however_the_lock_is_held(subject: &dyn Subje
     let (store, other) = (subject.open().await, subject.open().await);
     let capabilities = store.capabilities();
     let mut cases = cases(capabilities.sharing);
+    if capabilities.fairness != crate::Fairness::Fifo {
+        // These cases wait until the upgrade shows in the queue.
+        cases.retain(|case| {
+            !matches!(
+                case,
+                Case(
+                    Hold::Reader | Hold::Downgraded | Hold::Permit,
+                    _,
+                    Observer::Upgrade
+                )
+            )
+        });
+    }
     if capabilities.store != "memory" {
         fastrand::Rng::with_seed(SEED).shuffle(&mut cases);
         cases.truncate(SAMPLE);
