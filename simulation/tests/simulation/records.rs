@@ -127,7 +127,7 @@ fn a_full_group_admits_a_reader_when_another_leaves() {
 fn fifty_distant_processes_take_turns_without_an_error() {
     run(async || {
         let (server, _) = setup(Duration::ZERO);
-        server.set_latency(25 * MS);
+        server.set_latency(50 * MS);
         let start = |_| {
             let server = server.clone();
             Process::start().spawn(async move {

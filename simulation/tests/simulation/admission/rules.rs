@@ -248,7 +248,9 @@ fn lookups_come_within_the_wait_of_a_holder_elsewhere() {
     run(async || {
         let (server, pool) = setup(|it| it.strict_fifo(true));
         let owner = pool.owner();
-        let _read = owner.lock("k").shared().await.unwrap();
+        let writer = pool.acquire("k").await.unwrap();
+        let read = Process::current().spawn(owner.lock("k").shared().acquire());
+        sleep(10 * MS).await;
         spawn_waiters(&pool, "k", 300);
         sleep(10 * MS).await;
         let client = LockClient::new(server.connect());
@@ -257,6 +259,8 @@ fn lookups_come_within_the_wait_of_a_holder_elsewhere() {
         // The lookup for this call uses up the client's share for three seconds.
         Process::current().spawn(client.owner().lock("k").acquire());
         sleep(100 * MS).await;
+        writer.release().await.unwrap();
+        let _read = read.await.unwrap().unwrap();
         let again = client.read("k").owner(&owner).wait(SECOND).await;
         assert!(again.unwrap().waited() < 520 * MS);
     });
