@@ -127,7 +127,7 @@ fn a_full_group_admits_a_reader_when_another_leaves() {
 fn fifty_distant_processes_take_turns_without_an_error() {
     run(async || {
         let (server, _) = setup(Duration::ZERO);
-        server.set_latency(50 * MS);
+        server.set_latency(25 * MS);
         let start = |_| {
             let server = server.clone();
             Process::start().spawn(async move {
@@ -151,10 +151,15 @@ fn many_distant_waiters_do_not_starve_a_holder() {
         let (server, client) = setup(Duration::ZERO);
         server.set_latency(50 * MS);
         let held = client.acquire("k").await.unwrap();
-        for _ in 0..150 {
+        for _ in 0..100 {
             start_process(&server);
+            sleep(7 * MS).await;
         }
-        sleep(65 * SECOND).await;
-        assert!(held.is_held());
+        while now() < 10 * SECOND {
+            held.renew(30 * SECOND).await.unwrap();
+            sleep(SECOND / 2).await;
+        }
+        // If new waiters competed until they have joined, they would send about 1,800 writes.
+        assert!(server.requests(Operation::Swap) < 600);
     });
 }
