@@ -33,3 +33,34 @@ fn waiters_are_told_whichever_runtimes_have_ended() {
         last = next;
     }
 }
+
+/// Such a runtime drops the listener's task within `spawn`.
+#[tokio::test]
+async fn a_wait_that_begins_while_its_runtime_shuts_down_returns() {
+    use futures_util::FutureExt;
+    use integration_tests::claims::{claim_for, until};
+
+    let cluster = integration_tests::servers::etcd::EtcdCluster::one();
+    let store = distlock::open(&cluster.url()).await.unwrap();
+    let other = distlock::connect(&cluster.url()).await.unwrap();
+    let _held = other.acquire("k").await.unwrap();
+    let mut waiter = claim_for("k", 30_000);
+    waiter.queue = true;
+    let thread = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let Ok(lock_core::Attempt::Busy(busy)) = runtime.block_on(store.try_acquire(&waiter))
+        else {
+            panic!("the lock is held");
+        };
+        // This ends the attempt's listener, so that the wait starts another.
+        let stopped = runtime.handle().clone();
+        drop(runtime);
+        let _entered = stopped.enter();
+        store.wait(&waiter, &busy).now_or_never()
+    });
+    until(std::time::Duration::from_secs(20), async || {
+        thread.is_finished()
+    })
+    .await;
+    assert_eq!(thread.join().unwrap(), Some(()));
+}

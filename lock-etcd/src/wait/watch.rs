@@ -177,6 +177,8 @@ impl Wakeup {
                 state: self.state.clone(),
                 watches,
             };
+            // A runtime that is shutting down drops the listener at once, which locks the state.
+            drop(state);
             tokio::spawn(listener.listen(self.connection.clone()));
         }
         receiver
