@@ -1,9 +1,9 @@
 //! The row engine's rules for resent requests and unknown outcomes.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use lock_core::{Asker, Attempt, Claim, HoldId, LockKey, OwnerId, Release, Renewal, Ttl};
-use simulation::{Engine, Fault, Operation, Server, run};
+use lock_core::{Asker, Attempt, Claim, HoldId, LockKey, Mode, OwnerId, Release, Renewal, Ttl};
+use simulation::{Engine, Fault, MS, Operation, SECOND, Server, run, timeout};
 
 const ENGINES: [Engine; 2] = [Engine::Rows, Engine::RowsAndQueue];
 
@@ -82,4 +82,30 @@ fn a_batch_joins_and_leaves_the_queue_in_its_order() {
         assert_eq!(server.view(&holder.key).waiters.len(), 1);
         assert_eq!(server.requests(Operation::Queue), 1);
     });
+}
+
+/// The watchdog cancels requests through its own handle, so it can overtake a batch.
+#[test]
+fn a_batch_does_not_grant_a_request_that_was_canceled_during_its_load() {
+    for engine in ENGINES.into_iter().chain([Engine::Records(Duration::ZERO)]) {
+        run(move || async move {
+            let server = Server::new("sql", engine);
+            let (store, watchdog) = (server.connect(), server.connect());
+            let [kept, canceled] = [10; 2].map(claim);
+            let mut delay = Some(Fault::Delayed(SECOND));
+            server.set_faults(move |_| delay.take());
+            let cancel = async {
+                let attempt = store.try_acquire_shared(&canceled, Mode::READ);
+                assert!(timeout(100 * MS, attempt).await.is_none());
+                watchdog.release_shared(&canceled).await.unwrap();
+            };
+            let (attempt, ()) = tokio::join!(store.try_acquire_shared(&kept, Mode::READ), cancel);
+            attempt.unwrap();
+            let members = server.view(&kept.key).members;
+            assert_eq!(
+                Vec::from_iter(members.iter().map(|it| it.owner)),
+                [kept.owner]
+            );
+        });
+    }
 }

@@ -1,6 +1,11 @@
 //! Locks in a store that keeps each lock in a row: load it, decide here, and compare-and-swap.
 
-use std::{fmt, num::NonZeroU32, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    num::NonZeroU32,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 
@@ -186,8 +191,11 @@ pub trait Rows: fmt::Debug + Send + Sync + 'static {
 #[derive(Debug)]
 pub struct RowEngine<R> {
     rows: Arc<R>,
-    batches: KeyBatcher<LockKey, Change, Outcome>,
+    batches: KeyBatcher<LockKey, (Change, Caller), Outcome>,
 }
+
+/// Alive while the caller of a change awaits its outcome.
+type Caller = Weak<()>;
 
 impl<R: Rows> RowEngine<R> {
     pub fn new(rows: R) -> Self {
@@ -204,11 +212,14 @@ impl<R: Rows> RowEngine<R> {
     /// Makes a change, if it can be made.
     pub async fn change(&self, key: &LockKey, change: Change) -> Result<Outcome, StoreError> {
         let (rows, lock) = (self.rows.clone(), key.clone());
-        let serve = move |changes: Vec<Change>| {
+        let serve = move |requests: Vec<(Change, Caller)>| {
             let (rows, key) = (rows.clone(), lock.clone());
-            async move { apply(&*rows, &key, &changes).await }
+            let (changes, callers): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
+            async move { apply(&*rows, &key, &changes, &callers).await }
         };
-        self.batches.send(key.clone(), change, serve).await
+        let caller = Arc::new(());
+        let request = (change, Arc::downgrade(&caller));
+        self.batches.send(key.clone(), request, serve).await
     }
 
     /// Extends the lease of one hold, and downgrades it if `mode` is smaller.
@@ -323,6 +334,7 @@ async fn apply<R: Rows>(
     rows: &R,
     key: &LockKey,
     changes: &[Change],
+    callers: &[Caller],
 ) -> Result<Vec<Outcome>, StoreError> {
     let tried = match changes {
         [change] => rows.try_at_once(key, change).await?,
@@ -330,8 +342,8 @@ async fn apply<R: Rows>(
     };
     match tried {
         Tried::Done(outcome) => Ok(vec![outcome]),
-        Tried::Missed => load_and_store(rows, key, changes, false).await,
-        Tried::Unknown => load_and_store(rows, key, changes, true).await,
+        Tried::Missed => load_and_store(rows, key, changes, callers, false).await,
+        Tried::Unknown => load_and_store(rows, key, changes, callers, true).await,
     }
 }
 
@@ -340,6 +352,7 @@ async fn load_and_store<R: Rows>(
     rows: &R,
     key: &LockKey,
     changes: &[Change],
+    callers: &[Caller],
     mut may_be_applied: bool,
 ) -> Result<Vec<Outcome>, StoreError> {
     let begin = Instant::now();
@@ -349,7 +362,8 @@ async fn load_and_store<R: Rows>(
         may_be_applied |= loaded.is_repeated;
         let (mut state, mut version) = loaded.reply;
         let (before, limit) = (state.group.clone(), state.limit);
-        let (outcomes, queue) = decide(&mut state, R::queue(&mut version), capacity, changes);
+        let queue = R::queue(&mut version);
+        let (outcomes, queue) = decide(&mut state, queue, capacity, changes, callers);
         if may_be_applied && outcomes.contains(&Outcome::NotHeld) {
             return Err(outcome_unknown());
         }
@@ -374,9 +388,9 @@ async fn load_and_store<R: Rows>(
             // No new grant is possible, but other changes are, so each is tried by itself.
             Written::Pinned if changes.len() > 1 => {
                 let mut outcomes = Vec::new();
-                for change in changes.chunks(1) {
-                    outcomes
-                        .extend(Box::pin(load_and_store(rows, key, change, may_be_applied)).await?);
+                for (change, caller) in changes.chunks(1).zip(callers.chunks(1)) {
+                    let single = load_and_store(rows, key, change, caller, may_be_applied);
+                    outcomes.extend(Box::pin(single).await?);
                 }
                 return Ok(outcomes);
             }
@@ -401,9 +415,13 @@ fn decide(
     mut queue: Option<&mut Queue>,
     capacity: Capacity,
     changes: &[Change],
+    callers: &[Caller],
 ) -> (Vec<Outcome>, QueueUpdate) {
     let mut update = QueueUpdate::default();
-    let outcomes = changes.iter().map(|change| match &mut queue {
+    let requests = changes.iter().zip(callers);
+    let outcomes = requests.map(|(change, caller)| match &mut queue {
+        // Another handle may have canceled this request before the load, and nothing would undo it.
+        _ if entering(change).is_some() && caller.strong_count() == 0 => Outcome::Withdrawn,
         Some(queue) => queue.change(state, change, capacity, &mut update),
         None => state.change(change),
     });
