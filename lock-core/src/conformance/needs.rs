@@ -28,7 +28,7 @@ macro_rules! needs {
 }
 pub(super) use needs;
 
-/// `path` names a closure within the check.
+/// `path` names the check, or a closure within it.
 pub(super) async fn has_all(subject: &dyn Subject, features: &[Feature], path: &str) -> bool {
     let actor = Actor::open(subject, &key("needs"), "holder").await;
     let sharing = actor.capabilities().sharing;

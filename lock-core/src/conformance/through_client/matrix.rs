@@ -17,6 +17,7 @@ use tokio::{sync::Notify, time::timeout};
 use crate::conformance::{
     PATIENCE, Subject,
     actor::{key, until},
+    needs::{Feature, has_all},
 };
 use crate::{
     Acquire, Clock, DistributedLock, Error, FenceGate, GuardSet, LockClient, LockGuard, LockKey,
@@ -65,6 +66,14 @@ enum Observer {
 #[derive(Clone, Copy, Debug)]
 struct Case(Hold, Loss, Observer);
 
+impl Case {
+    /// Whether it waits until an upgrade shows in the queue.
+    fn needs_queue(&self) -> bool {
+        let is_shared = matches!(self.0, Hold::Reader | Hold::Downgraded | Hold::Permit);
+        is_shared && self.2 == Observer::Upgrade
+    }
+}
+
 /// The combinations that a store with this kind of sharing supports.
 fn cases(sharing: Sharing) -> Vec<Case> {
     use {Hold as H, Loss as L, Observer as O};
@@ -94,18 +103,9 @@ pub async fn every_loss_is_observed_however_the_lock_is_held(subject: &dyn Subje
     let (store, other) = (subject.open().await, subject.open().await);
     let capabilities = store.capabilities();
     let mut cases = cases(capabilities.sharing);
-    if capabilities.fairness != crate::Fairness::Fifo {
-        // These cases wait until the upgrade shows in the queue.
-        cases.retain(|case| {
-            !matches!(
-                case,
-                Case(
-                    Hold::Reader | Hold::Downgraded | Hold::Permit,
-                    _,
-                    Observer::Upgrade
-                )
-            )
-        });
+    let name = "the waiting upgrades of the loss matrix";
+    if cases.iter().any(Case::needs_queue) && !has_all(subject, &[Feature::Queue], name).await {
+        cases.retain(|case| !case.needs_queue());
     }
     if capabilities.store != "memory" {
         fastrand::Rng::with_seed(SEED).shuffle(&mut cases);
