@@ -43,7 +43,7 @@ impl LockGuard {
     /// * [`Error::Deadlock`], immediately, if a waiter ahead in the queue is waiting for this
     ///   guard. When two readers upgrade, only one can succeed; the other must release, acquire
     ///   exclusively and read again.
-    /// * [`Error::Lost`] if the shared lock is lost before or during the wait. A writer may have
+    /// * [`Error::Lost`] if the lock is lost before the upgrade completes. A writer may have
     ///   changed the data that was read.
     /// * Otherwise, the same as [`Acquire::acquire`].
     ///
@@ -111,7 +111,11 @@ impl LockGuard {
             tracing::debug!(key = %this.key(), %error, "the watchdog releases the shared hold");
         }
         upgrade.is_done = true;
-        Ok(())
+        // The exclusive lease can have ended during those requests.
+        match this.lost_reason() {
+            Some(reason) => Err(this.lost_error(reason)),
+            None => Ok(()),
+        }
     }
 
     /// An exclusive acquisition for the owner of this guard, with the same options.

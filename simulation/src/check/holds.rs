@@ -59,6 +59,13 @@ pub(super) struct Holder {
     pub(super) since: Duration,
 }
 
+impl Holder {
+    /// After an upgrade, the guard and its lease belong to the next hold.
+    fn has_upgraded(&self, guard: &LockGuard) -> bool {
+        guard.mode().is_exclusive() && !self.mode.is_exclusive()
+    }
+}
+
 /// Records that the store has confirmed a release request that was sent at `sent`.
 pub(crate) fn release_requested(key: &LockKey, sent: Duration) {
     with(|history| {
@@ -226,7 +233,7 @@ impl Hold {
                 Some(LostReason::Expired | LostReason::Unreachable) => {
                     let since = hold.valid_until.saturating_sub(guard.ttl() / 2);
                     // The watchdog learns of a grant only when its future is polled.
-                    if hold.holder.since <= since {
+                    if hold.holder.since <= since && !hold.holder.has_upgraded(guard) {
                         history.check_renewals(self, since);
                     }
                     return false;
@@ -297,8 +304,7 @@ impl History {
     /// Checks a guard that says that it is held.
     fn check_held(&mut self, guard: &LockGuard, holder: Holder) {
         let (key, call) = (guard.key(), holder.call);
-        // After an upgrade, the guard belongs to the next hold.
-        if guard.mode().is_exclusive() && !holder.mode.is_exclusive() {
+        if holder.has_upgraded(guard) {
             return;
         }
         let is_accepted = self.show_ticket(guard, holder);

@@ -34,7 +34,7 @@ pub(crate) use stores::{check_empty, watch_servers};
 
 use crate::{
     Process, Server, now,
-    record::{self, count},
+    record::{self, count, trace},
 };
 use exemptions::{
     BARE_MAJORITY, CONTENTION, DISAGREEMENT, ENDED_GRANT, LOST_SWITCH, RECOVERY, REFUSED_REENTRY,
@@ -277,6 +277,7 @@ impl Job {
 
     /// Records that the job's future is not polled for a while.
     pub(crate) fn park(&self) {
+        trace!("job {} is not polled for a while", self.id());
         with(|history| history.jobs[self.id()].was_parked = true);
     }
 

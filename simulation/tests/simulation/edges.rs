@@ -200,6 +200,20 @@ fn an_upgrade_does_not_outlast_max_hold() {
 }
 
 #[test]
+fn an_upgrade_fails_if_its_lock_is_lost_while_it_releases_the_shared_hold() {
+    run(async || {
+        let server = server();
+        let mut guard = client(&server).read("k").ttl(SECOND).await.unwrap();
+        let mut is_cut_off = false;
+        server.set_faults(move |it| {
+            is_cut_off |= it.operation == Operation::Release;
+            is_cut_off.then_some(Fault::RequestLost)
+        });
+        assert!(matches!(guard.upgrade().await, Err(Error::Lost { .. })));
+    });
+}
+
+#[test]
 fn a_set_fails_if_it_has_lost_one_lock_while_it_waited_for_the_next() {
     run(async || {
         let server = server();
