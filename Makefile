@@ -37,8 +37,11 @@ released: ## check API, flags and stored formats against all releases
 	$(CARGO) test --workspace --all-features --test released
 	ONLY='releases api' .ci/release-check
 
+# Every optimized test selects the same packages and features, so that they share one build.
+OPTIMIZED = --release --workspace --all-features
+
 load: ## 16 processes x 200 runs of one lock, the full size of a test that `test` runs smaller
-	DISTLOCK_TEST_RUNS=200 $(CARGO) test --release -p lock-cli --test cli -- queue:: --nocapture
+	DISTLOCK_TEST_RUNS=200 $(CARGO) test $(OPTIMIZED) --test cli -- queue:: --nocapture
 
 campaign: ## try to break each store for 7 minutes; see docs/reliability.md
 	for store in $(DEPLOYMENTS); do \
@@ -63,7 +66,7 @@ fuzz: ## the parsers of URLs, settings and stored records, for MINUTES=10 each; 
 	.ci/fuzz
 
 endurance: ## 10,000 dropped acquires, 1,000 pauses and 100,000 names on each store
-	DISTLOCK_TEST_FULL=1 $(CARGO) test --release -p integration-tests --test slow -- endurance:: --ignored --test-threads 1 --nocapture
+	DISTLOCK_TEST_FULL=1 $(CARGO) test $(OPTIMIZED) --test slow -- endurance:: --ignored --test-threads 1 --nocapture
 
 mutants: ## change the code, one place at a time: does a test notice? takes days
 	mkdir -p target/mutants
