@@ -244,7 +244,7 @@ pub(crate) struct Entry {
     pub(crate) modified: i64,
     /// The revision of the lock when this shared lock request was last refused.
     pub(crate) refused: i64,
-    /// Whether its owner held the lock by other keys too when this one was granted.
+    /// Whether its owner held the lock by other keys too when this one was last read.
     pub(crate) has_siblings: bool,
     /// How many keys the lock had once this one was created: by the server's count for a key that this process has
     /// put, and by the events for a key that a watch has reported.

@@ -6,6 +6,7 @@ mod conformance_run;
 mod counts;
 mod errors;
 mod examine;
+mod holds;
 mod leases;
 mod links;
 mod members;

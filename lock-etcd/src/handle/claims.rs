@@ -54,12 +54,12 @@ impl Claims {
     }
 
     /// Replaces the key of a held request with a newer read of it, unless the request was released meanwhile.
-    pub(crate) fn update_held(&self, id: &Id, entry: &Entry) {
+    pub(crate) fn update_held(&self, id: &Id, entry: &Entry, has_siblings: bool) {
         if let Some(((State::Held, known), _)) = self.0.lock().get_mut(id)
             && known.modified < entry.modified
         {
             *known = Entry {
-                has_siblings: known.has_siblings,
+                has_siblings,
                 ..entry.clone()
             };
         }

@@ -93,7 +93,7 @@ impl Handle {
     async fn find_hold(&self, claim: &Claim, id: &Id) -> Result<Option<Found>, StoreError> {
         let lock = self.read_lock(&claim.key).await?;
         let is_held = lock.is_held_by(claim);
-        let siblings = lock.members().filter(|e| e.is_of(claim) && !e.has(claim));
+        let siblings = lock.siblings(claim);
         let other_holds = siblings.map(|e| e.value.holds.len() as u32).sum();
         let all = lock.entries.into_iter();
         let (mut rest, others) = all.partition::<Vec<_>, _>(|e| e.has(claim));

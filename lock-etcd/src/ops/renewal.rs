@@ -150,7 +150,10 @@ impl Handle {
             let is_held = next(Some(entry), lease, lock.term, claim, ttl, began) == Next::Held;
             (is_held && entry.value.mode_of(claim.hold) == mode).then(|| {
                 let name = self.shared.names.of(claim);
-                self.shared.claims.update_held(&name.id, entry);
+                let has_siblings = lock.has_siblings(claim);
+                self.shared
+                    .claims
+                    .update_held(&name.id, entry, has_siblings);
                 lock.membership(claim, ttl)
             })
         };
@@ -219,7 +222,8 @@ impl Handle {
                 Step::Granted(entry) => {
                     let lease = self.oversized_lease(&entry, ttl);
                     let confirmed = self.confirm_hold(claim, ttl, began, entry, lease, lock.term);
-                    if let Some(entry) = confirmed.await? {
+                    if let Some(mut entry) = confirmed.await? {
+                        entry.has_siblings = lock.has_siblings(claim);
                         self.shared.claims.set(&name.id, State::Held, entry);
                         return Ok(SharedRenewal::Renewed(lock.membership(claim, ttl)?));
                     }

@@ -102,23 +102,14 @@ impl Handle {
                 }
                 Step::Join(value) => {
                     let mut when = lock.is_unchanged(&self.shared.names, &claim.key);
-                    // Rewrite the owner's older keys, so that a release without a read notices the new one.
-                    let older = lock.members().filter(|entry| entry.is_of(claim));
-                    let older: Vec<_> = older.cloned().collect();
-                    when.extend(older.iter().map(is_unchanged));
-                    let rewrites = older.iter().map(|entry| put(entry, None)).collect();
-                    let joining = [(claim, value)];
-                    if self.put_keys(&joining, began, lock, when, rewrites).await? {
-                        for mut entry in older {
-                            entry.modified = lock.revision;
-                            lock.update(&entry);
-                        }
-                    }
+                    // The owner's older keys may be why the request is admitted.
+                    when.extend(lock.siblings(claim).map(is_unchanged));
+                    self.put_keys(&[(claim, value)], began, lock, when).await?;
                     continue;
                 }
                 Step::Queue(value) => {
                     let joining = [(claim, value)];
-                    let queued = self.put_keys(&joining, began, lock, Vec::new(), Vec::new());
+                    let queued = self.put_keys(&joining, began, lock, Vec::new());
                     if queued.await? {
                         // A member may have released before the key was put.
                         *lock = self.read_lock(&claim.key).await?;
@@ -143,30 +134,27 @@ impl Handle {
             for other in others.filter(|other| other.has(claim)) {
                 self.revoke(other.lease).await?;
             }
-            if mode.is_exclusive() {
-                self.propagate_ticket(claim, lock).await?;
-            }
-            let is_sibling = |other: &Entry| other.is_of(claim) && !other.has(claim);
-            entry.has_siblings = lock.members().any(is_sibling);
+            self.rewrite_own_keys(claim, lock).await?;
+            entry.has_siblings = lock.has_siblings(claim);
             claims.set(&name.id, State::Held, entry);
             return Ok(SharedAttempt::Admitted(lock.membership(claim, ttl)?));
         }
         Err(contended())
     }
 
-    /// Writes the new token of an upgrade into the owner's older keys, so that the owner keeps it when the
-    /// newest key is deleted.
-    async fn propagate_ticket(&self, claim: &Claim, lock: &Snapshot) -> Result<(), StoreError> {
-        let Some(ticket) = lock.ticket() else {
-            return Ok(());
-        };
-        let has_ticket = |entry: &Entry| {
-            entry.created as u64 == ticket.0.as_u64() || entry.value.group == Some(ticket)
-        };
-        let own = lock.members().filter(|entry| entry.is_of(claim));
-        for entry in own.filter(|entry| !has_ticket(entry)) {
+    /// Rewrites the owner's other keys after a grant, so that a release without a read notices the new hold. They also
+    /// get the new token of an upgrade, so that the owner keeps it when the newest key is deleted.
+    async fn rewrite_own_keys(&self, claim: &Claim, lock: &Snapshot) -> Result<(), StoreError> {
+        let ticket = lock.ticket();
+        for entry in lock.members().filter(|entry| entry.is_of(claim)) {
+            let missing = ticket.filter(|ticket| {
+                entry.created as u64 != ticket.0.as_u64() && entry.value.group != Some(*ticket)
+            });
+            if missing.is_none() && entry.has(claim) {
+                continue;
+            }
             let mut entry = entry.clone();
-            entry.value.group = Some(ticket);
+            entry.value.group = missing.or(entry.value.group);
             // If the key has changed, it is being released, and needs no token.
             self.txn(change(&entry, [put(&entry, None)])).await?;
         }
@@ -200,15 +188,13 @@ impl Handle {
         Ok(())
     }
 
-    /// Puts a key for each request and performs `operations`, if the conditions `when` hold. Returns whether
-    /// they did. Updates `lock` in any case.
+    /// Puts a key for each request if the conditions `when` hold. Returns whether they did. Updates `lock` in any case.
     async fn put_keys(
         &self,
         joining: &[Joining<'_>],
         began: Moment,
         lock: &mut Snapshot,
         mut when: Vec<Compare>,
-        mut operations: Vec<TxnOp>,
     ) -> Result<bool, StoreError> {
         let StoreState {
             names,
@@ -221,7 +207,8 @@ impl Handle {
         };
         let own = self.new_keys(joining, began).await?;
         when.extend(own.iter().map(|(_, entry)| is_missing(entry)));
-        operations.extend(own.iter().map(|(_, entry)| put(entry, Some(entry.lease))));
+        let mut operations =
+            Vec::from_iter(own.iter().map(|(_, entry)| put(entry, Some(entry.lease))));
         // Later requests may join without a read, and need the limit.
         operations.push(TxnOp::get(names.limit(key), None));
         let join = Txn::new()
@@ -317,7 +304,7 @@ impl Handle {
                 }
                 let before = lock.entries.len();
                 let when = lock.is_unchanged(&self.shared.names, key);
-                let joined = self.put_keys(&joining, began, &mut lock, when, Vec::new());
+                let joined = self.put_keys(&joining, began, &mut lock, when);
                 if joined.await.ok()? {
                     last.joined(key, &lock.entries[before..], lock.revision);
                     return Some((lock, joining.len()));
@@ -372,8 +359,7 @@ impl Handle {
             // Revisions are the order of the queue, so each key needs its own transaction.
             let puts = queueing.iter().map(|joining| async move {
                 let unread = &mut Snapshot::default();
-                self.put_keys(joining, began, unread, Vec::new(), Vec::new())
-                    .await
+                self.put_keys(joining, began, unread, Vec::new()).await
             });
             let puts = join_all(puts).await;
             puts.into_iter().try_for_each(|put| put.map(drop))?;

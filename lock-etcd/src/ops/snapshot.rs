@@ -122,6 +122,16 @@ impl Snapshot {
             .map(|(_, entry)| entry)
     }
 
+    /// The keys by which the owner of a request holds the lock, besides that of the request.
+    pub(crate) fn siblings(&self, claim: &Claim) -> impl Iterator<Item = &Entry> {
+        self.members()
+            .filter(|entry| entry.is_of(claim) && !entry.has(claim))
+    }
+
+    pub(crate) fn has_siblings(&self, claim: &Claim) -> bool {
+        self.siblings(claim).next().is_some()
+    }
+
     /// Whether the hold of a request has the lock.
     pub(crate) fn is_held_by(&self, claim: &Claim) -> bool {
         self.members().any(|entry| entry.has(claim))

@@ -1,0 +1,46 @@
+//! Hold counts of an owner with several keys, which a release without a read must not miss.
+
+use std::num::NonZeroU32;
+
+use integration_tests::servers::etcd::EtcdCluster;
+use lock_core::{Claim, DistributedLock, Mode, Release, SharedAttempt};
+
+use crate::support::*;
+
+fn permits(count: u32) -> Mode {
+    Mode::shared(NonZeroU32::new(count).unwrap(), NonZeroU32::MAX)
+}
+
+async fn is_admitted(store: &dyn DistributedLock, claim: &Claim, count: u32) -> bool {
+    let attempt = store.try_acquire_shared(claim, permits(count)).await;
+    matches!(attempt.unwrap(), SharedAttempt::Admitted(_))
+}
+
+#[tokio::test]
+async fn a_release_counts_a_hold_that_was_granted_from_the_queue() {
+    let cluster = EtcdCluster::one();
+    let store = store(&cluster).await;
+    let (writer, first) = (claim("l"), queuing("l"));
+    let second = again(&first);
+    granted(&*store, &writer).await;
+    assert!(!is_admitted(&*store, &first, 1).await);
+    assert!(!is_admitted(&*store, &second, 2).await);
+    store.release(&writer).await.unwrap();
+    assert!(is_admitted(&*store, &first, 1).await);
+    assert!(is_admitted(&*store, &second, 2).await);
+    let released = store.release_shared(&first).await.unwrap();
+    assert_eq!(released, Release::Released { holds: 1 });
+}
+
+#[tokio::test]
+async fn a_release_counts_a_hold_that_was_granted_before_a_renewal() {
+    let cluster = EtcdCluster::one();
+    let store = store(&cluster).await;
+    let first = claim("l");
+    assert!(is_admitted(&*store, &first, 1).await);
+    assert!(is_admitted(&*store, &again(&first), 2).await);
+    let mut renewals = store.renew_shared(&[(first.clone(), permits(1))]).await;
+    renewals.remove(0).unwrap();
+    let released = store.release_shared(&first).await.unwrap();
+    assert_eq!(released, Release::Released { holds: 1 });
+}
