@@ -286,8 +286,26 @@ impl History {
     }
 
     async fn retry_waiters(&mut self, store: &dyn DistributedLock) {
-        for place in self.waiting.clone() {
-            self.attempt(store, place, true, None).await;
+        let waiting = self.waiting.clone();
+        for (index, place) in waiting.iter().enumerate() {
+            if let Some(next) = waiting.get(index + 1) {
+                self.hand_over_to_upgrade(store, [*place, *next]).await;
+            }
+            self.attempt(store, *place, true, None).await;
+        }
+    }
+
+    /// etcd hands a lock to a reader and to its owner's upgrade behind it in one step (`is_member` in lock-etcd), and
+    /// the reference in two. So the replies to such neighbors are compared once both have tried.
+    async fn hand_over_to_upgrade(&mut self, store: &dyn DistributedLock, places: [usize; 2]) {
+        let [first, second] = places.map(|place| &self.claims[place]);
+        if first.0.owner != second.0.owner || first.1.is_exclusive() || !second.1.is_exclusive() {
+            return;
+        }
+        for (store, last) in [&self.memory, store].into_iter().zip(&mut self.tokens) {
+            for (claim, mode) in [first, second] {
+                attempt(store, claim, *mode, None, last).await;
+            }
         }
     }
 
