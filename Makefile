@@ -65,8 +65,11 @@ fuzz: ## the parsers of URLs, settings and stored records, for MINUTES=10 each; 
 	.ci/packages
 	.ci/fuzz
 
+endurance: export DISTLOCK_TEST_FULL = 1
 endurance: ## 10,000 dropped acquires, 1,000 pauses and 100,000 names on each store
-	DISTLOCK_TEST_FULL=1 $(CARGO) test $(OPTIMIZED) --test slow -- endurance:: --ignored --test-threads 1 --nocapture
+	$(CARGO) test $(OPTIMIZED) --test slow -- endurance:: --skip pauses:: --ignored --test-threads 1 --nocapture
+	# These mostly wait for leases to expire.
+	$(CARGO) test $(OPTIMIZED) --test slow -- endurance::pauses:: --ignored --test-threads 6 --nocapture
 
 mutants: ## change the code, one place at a time: does a test notice? takes days
 	mkdir -p target/mutants
@@ -111,6 +114,7 @@ bench: ## stores and other libraries side by side: target/bench/report.html and 
 		--html target/bench/report.html --markdown target/bench/report.md
 	$(if $(BENCH),,$(CARGO) run $(PEERS) --bin manual -- $(COMMIT))
 
+peers: export CARGO_PROFILE_DEV_DEBUG = false
 peers: ## the tests that need other lock libraries: the benchmark's smoke test, and locks shared with rslock
 	.ci/packages peers
-	$(CARGO) test $(PEERS)
+	$(CARGO) test --locked --manifest-path integration-tests/peers/Cargo.toml
