@@ -65,11 +65,12 @@ fuzz: ## the parsers of URLs, settings and stored records, for MINUTES=10 each; 
 	.ci/packages
 	.ci/fuzz
 
-endurance: export DISTLOCK_TEST_FULL = 1
-endurance: ## 10,000 dropped acquires, 1,000 pauses and 100,000 names on each store
-	$(CARGO) test $(OPTIMIZED) --test slow -- endurance:: --skip pauses:: --ignored --test-threads 1 --nocapture
-	# These mostly wait for leases to expire.
-	$(CARGO) test $(OPTIMIZED) --test slow -- endurance::pauses:: --ignored --test-threads 6 --nocapture
+endurance: endurance-drops endurance-input endurance-pauses ## 10,000 dropped acquires, 100,000 names and 1,000 pauses on each store
+
+# The pauses mostly wait for leases to expire, so several run at a time.
+endurance-%:
+	DISTLOCK_TEST_FULL=1 $(CARGO) test $(OPTIMIZED) --test slow -- endurance::$*:: --ignored --nocapture \
+		--test-threads $(if $(filter pauses,$*),6,1)
 
 mutants: ## change the code, one place at a time: does a test notice? takes days
 	mkdir -p target/mutants
