@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use rustls::{
     AlertDescription::{BadCertificate, CertificateRequired, CertificateUnknown, UnknownCA},
     ClientConfig, RootCertStore,
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 use tokio::{
@@ -72,7 +73,11 @@ impl Certificates {
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates(ca)?);
-        let config = ClientConfig::builder().with_root_certificates(roots);
+        let provider = CryptoProvider::get_default().ok_or("there is no crypto provider")?;
+        let config = ClientConfig::builder_with_provider(provider.clone())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| format!("the crypto provider: {error}"))?
+            .with_root_certificates(roots);
         let ca = TlsCa::from_pem(ca).map_err(|error| format!("the CA certificates: {error}"))?;
         let mut sessions = TlsCerts::builder().with_ca(ca);
         let config = match &self.identity {

@@ -188,7 +188,7 @@ fn check(pem: &Pem) -> Result<(), &'static str> {
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| "the key file is incomplete")?;
     let provider = CryptoProvider::get_default().cloned();
     #[cfg(feature = "_tls")]
-    let provider = provider.or_else(|| Some(Arc::new(rustls::crypto::ring::default_provider())));
+    let provider = provider.or_else(|| Some(Arc::new(super::tls::ring())));
     // sqlx works without a default provider. Then the pair is not checked.
     if let Some(provider) = provider {
         CertifiedKey::from_der(chain, key, &provider)

@@ -42,7 +42,7 @@ pub fn ensure_provider() -> Result<(), &'static str> {
     #[cfg(feature = "_tls")]
     if CryptoProvider::get_default().is_none() {
         // This fails only if another thread was faster.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = ring().install_default();
     }
     match CryptoProvider::get_default() {
         Some(_) => Ok(()),
@@ -51,4 +51,14 @@ pub fn ensure_provider() -> Result<(), &'static str> {
              `rustls::crypto::aws_lc_rs::default_provider().install_default()`, or enable distlock's feature `tls`",
         ),
     }
+}
+
+/// The provider of the feature `tls`.
+#[cfg(feature = "_tls")]
+#[allow(
+    deprecated,
+    reason = "rustls 0.23.48 deprecates it for lack of post-quantum algorithms, but the feature promises ring"
+)]
+pub(super) fn ring() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }
