@@ -11,6 +11,7 @@
 //! | Failures | While many calls give up, a much lower latency is critical. That also covers deadlines outside the client. |
 //! | Decrease | A late round divides the limit by two to four. |
 //! | Increase | Any other round raises it: slowly, or twofold if the store has no queue. |
+//! | Usual latency | A round near the [floor](Aimd::floor) is not late unless it is critical, and has no queue unless many calls fail. |
 //! | Pacing | Below a limit of one, the client pauses between attempts. Large fleets need that. |
 //! | Probe | Slow start restarts after a [`PROBE_INTERVAL`], so a wrong limit cannot persist. |
 //! | Trial | If the latency has barely changed by then, it is attributed to the link and is no longer critical. |
@@ -141,11 +142,12 @@ impl Limiter {
     /// Explains why a call got no reply: `Ok` if the store is saturated but answers other calls, or else the last
     /// failure.
     pub(crate) fn diagnosis(&self) -> Option<Result<(), StoreError>> {
+        let now = self.clock.now();
         let state = self.state.lock();
         state.control.limit()?;
         match &state.last_error {
             Some(error) => Some(Err(error.clone())),
-            None => (self.clock.now() < state.saturated_until).then_some(Ok(())),
+            None => (now < state.saturated_until).then_some(Ok(())),
         }
     }
 
@@ -553,6 +555,8 @@ struct Aimd {
     /// When the store was last found saturated, and its latency then.
     since: Moment,
     peak: Duration,
+    /// The plateau before the peak, or any lower latency since. Unlike the base, it follows a link that has slowed down.
+    floor: Duration,
     /// Whether the last round was near both the peak and the plateau. A queue builds up gradually, so its plateau is low.
     is_link_slow: bool,
     /// The latency of the last round, and how many rounds in a row have had about the same.
@@ -674,12 +678,15 @@ impl Controller {
         }
     }
 
+    fn many_fail(&self) -> bool {
+        self.failure_share > 1.0 / 3.0
+    }
+
     /// Whether calls fail at this latency, or soon will: a waiter needs three round trips to get a lock.
     fn is_critical(&self, median: Sample) -> bool {
-        let many_fail = self.failure_share > 1.0 / 3.0;
         !median.is_answered
             || median.latency > median.time_limit / 3
-            || many_fail && median.latency > 3 * self.target()
+            || self.many_fail() && median.latency > 3 * self.target()
     }
 
     /// A reply on an idle link can take three round trips, if its request had to wait for the batches of a burst.
@@ -709,6 +716,7 @@ impl Controller {
                 limit: median.in_flight as f64 * headroom(median.latency).min(0.5),
                 since: now,
                 peak: median.latency,
+                floor: self.plateau?,
                 is_link_slow: false,
                 latency: median.latency,
                 steady_rounds: 0,
@@ -732,10 +740,15 @@ impl Controller {
             .abs_diff(mem::replace(&mut aimd.latency, median.latency));
         let is_steady = median.is_answered && change < median.latency / 16;
         aimd.steady_rounds = if is_steady { aimd.steady_rounds + 1 } else { 1 };
-        if headroom < 1.0 || !median.is_answered {
+        // A stall looks like saturation. Afterwards the link may be above the target at any limit, with up to three
+        // round trips per reply.
+        aimd.floor = aimd.floor.min(median.latency);
+        let is_usual = median.latency < 3 * aimd.floor && !self.is_critical(median);
+        if headroom < 1.0 && !is_usual || !median.is_answered {
             aimd.limit *= headroom.clamp(0.25, 0.5);
         } else if median.in_flight as f64 >= aimd.limit / 2.0 {
-            let has_no_queue = self.base.is_some_and(|base| median.latency < base * 5 / 4);
+            let has_no_queue = self.base.is_some_and(|base| median.latency < base * 5 / 4)
+                || is_usual && !self.many_fail();
             // The step is less than proportional, so that the clients converge on equal shares.
             aimd.limit += if has_no_queue {
                 aimd.limit

@@ -251,6 +251,48 @@ fn saturation_is_not_inferred_from_a_short_stall_on_a_slow_link() {
     });
 }
 
+/// Starts with a fast link, which then cycles through `latencies` and stalls once. Returns when the stall ends.
+async fn stall_slow_link(latencies: &'static [u32], stall: Duration) -> Buyers {
+    let (server, client) = setup(|it| it);
+    let buyers = Buyers::start(&client, 12);
+    server.set_latency(10 * MS);
+    sleep(SECOND).await;
+    let window = 3 * SECOND..3 * SECOND + stall;
+    server
+        .set_faults(move |_| (window.contains(&now())).then(|| Fault::Delayed(window.end - now())));
+    spawn(async move {
+        for latency in latencies.iter().cycle() {
+            server.set_latency(*latency * MS);
+            sleep(100 * MS).await;
+        }
+    });
+    sleep(2 * SECOND + stall).await;
+    buyers
+}
+
+#[test]
+fn usual_latency_after_a_stall_causes_no_timeouts() {
+    for latencies in [&[35][..], &[30, 60, 45]] {
+        run(move || async move {
+            let buyers = stall_slow_link(latencies, 500 * MS).await;
+            sleep(3 * SECOND).await;
+            let failed = buyers.0.take().iter().filter(|it| it.is_err()).count();
+            assert_eq!(failed, 0, "{latencies:?}");
+        });
+    }
+}
+
+#[test]
+fn usual_latency_restores_the_rate_after_a_stall_that_fails_calls() {
+    for latencies in [&[35][..], &[30, 60, 45]] {
+        run(move || async move {
+            let buyers = stall_slow_link(latencies, 1500 * MS).await;
+            sleep(5 * SECOND).await;
+            buyers.assert_all_served().await;
+        });
+    }
+}
+
 #[test]
 fn saturation_is_not_inferred_from_jitter_that_the_waits_allow() {
     run(async || {
