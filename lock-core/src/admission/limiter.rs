@@ -19,7 +19,7 @@
 //! | Outage | If the store only returns errors, there is no limit, so that every call gets one promptly. |
 //! | Bypass | Only a call's first attempt waits, and only if it is not reentrant and its set holds no lock. |
 //! | Newest first | Waiters are FIFO, but LIFO in [`Overload`]. One that far outlasts the others still goes first. |
-//! | Poll delay | The time between an attempt's wakeup and its poll is the caller's, and does not make the store late. |
+//! | Poll delay | The time between an attempt's wakeup and its poll does not count as latency, unless many calls fail. |
 //! | Expiry | An attempt counts for two [`PERIOD`]s at most, so unpolled futures cannot exhaust the limit. |
 //!
 //! Each rule has a test in the simulator's `admission/limiter.rs`.
@@ -241,6 +241,10 @@ impl Drop for Slot {
         let mut state = limiter.state.lock();
         let outcome = self.outcome.take();
         state.slots[0].keys |= self.key_bit;
+        // A saturated runtime delays polls too, and then fewer attempts do shorten the delay.
+        if state.control.many_fail() {
+            self.poll_delay = Duration::ZERO;
+        }
         if let Some(time_limit) = self.time_limit
             && !matches!(outcome, Some(Err(_)))
         {

@@ -1,8 +1,8 @@
 //! The limit on attempts in flight. A test's name begins with the rule that it covers, if any.
 
-use std::{cell::RefCell, rc::Rc, time::Duration};
+use std::{cell::RefCell, pin::pin, rc::Rc, time::Duration};
 
-use futures_util::{StreamExt, future::join_all, poll, stream};
+use futures_util::{StreamExt, future::join_all, pending, poll, stream};
 use lock_core::{Error, LockClient, RunError};
 use simulation::{
     Batch, Fault, MS, Operation, SECOND, Server, Topology,
@@ -453,6 +453,35 @@ fn poll_delay_of_a_slow_consumer_does_not_count_as_latency() {
                 sleep(work).await;
                 guard.release().await.unwrap();
             }
+        });
+    }
+}
+
+/// Polls `future` only `delay` after each wakeup, like a saturated runtime.
+async fn poll_late(future: impl Future, delay: Duration) {
+    let mut future = pin!(future);
+    while poll!(&mut future).is_pending() {
+        pending!();
+        sleep(delay).await;
+    }
+}
+
+#[test]
+fn poll_delay_counts_as_latency_while_many_calls_fail() {
+    for (dropped_per_call, is_limited) in [(0, false), (2, true)] {
+        run(move || async move {
+            let (server, client) = setup(|it| it);
+            let _held = client.acquire("held").await.unwrap();
+            for item in 0..1000 {
+                let call = client.lock(item.to_string()).wait(SECOND).acquire();
+                spawn(poll_late(call, now() / 4));
+                for _ in 0..dropped_per_call {
+                    assert!(poll!(pin!(client.acquire("held"))).is_pending());
+                }
+                sleep(2 * MS).await;
+            }
+            let sent = burst_requests_sent(&server, &client).await;
+            assert_eq!(sent < 1000, is_limited, "{sent}");
         });
     }
 }
