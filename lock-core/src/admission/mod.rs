@@ -18,6 +18,7 @@
 //! The watchdog frees the places of unpolled futures, so no call depends on another future of the application.
 
 mod backlog;
+mod controller;
 mod gate;
 mod limiter;
 mod overload;
