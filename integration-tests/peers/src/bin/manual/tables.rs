@@ -85,14 +85,18 @@ pub(crate) fn many_items(run: &Run) -> String {
     comparison(run, &columns)
 }
 
+/// A figure is left out if its ratio to the best alternative differs by more than a quarter between two runs, as
+/// etcd's grants and Redis's longest wait do.
 #[rustfmt::skip]
-const HEADLINES: [(&str, Kind, Figure); 6] = [
+const HEADLINES: [(&str, Kind, Figure); 8] = [
+    ("Redis: free cycles/s", Kind::Redis, (Latency, 16, PairsPerSecond)),
     ("Redis: grants/s", Kind::Redis, (Latency, SHORT_HOLDS, TurnsPerSecond)),
-    ("Redis: longest wait, ms", Kind::Redis, (Latency, SHORT_HOLDS, LongestWait)),
+    ("Redis: smallest share, %", Kind::Redis, (Latency, SHORT_HOLDS, SmallestShare)),
+    ("Postgres: free cycles/s", Kind::Postgres, (Latency, 16, PairsPerSecond)),
     ("Postgres: grants/s", Kind::Postgres, (Latency, SHORT_HOLDS, TurnsPerSecond)),
-    ("Postgres: longest wait, ms", Kind::Postgres, (Latency, SHORT_HOLDS, LongestWait)),
-    ("etcd: grants/s", Kind::Etcd, (Latency, SHORT_HOLDS, TurnsPerSecond)),
-    ("etcd: longest wait, ms", Kind::Etcd, (Latency, SHORT_HOLDS, LongestWait)),
+    ("Postgres: smallest share, %", Kind::Postgres, (Latency, SHORT_HOLDS, SmallestShare)),
+    ("etcd: free cycles/s", Kind::Etcd, (Latency, 16, PairsPerSecond)),
+    ("etcd: smallest share, %", Kind::Etcd, (Latency, SHORT_HOLDS, SmallestShare)),
 ];
 
 /// Builds the README's table, which compares each result with the best library that has its own way of waiting.
