@@ -44,9 +44,7 @@ impl Cli {
         assert!(self.json("inspect prices")["holder"].is_object());
         let mut writer = self.command("run prices --ttl 6s -- true");
         let mut writer = Process::start(writer.stdin(Stdio::null()));
-        until("a writer that waits", || {
-            new.waiters("a queued writer") == 1
-        });
+        until("a queued writer", || new.waiters("prices") == 1);
         assert_eq!(new.code(read), 200);
         for reader in readers {
             assert!(matches!(writer.child().try_wait(), Ok(None)));
