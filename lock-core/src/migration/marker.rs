@@ -61,10 +61,13 @@ impl Tokens {
     /// Returns the token of a grant that has these tokens in the two stores.
     ///
     /// If the group in the new store is older than the switch, that is the boundary, which no earlier grant exceeds.
+    /// This needs the seal: until then, another such group can follow, and the two would share a token.
     pub(super) fn of_grant(self, new: FencingToken, old: FencingToken) -> FencingToken {
         match self {
             _ if self.are_old(new, old) => old,
-            Self::Switched(Switch { boundary, .. }) if self.would_decrease(new, old) => {
+            Self::Switched(Switch { boundary, .. })
+                if self.is_sealed() && self.would_decrease(new, old) =>
+            {
                 FencingToken::new(boundary).unwrap_or(old)
             }
             _ => self.with_offset(new),

@@ -431,6 +431,31 @@ fn tokens_increase_through_a_switch_to_a_store_that_lags() {
 }
 
 #[test]
+fn renewal_during_the_switch_does_not_take_the_token_of_a_later_group() {
+    run(async || {
+        let fixture = Fixture::new(1500 * MS);
+        let (both, locks) = (fixture.both().await, fixture.client().await);
+        let mut first = locks.read(KEY).await.unwrap();
+        // The clocks stand still, so the switch records the boundary, but no seal.
+        assert!(timeout(5 * SECOND, both.switch_tokens()).await.is_none());
+        assert!(both.is_switched().await.unwrap());
+
+        // Only the old store passes the boundary. The upgrade is refused, but has raised the group's token there.
+        fixture.advance(1200 * MS);
+        assert!(timeout(100 * MS, first.upgrade()).await.is_none());
+        first.renew(LONG).await.unwrap();
+        let earlier = first.ticket();
+        first.release().await.unwrap();
+
+        // This hold stands for a request that reaches the new store before the seal, and completes after it.
+        let _founder = client(fixture.new.handle()).read(KEY).await.unwrap();
+        fixture.switch(&both).await.ok();
+        let later = locks.read(KEY).await.unwrap().ticket();
+        assert!(later.token > earlier.token, "{later:?} after {earlier:?}");
+    });
+}
+
+#[test]
 fn a_grant_keeps_its_token_across_the_switch() {
     run(async || {
         let fixture = Fixture::new(Duration::ZERO);
