@@ -142,7 +142,9 @@ impl Hold {
         }
         at(end, move || {
             with_history(|history| {
-                if history.backed_until(&key, holder) < end && !history.may_lose(holder.job, &key) {
+                if history.backed_until(&key, holder) >= end {
+                    history.key(&key).held_at = now();
+                } else if !history.may_lose(holder.job, &key) {
                     let call = holder.call;
                     violated("min_hold", format_args!("c{call} freed {key} too early"));
                 }

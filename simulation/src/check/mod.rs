@@ -84,7 +84,7 @@ struct KeyState {
     heirs: BTreeMap<usize, usize>,
     /// When a voter last refused to restore the vote of each job, because it had given the lock to another request.
     refused_votes: BTreeMap<usize, Duration>,
-    /// When a job last held the lock.
+    /// When a job, or the `min_hold` of a finished one, last held the lock.
     held_at: Duration,
     /// When a server last answered a read with an outdated record.
     stale_read_at: Option<Duration>,
