@@ -268,12 +268,10 @@ impl Sale {
         wait: Duration,
     ) -> impl Future<Output = ()> + use<> {
         let (counts, hold) = (self.counts.clone(), self.hold);
-        let bought = client
-            .lock(key)
-            .wait(wait)
-            .with(async move |_| sleep(hold).await);
+        let lock = client.lock(key).wait(wait);
+        // Created inside the block, as in a request handler: a captured future would double the task's size.
         async move {
-            match bought.await {
+            match lock.with(async move |_| sleep(hold).await).await {
                 Ok(()) => _ = counts.sales.fetch_add(1, Relaxed),
                 Err(Error::Timeout { .. }) => {}
                 Err(_) => _ = counts.errors.fetch_add(1, Relaxed),
