@@ -269,7 +269,7 @@ impl Sale {
     ) -> impl Future<Output = ()> + use<> {
         let (counts, hold) = (self.counts.clone(), self.hold);
         let lock = client.lock(key).wait(wait);
-        // Created inside the block, as in a request handler: a captured future would double the task's size.
+        // `with` is called inside the block, as in a request handler. Capturing its future would double the task's size.
         async move {
             match lock.with(async move |_| sleep(hold).await).await {
                 Ok(()) => _ = counts.sales.fetch_add(1, Relaxed),
