@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 const STORES: &str = "memory sqlite redis postgres etcd redlock zookeeper mysql";
 const SCENARIOS: &str = "pairs reentry handover handover_processes death held waiting waiting_apart \
-    clients growth rush readers semaphore lock_all latency";
+    clients growth rush rush_many readers semaphore lock_all latency";
 const METRICS: &str = "pair_latency pairs_per_second reentry_latency handover_latency \
     handovers_per_second turns_per_second requests_per_handover death_to_grant requests_per_second \
     connections client_cpu client_memory cpu_per_renewal memory_per_lock sales_per_second longest_wait \

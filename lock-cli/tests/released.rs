@@ -7,6 +7,8 @@
 mod fifth;
 #[path = "released/second.rs"]
 mod second;
+#[path = "released/seventh.rs"]
+mod seventh;
 #[path = "released/sixth.rs"]
 mod sixth;
 mod support;

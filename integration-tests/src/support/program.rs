@@ -23,6 +23,8 @@ pub enum Release {
     Fifth,
     /// Adds record stores.
     Sixth,
+    /// Stores the same formats as the sixth.
+    Seventh,
 }
 
 impl Release {
@@ -37,8 +39,9 @@ impl Release {
                 Self::Fourth,
                 Self::Fifth,
                 Self::Sixth,
+                Self::Seventh,
             ],
-            None => &[Self::Sixth],
+            None => &[Self::Seventh],
         };
         releases.iter().copied().filter(move |it| *it >= self)
     }
@@ -50,6 +53,7 @@ impl Release {
             Self::Fourth => "0.1.2",
             Self::Fifth => "0.1.3",
             Self::Sixth => "0.1.4",
+            Self::Seventh => "0.1.5",
         }
     }
 
@@ -61,6 +65,7 @@ impl Release {
             Self::Fourth => "f3bfe24184a0bacef8d4c66d267f93651c9679dc",
             Self::Fifth => "8e643736b1622261bcf7b2026e8f6321503e34e5",
             Self::Sixth => "f64f179cce03dbc59a214b5e8323a3e3c4bc94d6",
+            Self::Seventh => "9b3b2e179590a88395ab88480addebc252a91dca",
         }
     }
 
