@@ -9,6 +9,7 @@
 use std::{
     io,
     net::{SocketAddr, ToSocketAddrs},
+    panic::{self, AssertUnwindSafe},
     pin::pin,
     sync::mpsc,
     task::Poll,
@@ -16,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use tokio::{runtime, sync::oneshot};
 
 #[cfg(feature = "simulation")]
@@ -244,6 +246,21 @@ pub(crate) fn spawn_thread(
     };
     thread::Builder::new().name(name.into()).spawn(run)?;
     started.recv().map_err(io::Error::other)?
+}
+
+/// Calls code of the application, such as a subscriber, a recorder or a waker. Returns `None` if it panics, as
+/// `tracing_subscriber` does on a full disk. The panic hook has reported that by then.
+pub(crate) fn contain<T>(call: impl FnOnce() -> T) -> Option<T> {
+    panic::catch_unwind(AssertUnwindSafe(call)).ok()
+}
+
+/// Like [`contain`], for work that is mostly this crate's own. In a simulation, a panic there is a bug to report.
+pub(crate) async fn contain_unless_simulated<F: Future>(work: F) -> Option<F::Output> {
+    #[cfg(feature = "simulation")]
+    if simulated::current().is_some() {
+        return Some(work.await);
+    }
+    AssertUnwindSafe(work).catch_unwind().await.ok()
 }
 
 /// Asks the system's resolver for the addresses of a host. Simulated stores have no host names.

@@ -168,7 +168,7 @@ impl Metrics {
     }
 
     /// Records the outcome and latency of a renewal.
-    pub(crate) fn renewed(&self, answer: &Result<Renewal, StoreError>, after: Duration) {
+    pub(crate) fn renewed(&self, answer: Result<&Renewal, &StoreError>, after: Duration) {
         let outcome = match answer {
             Ok(Renewal::Renewed { .. }) => 0,
             Ok(Renewal::Gone { .. }) => 1,

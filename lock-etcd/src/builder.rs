@@ -227,8 +227,9 @@ impl EtcdLockBuilder {
                 let options = ConnectOptions::new()
                     .with_connect_timeout(limit)
                     .with_require_leader(true)
-                    // The server allows a ping every five seconds, and only on streams.
-                    .with_keep_alive(Duration::from_secs(6), limit.max(Duration::from_secs(3)))
+                    // The server allows a ping every five seconds, and only on streams. A late reply to it closes the
+                    // connection, so the limit is gRPC's default, which outlasts the renewal of a default lease.
+                    .with_keep_alive(Duration::from_secs(6), limit.max(Duration::from_secs(20)))
                     .with_keep_alive_while_idle(false);
                 // With `tls`, tonic falls back on ring without installing it (`service/tls.rs` of tonic 0.14).
                 #[cfg(all(feature = "tls-no-provider", not(feature = "tls")))]

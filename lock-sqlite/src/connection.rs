@@ -10,7 +10,7 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, WeakShared},
 };
-use lock_core::{StoreError, backend::timeout};
+use lock_core::{StoreError, backend::connection::reply_timeout};
 use sqlx::{
     ConnectOptions, Connection as _, Execute, Sqlite, SqliteConnection,
     query::Query,
@@ -62,7 +62,7 @@ impl File {
         call: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
         let limit = self.busy_timeout + Duration::from_millis(500);
-        let answer = timeout(limit, call).await;
+        let answer = reply_timeout(limit, call).await;
         answer.unwrap_or_else(|_| Err(busy_timeout_error(&self.path, limit)))
     }
 

@@ -28,6 +28,8 @@ pub(crate) enum Disturbance {
     Outage,
     /// Some requests to some of the servers have faults.
     FlakyNetwork,
+    /// All replies of some of the servers are slow, also beyond the stores' timeout.
+    SlowStore,
     /// One renewal of a process fails at some of the servers.
     FailedRenewal,
     /// Lost and spurious notifications. A record store has none, and gets stale reads instead.
@@ -47,6 +49,7 @@ impl Disturbance {
         Self::Outage,
         Self::FlakyNetwork,
         Self::FlakyNetwork,
+        Self::SlowStore,
         Self::FailedRenewal,
         Self::Notifications,
         Self::Pause,
@@ -73,6 +76,7 @@ pub(crate) const FAULT_KINDS: &[&str] = &[
     "fault: pause",
     "fault: refused request",
     "fault: reset connection",
+    "fault: slow reply",
     "fault: unpolled future",
 ];
 
@@ -84,7 +88,7 @@ struct Condition {
     only_next: Option<Operation>,
     until: Duration,
     probability: f64,
-    /// The faults to choose from. Their durations are upper bounds.
+    /// The faults to choose from. Their durations are upper bounds, except for a slow reply.
     faults: Vec<Fault>,
 }
 
@@ -237,6 +241,12 @@ fn apply(
                 conditions
                     .lock()
                     .push(condition(None, probability, faults.clone()));
+            }
+        }
+        Disturbance::SlowStore => {
+            let slow = Fault::Slow(between(plan.ttl / 30, plan.slowest_reply()));
+            for conditions in affected {
+                conditions.lock().push(condition(None, 1.0, vec![slow]));
             }
         }
         Disturbance::FailedRenewal => {

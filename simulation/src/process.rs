@@ -28,6 +28,7 @@ struct State {
     is_dead: bool,
     application_resumes_at: Duration,
     watchdog_resumes_at: Duration,
+    has_threads_from: Duration,
 }
 
 /// How a clock deviates from true time.
@@ -107,6 +108,11 @@ impl Process {
         self.change(|it| {
             it.application_resumes_at = it.application_resumes_at.max(now() + duration)
         });
+    }
+
+    /// Makes the start of a thread fail for `duration`, as a lack of file descriptors does.
+    pub fn refuse_threads(self, duration: Duration) {
+        self.change(|it| it.has_threads_from = now() + duration);
     }
 
     /// Drops all tasks. Their destructors run, but send and spawn nothing.
@@ -221,6 +227,9 @@ impl Host for Thread {
     }
 
     fn spawn_thread(&self, task: BoxFuture<'static, ()>) -> io::Result<()> {
+        if now() < self.process.state().has_threads_from {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
         executor::spawn_on(self.process.thread(true), task);
         Ok(())
     }

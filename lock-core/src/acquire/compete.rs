@@ -32,9 +32,6 @@ impl<'a> Acquisition<'a> {
         mut permit: Option<AdmissionPermit<'a>>,
         reentry_permit: Option<&ReentryPermit>,
     ) -> Result<LockGuard> {
-        // Start the watchdog before the first request, so that every grant is renewed.
-        let started = self.inner.watchdog.start();
-        started.map_err(|error| self.failed(error))?;
         if permit.is_none() && self.deadlines.wait != Wait::No {
             let is_holder = reentry_permit.is_some_and(|it| it.is_holder);
             permit = Some(self.arrive(is_holder, self.kind(), begin)?);
@@ -237,6 +234,11 @@ impl<'a> Acquisition<'a> {
         limit: Duration,
         is_repeat: bool,
     ) -> Result<Reply> {
+        // Start the watchdog before the first request, so that every grant is renewed.
+        if let Err(error) = self.inner.watchdog.start() {
+            pending.slot = None;
+            return Ok(Reply::Other(Event::Refused(Err(error))));
+        }
         if pending.place.request.is_none() {
             self.metrics.attempt();
         }

@@ -23,6 +23,9 @@ impl Acquire {
     /// A run counts even if it fails, panics, is dropped or its process exits. If it takes longer
     /// than a period, the next run is skipped. The outcome and the duration of the work are logged.
     ///
+    /// Transient store errors are retried for the client's operation timeout, unless the client has a
+    /// clock of its own, as in [tests](crate::testing).
+    ///
     /// # Examples
     ///
     /// ```
@@ -46,9 +49,10 @@ impl Acquire {
     ///
     /// Same as [`Acquire::run`]. The lock stays held until its `min_hold` has elapsed.
     pub async fn run_once<T>(
-        self,
+        mut self,
         work: impl AsyncFnOnce(&LockGuard) -> T,
     ) -> Result<Outcome<T>, RunError<T>> {
+        self.options.is_scheduled = true;
         let (started, work) = (Instant::now(), Box::new(work));
         let done = self
             .wait(Wait::No)
@@ -75,9 +79,10 @@ impl AcquireAll {
     ///
     /// Same as [`Acquire::run_once`].
     pub async fn run_once<T>(
-        self,
+        mut self,
         work: impl AsyncFnOnce(&GuardSet) -> T,
     ) -> Result<Outcome<T>, RunError<T>> {
+        self.options.is_scheduled = true;
         let started = Instant::now();
         outcome(self.wait(Wait::No).run(Box::new(work)).await, started)
     }

@@ -21,6 +21,8 @@ pub(crate) struct AcquireOptions {
     /// An owner that cannot hold any lock yet.
     pub(crate) unused_owner: Option<OwnerId>,
     pub(crate) manual: bool,
+    /// Whether this is a scheduled job, which has no caller who could retry.
+    pub(crate) is_scheduled: bool,
     /// For an upgrade, when the `max_hold` of the shared hold ends.
     pub(crate) upgrade_until: Option<Moment>,
 }
@@ -36,6 +38,7 @@ impl AcquireOptions {
             owner: None,
             unused_owner: None,
             manual: false,
+            is_scheduled: false,
             upgrade_until: None,
         }
     }
@@ -74,6 +77,8 @@ impl AcquireOptions {
                     wait => wait,
                 },
                 operation_timeout: inner.options.operation_timeout,
+                // A test's clock may stand still, and the call would then never return.
+                outlasts_errors: self.is_scheduled && !inner.options.has_custom_clock,
             },
             paused_start: inner.paused_time(),
             max_hold: self.max_hold,

@@ -31,6 +31,8 @@ pub(crate) struct Deadlines {
     pub(crate) started: Moment,
     pub(crate) wait: Wait,
     pub(crate) operation_timeout: Duration,
+    /// Whether a call that does not wait still retries transient errors until [`wait_end`](Self::wait_end).
+    pub(crate) outlasts_errors: bool,
 }
 
 impl Deadlines {
@@ -276,6 +278,7 @@ impl Retry {
             Err(error) if error.requires_new_hold() => pause(MIN_RESTART_PAUSE),
             // An idle connection may have died unnoticed, and is replaced only after a request on it has failed.
             Err(_) if self.deadlines.wait == Wait::No && self.failures == 1 => self.retry(now),
+            Err(_) if self.deadlines.outlasts_errors => pause(MIN_BACKOFF),
             _ if self.deadlines.wait == Wait::No => self.give_up(now),
             Err(_) => pause(MIN_BACKOFF),
             Ok(busy) => Action::Wait(WaitTarget::Turn(Box::new(busy.clone()))),

@@ -5,8 +5,8 @@ use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
 use futures_util::poll;
 
 use crate::{
-    Asker, Claim, Clock, DistributedLock, Error, LockKey, Mode, Release, Renewal, Result,
-    StoreError, StoreErrorKind, Ttl,
+    Asker, Claim, Clock, DistributedLock, Error, LockKey, Mode, Release, Result, StoreError,
+    StoreErrorKind, Ttl,
     admission::Admission,
     backend::timeout,
     client::{
@@ -192,20 +192,10 @@ impl Inner {
             _ = held.lost(&*self.clock) => Err(StoreError::transient("no reply before the lease expired")),
         };
         let now = self.clock.now();
-        held.holding.metrics().renewed(&answer, now.since(sent));
-        match answer? {
-            Renewal::Renewed {
-                ttl: granted,
-                revocation,
-            } => {
-                held.set_release_request(revocation);
-                let granted = LeaseStart { sent, ttl: granted };
-                if held.renewed(now, granted) {
-                    held.set_ttl(ttl);
-                    self.watchdog.renewed(held.id, granted);
-                }
-            }
-            Renewal::Gone { taken_over } => drop(held.gone(taken_over, now)),
+        let failed = |error: &_| held.holding.metrics().renewed(Err(error), now.since(sent));
+        if let Some(granted) = held.apply_renewal(answer.inspect_err(failed)?, sent, now) {
+            held.set_ttl(ttl);
+            self.watchdog.renewed(held.id, granted);
         }
         Ok(())
     }

@@ -4,9 +4,11 @@ use super::{
     Majority,
     answers::{Answers, agreed, no_answer},
     tickets::ticket_of,
+    voters::Replies,
 };
 use crate::{
     Claim, Mode, Renewal, SharedRenewal,
+    backend::connection::is_renewal,
     store::{
         dispatch,
         operations::{Holds, RenewalResult, Renewed},
@@ -24,7 +26,14 @@ impl Majority {
 
     /// Renews the holds in every store, and returns the replies for each hold.
     async fn renew_each(&self, holds: Holds<'_>) -> Vec<Answers<Renewed>> {
-        let answers = self.voters.ask_with_stragglers(|_, store| async move {
+        let enough = |replies: &Replies<_>| {
+            if is_renewal() {
+                self.decides_a_hold(holds.iter().count(), replies)
+            } else {
+                self.voters.has_majority()(replies)
+            }
+        };
+        let answers = self.voters.ask_until(enough, |_, store| async move {
             let answers = dispatch::renew(store, holds).await;
             match answers.iter().find_map(|answer| answer.as_ref().err()) {
                 // A store that fails for all holds has not answered: `ask` then waits for the others.
@@ -42,6 +51,22 @@ impl Majority {
             Answers::new(answers.collect())
         });
         of_claim.collect()
+    }
+
+    /// Whether the missing replies cannot change the outcome for at least one of the holds. The watchdog repeats the
+    /// others by themselves.
+    fn decides_a_hold(&self, holds: usize, replies: &Replies<Vec<RenewalResult>>) -> bool {
+        let missing = replies.iter().filter(|it| it.is_none()).count();
+        let majority = self.voters.majority();
+        (0..holds).any(|index| {
+            let given = replies.iter().flatten().flatten();
+            let given = given.filter_map(|all| all.get(index)?.as_ref().ok());
+            let is_gone = |it: &&Renewed| matches!(it.renewal, Renewal::Gone { .. });
+            let gone = given.clone().filter(is_gone).count();
+            let held = given.count() - gone;
+            let outcome = |held, gone| (held >= majority, replies.len() - gone < majority);
+            outcome(held, gone) == outcome(held + missing, gone + missing)
+        })
     }
 
     /// Combines the replies to a renewal. If a majority has the hold, restores the missing votes in the background.

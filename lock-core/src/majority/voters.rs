@@ -34,6 +34,9 @@ const SUSPECT_FOR: Duration = Duration::from_secs(10);
 /// How many releases are repeated at a time for a store that does not answer.
 const MAX_REPEATS: usize = 1024;
 
+/// The reply of each store, if it has arrived.
+pub(super) type Replies<T> = [Option<Result<T, StoreError>>];
+
 /// The stores, in the order of the configuration.
 #[derive(Clone)]
 pub(super) struct Voters(Arc<[Voter]>);
@@ -165,7 +168,7 @@ impl Voters {
         F: Future<Output = Result<T, StoreError>>,
     {
         let grace = |voter: &Voter| STRAGGLER_TIMEOUT * u32::from(!voter.is_late());
-        self.ask_with(grace, request).await
+        self.ask_with(self.has_majority(), grace, request).await
     }
 
     /// Like [`ask`](Self::ask), but every straggler gets the timeout.
@@ -176,7 +179,24 @@ impl Voters {
     where
         F: Future<Output = Result<T, StoreError>>,
     {
-        self.ask_with(|_| STRAGGLER_TIMEOUT, request).await
+        self.ask_until(self.has_majority(), request).await
+    }
+
+    /// Like [`ask_with_stragglers`](Self::ask_with_stragglers), but their timeout begins once the replies so far are
+    /// `enough`.
+    pub(super) async fn ask_until<'a, T, F>(
+        &'a self,
+        enough: impl Fn(&Replies<T>) -> bool,
+        request: impl Fn(usize, &'a dyn DistributedLock) -> F,
+    ) -> Answers<T>
+    where
+        F: Future<Output = Result<T, StoreError>>,
+    {
+        self.ask_with(enough, |_| STRAGGLER_TIMEOUT, request).await
+    }
+
+    pub(super) fn has_majority<T>(&self) -> impl Fn(&Replies<T>) -> bool {
+        |replies| replies.iter().flatten().flatten().count() >= self.majority()
     }
 
     /// Like [`ask`](Self::ask), with a longer timeout. For an operator's override, which is not retried.
@@ -187,11 +207,13 @@ impl Voters {
     where
         F: Future<Output = Result<T, StoreError>>,
     {
-        self.ask_with(|_| OVERRIDE_TIMEOUT, request).await
+        self.ask_with(self.has_majority(), |_| OVERRIDE_TIMEOUT, request)
+            .await
     }
 
     async fn ask_with<'a, T, F>(
         &'a self,
+        enough: impl Fn(&Replies<T>) -> bool,
         grace: fn(&Voter) -> Duration,
         request: impl Fn(usize, &'a dyn DistributedLock) -> F,
     ) -> Answers<T>
@@ -205,9 +227,8 @@ impl Voters {
             let answer = request(index, &*voter.store);
             in_flight.push(async move { (index, answer.await) });
         }
-        let mut answered = 0;
         loop {
-            let next = if answered < self.majority() {
+            let next = if !enough(&answers) {
                 in_flight.next().await
             } else {
                 let stragglers = self.iter().zip(&answers).filter(|(_, it)| it.is_none());
@@ -216,7 +237,6 @@ impl Voters {
                 timeout(limit, in_flight.next()).await.unwrap_or(None)
             };
             let Some((index, answer)) = next else { break };
-            answered += usize::from(answer.is_ok());
             answers[index] = Some(answer);
         }
         for (voter, answer) in self.iter().zip(&answers) {

@@ -13,8 +13,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    Claim, Clock, FencingToken, LostReason, Membership, Mode, Moment, OwnerId, StoreError, Ttl,
-    host,
+    Claim, Clock, FencingToken, LostReason, Membership, Mode, Moment, OwnerId, Renewal, StoreError,
+    Ttl,
+    host::{self, contain},
     metrics::HoldMetrics,
     watchdog::{lease::Lease, set_deadline::LOSSES},
 };
@@ -197,6 +198,11 @@ impl Held {
         Duration::from_millis(self.granted_ttl.load(Ordering::Relaxed))
     }
 
+    /// The TTL that the next renewal requests.
+    pub(super) fn next_ttl(&self) -> Duration {
+        Duration::from_millis(self.next_ttl.load(Ordering::Relaxed))
+    }
+
     /// When a renewal is due, counted from a grant of `ttl`: at a random time in this range.
     pub(crate) fn renewal_due(&self, ttl: Duration) -> Range<Duration> {
         renewal_due(self.renew_every, ttl)
@@ -212,6 +218,29 @@ impl Held {
         let mut last = self.renewal_error.lock();
         if last.as_ref().is_none_or(|last| error.replaces(last)) {
             *last = Some(Box::new(error.clone()));
+        }
+    }
+
+    /// Applies the reply to a renewal that was sent at `sent`. Returns the new lease, unless the lock is lost.
+    pub(crate) fn apply_renewal(
+        &self,
+        renewal: Renewal,
+        sent: Moment,
+        now: Moment,
+    ) -> Option<LeaseStart> {
+        let metrics = self.holding.metrics();
+        contain(|| metrics.renewed(Ok(&renewal), now.since(sent)));
+        match renewal {
+            Renewal::Renewed { ttl, revocation } => {
+                let granted = LeaseStart { sent, ttl };
+                let is_in_time = self.renewed(now, granted);
+                self.set_release_request(revocation);
+                is_in_time.then_some(granted)
+            }
+            Renewal::Gone { taken_over } => {
+                self.gone(taken_over, now);
+                None
+            }
         }
     }
 
@@ -233,9 +262,15 @@ impl Held {
         if let Some(reason) = reason
             && self.release_request.set(reason.clone()).is_ok()
         {
-            tracing::info!(key = %self.claim.key, token = %self.token(), %reason, "asked to release the lock");
-            self.changed.notify_waiters();
+            self.notify();
+            let (key, token) = (&self.claim.key, self.token());
+            contain(|| tracing::info!(%key, %token, %reason, "asked to release the lock"));
         }
+    }
+
+    /// Wakes the tasks that wait for a change.
+    pub(crate) fn notify(&self) {
+        contain(|| self.changed.notify_waiters());
     }
 
     /// The loss that the guards report, if there is one.
@@ -267,11 +302,16 @@ impl Held {
 
     /// Expires the lease if its deadline has passed, and returns the reason if the lease has ended.
     pub(crate) fn check_lease(&self, now: Moment) -> Option<LostReason> {
-        let reason = self.expiry_reason(now);
-        if self.lease.expire(now, reason) {
+        if let Some(reason) = self.expire(now) {
             self.report_loss(reason, now);
         }
         self.lease.state().err()
+    }
+
+    /// Ends the lease if its deadline has passed. If that returns a reason, the caller must report the loss.
+    pub(super) fn expire(&self, now: Moment) -> Option<LostReason> {
+        let reason = self.expiry_reason(now);
+        self.lease.expire(now, reason).then_some(reason)
     }
 
     /// Waits until the lock is lost. The watchdog signals that, but this also sets a timer in case it is stalled.
@@ -329,17 +369,21 @@ impl Held {
         }
     }
 
-    fn report_loss(&self, reason: LostReason, now: Moment) {
+    /// Notifies the guards before it logs, since a subscriber can block.
+    pub(super) fn report_loss(&self, reason: LostReason, now: Moment) {
         self.set_loss(reason);
-        self.holding.lost(reason, now);
-        if reason == LostReason::Closed {
-            tracing::debug!(key = %self.claim.key, token = %self.token(), "released by the client's shutdown");
-        } else {
-            let error = self.renewal_error.lock().clone();
-            let renewal_error = error.map(tracing::field::display);
-            tracing::warn!(key = %self.claim.key, token = %self.token(), owner = %self.claim.owner, %reason, renewal_error, "lock lost");
-        }
-        self.changed.notify_waiters();
+        contain(|| self.holding.lost(reason, now));
+        self.notify();
+        let (key, token, owner) = (&self.claim.key, self.token(), self.claim.owner);
+        let error = self.renewal_error.lock().clone();
+        contain(|| {
+            if reason == LostReason::Closed {
+                tracing::debug!(%key, %token, "released by the client's shutdown");
+            } else {
+                let renewal_error = error.map(tracing::field::display);
+                tracing::warn!(%key, %token, %owner, %reason, renewal_error, "lock lost");
+            }
+        });
     }
 
     /// When `expiring` returns if the lock is not renewed; never once it is lost.

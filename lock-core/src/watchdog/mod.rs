@@ -1,10 +1,14 @@
 //! The watchdog: keeps the locks of one client alive, and cleans up after it.
 //!
-//! It has its own thread, its own small runtime and its own handle on the store, so that an
+//! It has its own thread, its own small runtime and its own handles on the store, so that an
 //! application that blocks or ends its runtime does not lose its locks. A lock under watch costs
 //! an entry in a table, no task and no timer.
+//!
+//! Read [`scheduler`] first: it decides what is due. [`driver`] is the thread that sends it, [`tries`] awaits renewals,
+//! and [`handles`] picks their connections. [`held`] is the state that the guards of a lock see.
 
 pub(crate) mod driver;
+mod handles;
 pub(crate) mod held;
 pub(crate) mod inline;
 #[cfg(test)]
@@ -14,6 +18,7 @@ mod releasing;
 pub(crate) mod renewals;
 mod scheduler;
 pub(crate) mod set_deadline;
+mod tries;
 
 use std::{
     sync::{
@@ -62,7 +67,7 @@ struct Shared {
     scheduler: Mutex<RenewalScheduler>,
     /// Wakes the thread.
     wake: Notify,
-    /// Notified after each answer.
+    /// Notified after each answer to a withdrawal.
     answered: Notify,
     /// Like `answered`, for `blocking_flush`.
     answered_blocking: Condvar,
@@ -270,7 +275,8 @@ impl Watchdog {
 
     /// Tells the thread to finish its remaining work and exit.
     fn close(&self) {
-        self.shared.scheduler.lock().close(self.shared.clock.now());
+        let now = self.shared.clock.now();
+        self.shared.scheduler.lock().close(now);
         self.shared.wake.notify_one();
     }
 

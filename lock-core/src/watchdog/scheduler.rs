@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    Claim, LockKey, Mode, Moment, Release, Renewal, StoreError, StoreErrorKind,
+    Claim, LockKey, LostReason, Mode, Moment, Release, StoreError, StoreErrorKind,
     backend::{MAX_OUTAGE, backoff},
     host,
     watchdog::{
@@ -27,8 +27,6 @@ pub(crate) struct RenewalScheduler {
     due: BTreeSet<(Moment, u64)>,
     /// The locks whose lease has ended, but which still have a guard.
     ended: BTreeMap<u64, Arc<Held>>,
-    /// When to connect for renewals, if a lock is still held by then.
-    connect_at: Option<Moment>,
     /// Whether any renewal has been answered.
     connected: bool,
     /// Ordered by due time, then by insertion.
@@ -49,7 +47,11 @@ struct WatchedLock {
     held: Arc<Held>,
     /// The lock's key in `due`: the time of its next event.
     at: Moment,
+    /// [`Moment::NEVER`] while a renewal is in flight.
     renew_at: Moment,
+    /// When the latest successful request for the lock was sent.
+    confirmed_at: Moment,
+    has_sent_renewal: bool,
     failures: u32,
     warned: bool,
 }
@@ -187,11 +189,15 @@ impl Withdrawal {
 }
 
 /// One round of work.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Round {
-    /// A lock to renew early, so that the watchdog is connected when renewals are due.
-    pub(crate) connect: Option<Arc<Held>>,
+    /// Whether a lock has been held for so long that it will probably need renewals.
+    pub(crate) needs_connection: bool,
     pub(crate) renew: Vec<Arc<Held>>,
+    /// The locks whose guards must be warned.
+    pub(crate) expiring: Vec<Arc<Held>>,
+    /// The locks whose loss must be reported.
+    pub(crate) expired: Vec<(Arc<Held>, LostReason)>,
     pub(crate) withdraw: Vec<Withdrawal>,
     /// When the next round is due at the latest.
     pub(crate) next: Moment,
@@ -213,12 +219,7 @@ impl RenewalScheduler {
             at = at.min(granted.sent + held.renewal_due(granted.ttl.as_duration()).start);
         }
         if !self.connected && self.watched() == 0 && !held.manual {
-            // Connecting takes several round trips, which must not delay the first renewal. Most
-            // locks are released before that, unless their TTL is short.
-            let wait = granted.ttl.as_duration() / 10;
-            let soon = granted.sent + wait.saturating_sub(Duration::from_millis(100));
-            self.connect_at = Some(soon);
-            at = at.min(soon);
+            at = at.min(connect_at(&held, granted.sent));
         }
         self.new.insert(held.id, (held, granted));
         at < self.asleep_until
@@ -230,6 +231,8 @@ impl RenewalScheduler {
             let mut watched = WatchedLock {
                 at: Moment::NEVER,
                 renew_at: Moment::NEVER,
+                confirmed_at: granted.sent,
+                has_sent_renewal: false,
                 failures: 0,
                 warned: false,
                 held,
@@ -263,13 +266,24 @@ impl RenewalScheduler {
         Some(watched.held)
     }
 
-    /// Plans the next renewal of a lock that its guard has renewed.
+    /// Plans the next renewal of a lock that has been renewed.
     pub(crate) fn renewed(&mut self, id: u64, granted: LeaseStart) {
         self.plan_new();
         if let Some(watched) = self.watched.get_mut(&id) {
-            watched.warned = false;
+            (watched.warned, watched.failures) = (false, 0);
+            watched.confirmed_at = watched.confirmed_at.max(granted.sent);
             watched.plan_renewal(granted);
             watched.index(id, &mut self.due);
+        }
+    }
+
+    /// Makes the renewals due again whose replies the watchdog no longer awaits.
+    pub(crate) fn repeat_renewals_in_flight(&mut self) {
+        for (id, watched) in &mut self.watched {
+            if !watched.held.manual && watched.renew_at == Moment::NEVER {
+                watched.renew_at = Moment::default();
+                watched.index(*id, &mut self.due);
+            }
         }
     }
 
@@ -308,6 +322,12 @@ impl RenewalScheduler {
         self.watched.contains_key(&id) || self.new.contains_key(&id)
     }
 
+    /// Whether a lock is watched, and no request that was sent after `time` has renewed it.
+    pub(crate) fn needs_renewal(&self, id: u64, time: Moment) -> bool {
+        let watched = self.watched.get(&id);
+        watched.is_some_and(|it| it.confirmed_at <= time)
+    }
+
     pub(crate) fn watched(&self) -> usize {
         self.watched.len() + self.new.len()
     }
@@ -317,6 +337,12 @@ impl RenewalScheduler {
             let number = self.releasing.add(&withdrawal.claim.key, withdrawal.mode);
             withdrawal.release = Some(number);
         }
+        self.plan_withdrawal(withdrawal);
+    }
+
+    /// Takes back a withdrawal whose reply the watchdog no longer awaits.
+    pub(crate) fn repeat_withdrawal(&mut self, withdrawal: Withdrawal) {
+        self.withdrawing -= 1;
         self.plan_withdrawal(withdrawal);
     }
 
@@ -374,46 +400,37 @@ impl RenewalScheduler {
     /// Returns the work that is due at `now`.
     pub(crate) fn round(&mut self, now: Moment) -> Round {
         self.plan_new();
-        let mut renew = self.take_due(now);
-        if !renew.is_empty() {
-            self.take_early(now, &mut renew);
+        let mut round = Round::default();
+        self.take_due(now, &mut round);
+        if !round.renew.is_empty() {
+            self.take_early(now, &mut round.renew);
         }
         let later = self.withdrawals.split_off(&(now, u64::MAX));
         let due = mem::replace(&mut self.withdrawals, later);
-        let withdraw: Vec<_> = due.into_values().collect();
-        self.withdrawing += withdraw.len();
-        if self.watched.is_empty() || !renew.is_empty() {
-            self.connect_at = None;
-        }
-        let connect = self.connect_at.take_if(|at| *at <= now);
+        round.withdraw = due.into_values().collect();
+        self.withdrawing += round.withdraw.len();
+        let connect_at = self.plan_connection(now, &mut round);
 
         let next_withdrawal = self.withdrawals.keys().next().map(|(at, _)| *at);
-        let next = self
+        round.next = self
             .due
             .first()
             .map(|(at, _)| (*at).min(now + MAX_SLEEP))
             .into_iter()
             .chain(next_withdrawal)
-            .chain(self.connect_at)
+            .chain(connect_at)
             .min()
             .unwrap_or(Moment::NEVER);
-        self.asleep_until = next;
-        let is_renewable = |held: &&Arc<Held>| !held.manual && held.check_lease(now).is_none();
-        Round {
-            finished: self.closing
-                && self.due.is_empty()
-                && self.withdrawals.is_empty()
-                && self.withdrawing == 0,
-            connect: connect.and_then(|_| self.locks().find(is_renewable).cloned()),
-            renew,
-            withdraw,
-            next,
-        }
+        self.asleep_until = round.next;
+        round.finished = self.closing
+            && self.due.is_empty()
+            && self.withdrawals.is_empty()
+            && self.withdrawing == 0;
+        round
     }
 
-    /// Processes the expiries and warnings that are due, and returns the locks to renew.
-    fn take_due(&mut self, now: Moment) -> Vec<Arc<Held>> {
-        let mut renew = Vec::new();
+    /// Adds the expiries, warnings and renewals that are due to `round`.
+    fn take_due(&mut self, now: Moment, round: &mut Round) {
         while let Some((at, id)) = self.due.first().copied()
             && at <= now
         {
@@ -421,20 +438,42 @@ impl RenewalScheduler {
             let Some(watched) = self.watched.get_mut(&id) else {
                 continue;
             };
-            if watched.held.check_lease(now).is_some() {
+            if let Some(reason) = watched.held.expire(now) {
+                round.expired.push((watched.held.clone(), reason));
+            }
+            if watched.held.lease.state().is_err() {
                 self.stop_renewing(id);
                 continue;
             }
             if !watched.warned && watched.held.expiring_at() <= now {
                 watched.warned = true;
-                watched.held.changed.notify_waiters();
+                round.expiring.push(watched.held.clone());
             }
             if watched.renew_at <= now {
-                renew.push(watched.send());
+                round.renew.push(watched.send());
             }
             watched.index(id, &mut self.due);
         }
-        renew
+    }
+
+    /// Decides by the oldest lock whether renewals need a connection. Returns when to open it, if that is still to come.
+    fn plan_connection(&mut self, now: Moment, round: &mut Round) -> Option<Moment> {
+        let is_renewable = |(_, it): &(_, &mut WatchedLock)| {
+            !it.held.manual && !it.held.lease.valid_for(now).is_zero()
+        };
+        let (id, oldest) = self.watched.iter_mut().find(is_renewable)?;
+        let connect_at = connect_at(&oldest.held, oldest.confirmed_at);
+        round.needs_connection = oldest.has_sent_renewal || connect_at <= now;
+        if self.connected || oldest.has_sent_renewal {
+            return None;
+        }
+        if connect_at > now {
+            return Some(connect_at);
+        }
+        // An early renewal opens the connection.
+        round.renew.push(oldest.send());
+        oldest.index(*id, &mut self.due);
+        None
     }
 
     /// Adds renewals that are nearly due to a batch that goes out anyway.
@@ -454,57 +493,39 @@ impl RenewalScheduler {
         }
     }
 
-    /// Handles the reply to a renewal sent at `sent`. It may arrive after a later renewal was sent.
-    pub(crate) fn answered(
-        &mut self,
-        id: u64,
-        sent: Moment,
-        now: Moment,
-        answer: Result<Renewal, StoreError>,
-    ) {
-        self.connected |= answer.is_ok();
-        let Some(watched) = self.watched.get_mut(&id) else {
-            return; // released meanwhile
-        };
-        let held = &watched.held;
-        match answer {
-            Ok(Renewal::Renewed { ttl, revocation }) => {
-                held.set_release_request(revocation);
-                let granted = LeaseStart { sent, ttl };
-                if held.renewed(now, granted) {
-                    watched.failures = 0;
-                    watched.warned = false;
-                    watched.plan_renewal(granted);
-                }
-            }
-            Ok(Renewal::Gone { taken_over }) => {
-                held.gone(taken_over, now);
-            }
-            Err(error) => {
-                held.renewal_failed(&error);
-                watched.failures += 1;
-                let left = held.lease.valid_for(now);
-                watched.renew_at = now + retry_delay(left, watched.failures);
-                tracing::debug!(key = %held.claim.key, token = %held.token(), owner = %held.claim.owner, %error, failures = watched.failures, ?left, "renewal failed");
-            }
+    /// Handles the reply to a renewal: the new lease, or `None` if the lock is lost.
+    pub(crate) fn answered(&mut self, id: u64, granted: Option<LeaseStart>) {
+        self.connected = true;
+        if let Some(granted) = granted {
+            self.renewed(id, granted);
+        } else if let Some(watched) = self.watched.get_mut(&id) {
+            watched.index(id, &mut self.due);
         }
-        watched.index(id, &mut self.due);
     }
 
-    /// Handles the reply to a withdrawal, and schedules a retry if necessary.
+    /// Schedules the retry of a renewal that has failed.
+    pub(crate) fn failed(&mut self, id: u64, now: Moment) {
+        if let Some(watched) = self.watched.get_mut(&id) {
+            watched.failures += 1;
+            let left = watched.held.lease.valid_for(now);
+            watched.renew_at = now + retry_delay(left, watched.failures);
+            watched.index(id, &mut self.due);
+        }
+    }
+
+    /// Handles the reply to a withdrawal, and schedules a retry if necessary. Returns the error if it gives up.
     pub(crate) fn withdrawn(
         &mut self,
         mut withdrawal: Withdrawal,
         now: Moment,
         answer: Result<Release, StoreError>,
-    ) {
+    ) -> Option<StoreError> {
         self.withdrawing -= 1;
         let done = match &answer {
             Ok(_) => !withdrawal.uncertain,
             Err(error) => !error.is_transient(),
         };
         let key = withdrawal.claim.key.clone();
-        tracing::debug!(%key, ?answer, uncertain = withdrawal.uncertain, "canceled a lock request");
         withdrawal.tries += 1;
         withdrawal.confirmed |= answer.is_ok();
         // A slow store causes uncertain withdrawals, and their repetitions must not keep it slow.
@@ -531,16 +552,16 @@ impl RenewalScheduler {
         }
         if is_repeated {
             self.plan_withdrawal(withdrawal);
-        } else if let Err(error) = answer {
-            // A store that cannot release such a lock has not granted it either.
-            if error.kind() == StoreErrorKind::NotSupported && !withdrawal.of_guard {
-                return;
-            }
-            if !withdrawal.confirmed {
-                self.abandon(withdrawal.end());
-            }
-            tracing::warn!(%key, %error, "cannot cancel a lock request; its lease will expire");
+            return None;
         }
+        // A store that cannot release such a lock has not granted it either.
+        let matters =
+            |it: &StoreError| it.kind() != StoreErrorKind::NotSupported || withdrawal.of_guard;
+        let error = answer.err().filter(matters)?;
+        if !withdrawal.confirmed {
+            self.abandon(withdrawal.end());
+        }
+        Some(error)
     }
 }
 
@@ -559,7 +580,7 @@ impl WatchedLock {
 
     /// Marks the renewal as sent. The next one is scheduled when the reply arrives.
     fn send(&mut self) -> Arc<Held> {
-        self.renew_at = Moment::NEVER;
+        (self.renew_at, self.has_sent_renewal) = (Moment::NEVER, true);
         self.held.clone()
     }
 
@@ -580,6 +601,13 @@ impl WatchedLock {
         self.at = deadline.min(warning).min(self.renew_at);
         due.insert((self.at, id));
     }
+}
+
+/// When to connect for the renewals of a lock. That takes several round trips, which must not delay the first renewal.
+/// Most locks are released earlier, unless their TTL is short.
+fn connect_at(held: &Held, granted_at: Moment) -> Moment {
+    let wait = held.ttl().min(held.next_ttl()) / 10;
+    granted_at + wait.saturating_sub(Duration::from_millis(100))
 }
 
 /// The pause before a failed renewal is repeated: short at first, then doubling, up to a quarter of

@@ -161,6 +161,15 @@ impl Faulty {
     }
 }
 
+/// Subtracts a number from a counter when it is dropped.
+struct InFlight<'a>(&'a AtomicUsize, usize);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::SeqCst);
+    }
+}
+
 impl Operations for Faulty {
     async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
         let (store, mut claim) = (self.store.clone(), claim.clone());
@@ -188,13 +197,13 @@ impl Operations for Faulty {
         batches.fetch_add(1, Ordering::SeqCst);
         let now = renewing.fetch_add(count, Ordering::SeqCst) + count;
         most_renewing.fetch_max(now, Ordering::SeqCst);
+        let _in_flight = InFlight(renewing, count);
         // Lets concurrent batches overlap, so that `most_renewing` counts all of them.
         sleep(MS).await;
         let mut replies = Vec::new();
         for (claim, mode) in Vec::from_iter(holds.iter()) {
             replies.push(self.renew_one(claim, mode).await);
         }
-        renewing.fetch_sub(count, Ordering::SeqCst);
         replies
     }
 

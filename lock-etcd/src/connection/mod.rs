@@ -26,7 +26,10 @@ use lock_core::{
     StoreError,
     backend::{
         self,
-        connection::{Attempts, IdleCheck, LOOKUP_TIMEOUT, NextRequest, Pacer, none_usable},
+        connection::{
+            Attempts, IdleCheck, LOOKUP_TIMEOUT, NextRequest, Pacer, is_renewal, none_usable,
+            reply_timeout,
+        },
         timeout,
         tls::is_about_certificate,
     },
@@ -189,9 +192,9 @@ impl Connection {
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
         let (requested_at, limit) = (Instant::now(), self.cluster.operation_timeout());
-        let permit = timeout(limit, self.in_flight.acquire()).await;
+        let permit = reply_timeout(limit, self.in_flight.acquire()).await;
         let _permit = permit.map_err(|_| self.cluster.no_answer())?;
-        match timeout(limit, self.exchange(next, requested_at, request)).await {
+        match reply_timeout(limit, self.exchange(next, requested_at, request)).await {
             Ok(answer) => answer,
             Err(_) => {
                 // A connection without any reply in that time may be half-open, so the next request opens a new one.
@@ -211,7 +214,7 @@ impl Connection {
     /// Runs the idle check if it is due. The check has its own timeout, so a slow ping does not use up the request's.
     pub(crate) async fn check_idle_if_due(&self, next: NextRequest) -> Result<(), Failure> {
         let link = self.link(&self.cluster.current());
-        if link.is_some_and(|link| link.idle.is_due(next)) {
+        if !is_renewal() && link.is_some_and(|link| link.idle.is_due(next)) {
             let id = self.cluster.id();
             Box::pin(self.send_as(next, |_| ready(Ok(((), id))))).await?;
         }
@@ -220,6 +223,10 @@ impl Connection {
 
     /// Returns the connection, or its replacement if it has died while idle.
     async fn check(&self, link: Arc<Link>, next: NextRequest) -> Result<Arc<Link>, Failure> {
+        if is_renewal() {
+            // The watchdog replaces a handle that does not answer.
+            return Ok(link);
+        }
         let ping = || {
             // Discard any replacement left over from an earlier check, because it has been idle too.
             self.attempts.lock().remove(&link.member.address);
@@ -286,14 +293,22 @@ impl Connection {
             if !self.is_down.load(Ordering::Relaxed) || runs_ahead() {
                 requested_at = Instant::now();
             }
-            in_flight.push(ask(requested_at));
-            let answer = match timeout(self.cluster.hedge_delay() * tries, in_flight.next()).await {
-                Ok(Some(answer)) => answer,
+            // A renewal has no timeout that would bound its tries.
+            let is_last =
+                |count| is_renewal() && (count >= members as usize || tries > 3 * members);
+            if in_flight.is_empty() || !is_last(in_flight.len()) {
+                in_flight.push(ask(requested_at));
+            }
+            let answer = if is_last(in_flight.len()) {
+                in_flight.next().await
+            } else {
+                let hedge_delay = self.cluster.hedge_delay() * tries;
+                timeout(hedge_delay, in_flight.next()).await.unwrap_or(None)
+            };
+            let Some(answer) = answer else {
                 // The earlier request stays in flight, and may still succeed.
-                _ => {
-                    self.cluster.switch_from(&self.cluster.current());
-                    continue;
-                }
+                self.cluster.switch_from(&self.cluster.current());
+                continue;
             };
             let (member, failure) = match answer {
                 (member, Ok(answer)) => {
@@ -314,7 +329,8 @@ impl Connection {
                     failures.insert(member.name().to_owned(), failure.error);
                     let refusals = failures.values().filter(|error| !error.is_transient());
                     let all_refuse = refusals.count() >= self.cluster.distinct_members();
-                    if all_refuse || tries > 3 * members && !runs_ahead() {
+                    let is_awaited = is_renewal() && !in_flight.is_empty();
+                    if all_refuse || tries > 3 * members && !runs_ahead() && !is_awaited {
                         self.is_down.store(true, Ordering::Relaxed);
                         let error = none_usable(failures.into_iter().collect());
                         // A member that has not rejected the request may still be usable.

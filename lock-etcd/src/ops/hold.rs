@@ -26,7 +26,7 @@ pub(crate) enum HoldStatus {
 /// Decides whether a request holds its lock until at least `from + ttl`.
 ///
 /// `entry` is the first key of the lock and `term` the Raft term of the member that it was read from.
-/// `lease` is its lease as known before that read.
+/// `lease` is its lease as known from a keep-alive that was not sent after that read.
 pub(crate) fn hold_status(
     entry: Option<&Entry>,
     lease: Option<Lease>,

@@ -1,11 +1,12 @@
-//! Renewals: a keep-alive for each lease, then one read that proves that the keys still exist.
+//! Renewals: a keep-alive for each lease, and one read that proves that the keys still exist.
 //!
 //! The read notices deleted keys, and keep-alives that were answered by a former leader. Neither request writes
-//! anything.
+//! anything. They are concurrent, since a leader that is elected after the read restarts every lease (`Promote` in etcd's
+//! `server/lease/lessor.go`).
 
 use std::collections::{BTreeSet, HashMap};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join};
 use lock_core::{
     Claim, Clock, LockKey, Mode, Renewal, SharedRenewal, StoreError, SystemClock, Ttl,
 };
@@ -49,11 +50,8 @@ impl Handle {
         };
         let keys: Vec<_> = held().map(|(entry, _)| entry.key.as_str()).collect();
         let held: Vec<_> = held().collect();
-        let read = async {
-            let kept = self.keep_leases(&held).await?;
-            Ok::<_, StoreError>((kept, self.read_all(&keys).await?.into_iter()))
-        };
-        let mut read = read.await;
+        let read = try_join(self.keep_leases(&held), self.read_all(&keys)).await;
+        let mut read = read.map(|(kept, keys)| (kept, keys.into_iter()));
 
         let answers = claims.iter().map(|(claim, ttl, held)| {
             let answer = held.as_ref().and_then(|held| match &mut read {
@@ -132,10 +130,7 @@ impl Handle {
         });
         let held: Vec<_> = held.collect();
         let held: Vec<_> = held.iter().map(|(entry, ttl)| (entry, *ttl)).collect();
-        let read = async {
-            let kept = self.keep_leases(&held).await?;
-            Ok::<_, StoreError>((kept, self.read_lock(key).await?))
-        };
+        let read = try_join(self.keep_leases(&held), self.read_lock(key));
         let (kept, lock) = match read.await {
             Ok(read) => read,
             Err(error) => return vec![Err(error); members.len()],

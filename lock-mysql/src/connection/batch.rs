@@ -205,7 +205,17 @@ impl Batch {
     pub(super) fn answer(self, mut outputs: Vec<Output>) -> bool {
         let is_repeated = self.is_repeated;
         match self.callers {
-            Callers::Shortcut(Shortcut::Grant(ttl) | Shortcut::Renew(ttl), requests) => {
+            Callers::Shortcut(Shortcut::Grant(ttl), requests) => {
+                answer_leases(requests, ttl, &outputs, is_repeated);
+            }
+            Callers::Shortcut(Shortcut::Renew(ttl), requests) => {
+                // A later try of a slow renewal can change the version before it is read. That does not matter if the
+                // write has matched every row.
+                if let [write, read] = &mut outputs[..]
+                    && write.count != requests.len() as u64
+                {
+                    read.rows.retain(|row| row.bytes(2) == b"1");
+                }
                 answer_leases(requests, ttl, &outputs, is_repeated);
             }
             Callers::Shortcut(Shortcut::Extend(ttl), requests) => {
@@ -322,7 +332,7 @@ fn shortcut_statements(
         ],
         Shortcut::Renew(ttl) => vec![
             sql.renew(&claims, ttl, version),
-            sql.written(&claims, version),
+            sql.renewed(&claims, version),
         ],
         Shortcut::Extend(ttl) => vec![
             format!("SELECT {NOW}+1"),

@@ -6,7 +6,10 @@ mod task;
 
 use std::{collections::HashMap, sync::Arc, time::Instant};
 
-use lock_core::{Claim, LockKey, Mode, StoreError, Ttl, backend::Tried};
+use lock_core::{
+    Claim, LockKey, Mode, StoreError, Ttl,
+    backend::{Tried, connection::PendingRenewals},
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -150,7 +153,8 @@ impl Connection {
     async fn send<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, StoreError> {
         let (reply, answer) = oneshot::channel();
         // A request that cannot be queued drops its sender, which is reported below.
-        drop(self.sender()?.send((request(reply), Instant::now())));
+        let queued = (request(reply), Instant::now(), PendingRenewals::current());
+        drop(self.sender()?.send(queued));
         let ended = || StoreError::transient("the runtime that sent this request has shut down");
         answer.await.unwrap_or_else(|_| Err(ended()))
     }

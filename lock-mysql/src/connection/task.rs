@@ -10,7 +10,7 @@ use std::{
 use lock_core::{
     LockKey, StoreError,
     backend::{
-        connection::{NextRequest, Pacer, check_idle},
+        connection::{NextRequest, Pacer, PendingRenewals, check_idle, reply_timeout},
         instruments, timeout,
     },
 };
@@ -29,8 +29,8 @@ const MAX_PACKET: usize = 1 << 20;
 /// How long a row counts as locked by another session, unless a write shows otherwise.
 const ASSUME_LOCKED_FOR: Duration = Duration::from_secs(60);
 
-/// A request, and when it was made.
-pub(super) type QueuedRequest = (Request, Instant);
+/// A request, when it was made, and the renewals that wait for it.
+pub(super) type QueuedRequest = (Request, Instant, PendingRenewals);
 
 pub(super) struct Task {
     connector: Arc<Connector>,
@@ -56,7 +56,7 @@ impl Task {
     pub(super) async fn run(mut self, mut queue: UnboundedReceiver<QueuedRequest>) {
         let limit = self.connector.options.operation_timeout;
         while let Some(first) = queue.recv().await {
-            let (mut requests, requested_at) = collect(first, &mut queue).await;
+            let (mut requests, requested_at, renewals) = collect(first, &mut queue).await;
             requests.retain(|request| !request.is_canceled());
             self.locked
                 .retain(|_, since| since.elapsed() < ASSUME_LOCKED_FOR);
@@ -67,7 +67,8 @@ impl Task {
                 NextRequest::Other
             };
             let mut batches = merge(requests, &self.connector.statements, is_locked).into();
-            if let Err(error) = self.send_all(&mut batches, next, requested_at).await {
+            let sent = renewals.scope(self.send_all(&mut batches, next, requested_at));
+            if let Err(error) = sent.await {
                 batches.into_iter().for_each(|batch| batch.fail(&error));
             }
         }
@@ -118,7 +119,7 @@ impl Task {
             };
             batches.retain(|batch| !batch.is_canceled());
             let left = end.saturating_duration_since(Instant::now());
-            let sent = timeout(left, self.send_packet(&mut session, batches)).await;
+            let sent = reply_timeout(left, self.send_packet(&mut session, batches)).await;
             let error = match sent.map_err(|_| self.connector.timeout_error())? {
                 Ok(true) => {
                     self.session = Some(session);
@@ -205,23 +206,24 @@ impl Task {
 }
 
 /// Lets ready tasks run for as long as they add requests, so that concurrent ones share a round trip. Also returns the
-/// time of the last request.
+/// time of the last request, and the renewals among them.
 async fn collect(
-    (first, mut requested_at): QueuedRequest,
+    (first, mut requested_at, mut renewals): QueuedRequest,
     queue: &mut UnboundedReceiver<QueuedRequest>,
-) -> (Vec<Request>, Instant) {
+) -> (Vec<Request>, Instant, PendingRenewals) {
     let mut requests = vec![first];
     while requests.len() < MAX_REQUESTS {
         let before = requests.len();
         yield_now().await;
         let more = std::iter::from_fn(|| queue.try_recv().ok());
-        for (request, at) in more.take(MAX_REQUESTS - before) {
+        for (request, at, own) in more.take(MAX_REQUESTS - before) {
             requests.push(request);
             requested_at = at;
+            renewals.add(&own);
         }
         if requests.len() == before {
             break;
         }
     }
-    (requests, requested_at)
+    (requests, requested_at, renewals)
 }

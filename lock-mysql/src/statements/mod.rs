@@ -152,12 +152,8 @@ impl Statements {
 
     /// Extends the leases of those locks whose only hold is the given one, in the same mode.
     pub(crate) fn renew(&self, claims: &[(&Claim, Mode)], ttl: Ttl, version: i64) -> String {
-        let rows = claims.iter().map(|(claim, mode)| {
-            let holder = Hex(holder(id(claim), *mode));
-            format!("name={} AND holder={holder}", name(&claim.key))
-        });
         let change = format!("expires=GREATEST(expires,{})", lease_end(ttl));
-        self.update_held(&change, rows, version)
+        self.update_held(&change, only_holds(claims), version)
     }
 
     /// Extends the leases of shared holds, for sole holders and group members. `claims` must be sorted by key.
@@ -234,6 +230,12 @@ impl Statements {
         let names = join(claims.iter().map(|(claim, _)| name(&claim.key)), ",");
         let locks = &self.locks;
         format!("SELECT name,token FROM {locks} WHERE name IN ({names}) AND version={version}")
+    }
+
+    /// Returns name and token of the rows whose only hold is the given one, and whether they have `version`.
+    pub(crate) fn renewed(&self, claims: &[(&Claim, Mode)], version: i64) -> String {
+        let (locks, rows) = (&self.locks, join(only_holds(claims), " OR "));
+        format!("SELECT name,token,version={version} FROM {locks} WHERE {rows}")
     }
 
     /// Returns the names of the locks whose rows have these holds, alone or among others.
@@ -431,6 +433,14 @@ impl Statements {
              UNION (SELECT DISTINCT name FROM {waiters} WHERE {range} AND {is_alive} {first}) {first}"
         )
     }
+}
+
+/// For each hold, the condition that it is the only one of its lock, in this mode.
+fn only_holds(claims: &[(&Claim, Mode)]) -> impl Iterator<Item = String> {
+    claims.iter().map(|(claim, mode)| {
+        let holder = Hex(holder(id(claim), *mode));
+        format!("name={} AND holder={holder}", name(&claim.key))
+    })
 }
 
 fn waiter_rows(key: &LockKey, ids: &[Id]) -> String {

@@ -16,6 +16,7 @@ use std::{
     fmt,
     net::IpAddr,
     path::PathBuf,
+    pin::pin,
     sync::atomic::{AtomicU8, AtomicU32, Ordering},
     time::{Duration, Instant},
 };
@@ -23,9 +24,9 @@ use std::{
 use lock_core::{
     StoreError, Ttl,
     backend::{
-        Boxed, Rotation,
+        Boxed, Elapsed, Rotation,
         certificates::NamedCertificates,
-        connection::{Addresses, none_usable, timed_out},
+        connection::{Addresses, SUSPECT_AFTER, is_renewal, none_usable, reply_timeout, timed_out},
         instruments, timeout,
     },
 };
@@ -133,6 +134,23 @@ impl Connector {
     /// Whether a session is connected to the latest primary. A former primary might renew locks that have new holders.
     pub(crate) fn is_current(&self, session: &Session) -> bool {
         self.primary.is_latest(session.changes)
+    }
+
+    /// Awaits the reply to a statement, on a session that was opened after `changes` primary changes.
+    pub(crate) async fn reply<F: Future>(
+        &self,
+        changes: u64,
+        reply: F,
+    ) -> Result<F::Output, Elapsed> {
+        let mut reply = pin!(reply_timeout(self.request_timeout, reply));
+        if is_renewal() {
+            // The watchdog is about to open another connection, which must not begin with a primary that hangs.
+            match timeout(SUSPECT_AFTER / 2, &mut reply).await {
+                Ok(reply) => return reply,
+                Err(_) => self.primary.try_others_first(changes),
+            }
+        }
+        reply.await
     }
 
     /// Opens a session on the primary, and checks the schema.

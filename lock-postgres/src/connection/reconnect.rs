@@ -79,11 +79,8 @@ impl ReconnectingSession {
         }
     }
 
-    /// Returns a connection for the next attempt, and the time limit for its reply.
-    pub(crate) async fn session(
-        &mut self,
-        next: NextRequest,
-    ) -> Result<(&mut Session, Duration), Failure> {
+    /// Returns a connection for the next attempt.
+    pub(crate) async fn session(&mut self, next: NextRequest) -> Result<&mut Session, Failure> {
         let session = match self
             .session
             .take()
@@ -94,7 +91,7 @@ impl ReconnectingSession {
         };
         let session = session.map_err(Failure::Connection)?;
         self.sent = Instant::now();
-        Ok((self.session.insert(session), self.connector.request_timeout))
+        Ok(self.session.insert(session))
     }
 
     /// Returns the session, or its replacement if it has died while idle.

@@ -4,7 +4,10 @@ use std::{future::pending, sync::Arc, time::Duration};
 
 use lock_core::{
     Attempt, Release, StoreError,
-    backend::{connection::NextRequest, instruments, jitter, timeout},
+    backend::{
+        connection::{NextRequest, PendingRenewals},
+        instruments, jitter,
+    },
 };
 use parking_lot::Mutex;
 use sqlx::postgres::PgRow;
@@ -35,7 +38,7 @@ const ROW_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) enum Job {
     Request(QueuedRequest),
-    Statement(Box<dyn Statement>, ReplyTo<Rows>),
+    Statement(QueuedStatement),
 }
 
 /// A job, and when it was submitted. Unlike tokio's clock, this one does not jump in tests that pause time.
@@ -56,7 +59,14 @@ pub(crate) struct QueuedRequest {
     pub(crate) locked_since: Option<Instant>,
     /// Whether the request was in a batch whose outcome is unknown.
     pub(crate) may_be_applied: bool,
+    pub(crate) renewals: PendingRenewals,
     pub(crate) reply: ReplyTo<Answer>,
+}
+
+pub(crate) struct QueuedStatement {
+    pub(crate) statement: Box<dyn Statement>,
+    pub(crate) renewals: PendingRenewals,
+    pub(crate) reply: ReplyTo<Rows>,
 }
 
 pub(crate) type ReplyTo<T> = oneshot::Sender<Result<T, StoreError>>;
@@ -78,7 +88,7 @@ struct DueWork {
     requests: Vec<QueuedRequest>,
     /// Whether a heartbeat is due.
     with_heartbeat: bool,
-    statements: Vec<(Box<dyn Statement>, ReplyTo<Rows>)>,
+    statements: Vec<QueuedStatement>,
 }
 
 impl Batcher {
@@ -111,8 +121,11 @@ impl Batcher {
             self.serve(due.requests, due.with_heartbeat).await;
             // Let the woken callers and waiters run, so that their next requests share a batch.
             yield_now().await;
-            for (statement, reply) in due.statements {
-                let _ = reply.send(self.send_unbatched(statement.as_ref()).await);
+            for queued in due.statements {
+                let rows = queued
+                    .renewals
+                    .scope(self.send_unbatched(&*queued.statement));
+                let _ = queued.reply.send(rows.await);
                 self.beat_if_overdue().await;
             }
             self.remove_stale_waiters().await;
@@ -152,7 +165,7 @@ impl Batcher {
             .map_or_else(std::time::Instant::now, |(_, at)| *at);
         for (job, _) in jobs {
             match job {
-                Job::Statement(statement, reply) => statements.push((statement, reply)),
+                Job::Statement(queued) => statements.push(queued),
                 Job::Request(queued) if queued.send_by.is_some() => self.delayed.push(queued),
                 Job::Request(queued) => requests.push(queued),
             }
@@ -205,7 +218,11 @@ impl Batcher {
     async fn serve_batch(&mut self, batch: Vec<QueuedRequest>, beat: Option<Request>) {
         let requests = batch.iter().map(|queued| &queued.request);
         let requests: Vec<_> = requests.chain(&beat).collect();
-        match self.send(&requests).await {
+        let mut renewals = PendingRenewals::default();
+        batch
+            .iter()
+            .for_each(|queued| renewals.add(&queued.renewals));
+        match renewals.scope(self.send(&requests)).await {
             Ok(replies) => {
                 let mut replies = replies.into_iter();
                 for (queued, reply) in batch.into_iter().zip(&mut replies) {
@@ -250,9 +267,10 @@ impl Batcher {
             NextRequest::Other
         };
         loop {
-            let (session, limit) = self.connection.session(next).await?;
+            let session = self.connection.session(next).await?;
+            let changes = session.changes;
             let answer = session.send(&self.connector, requests, may_notify);
-            let answer = timeout(limit, answer).await;
+            let answer = self.connector.reply(changes, answer).await;
             let error = match self.connection.finish(&mut tries, answer).await {
                 Ok(None) => continue,
                 Ok(Some(mut replies)) => {
@@ -330,8 +348,10 @@ impl Batcher {
     async fn send_unbatched(&mut self, statement: &dyn Statement) -> Result<Rows, StoreError> {
         let mut tries = RetryState::default();
         loop {
-            let (session, limit) = self.connection.session(statement.kind()).await?;
-            let rows = timeout(limit, statement.send(session, &self.connector.names)).await;
+            let session = self.connection.session(statement.kind()).await?;
+            let changes = session.changes;
+            let rows = statement.send(session, &self.connector.names);
+            let rows = self.connector.reply(changes, rows).await;
             if let Some(rows) = self.connection.finish(&mut tries, rows).await? {
                 let repeated = tries.may_be_applied;
                 return Ok(Rows { rows, repeated });

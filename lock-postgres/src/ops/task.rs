@@ -2,7 +2,10 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use lock_core::{StoreError, backend::timeout};
+use lock_core::{
+    StoreError,
+    backend::{connection::PendingRenewals, timeout},
+};
 use parking_lot::Mutex;
 use sqlx::postgres::PgRow;
 use tokio::{
@@ -19,7 +22,7 @@ use crate::{
     },
     ops::{
         admin::View,
-        batcher::{Batcher, Job, QueuedRequest, ReplyTo, Rows, SubmittedJob},
+        batcher::{Batcher, Job, QueuedRequest, QueuedStatement, ReplyTo, Rows, SubmittedJob},
     },
     wait::{
         heartbeat::{HEARTBEAT, HeartbeatOptions},
@@ -105,6 +108,7 @@ impl ConnectionTask {
                 send_by,
                 locked_since: None,
                 may_be_applied: false,
+                renewals: PendingRenewals::current(),
                 reply,
             })
         })
@@ -120,8 +124,14 @@ impl ConnectionTask {
         &self,
         statement: impl Statement + 'static,
     ) -> Result<Rows, StoreError> {
-        self.run(|reply| Job::Statement(Box::new(statement), reply))
-            .await
+        self.run(|reply| {
+            Job::Statement(QueuedStatement {
+                statement: Box::new(statement),
+                renewals: PendingRenewals::current(),
+                reply,
+            })
+        })
+        .await
     }
 
     async fn run<T>(&self, job: impl FnOnce(ReplyTo<T>) -> Job) -> Result<T, StoreError> {

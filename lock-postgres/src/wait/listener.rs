@@ -305,7 +305,7 @@ async fn subscribe(
 ) -> Result<(PgListener, String), StoreError> {
     let subscribe = |address| async move {
         let options = connector.options(host, address).await;
-        let subscribed = subscribe_with(options, channel).await;
+        let subscribed = subscribe_with(options, channel, connector.request_timeout).await;
         subscribed.map_err(store_error)
     };
     let addresses = look_up(host.clone()).await?;
@@ -317,11 +317,12 @@ async fn subscribe(
 async fn subscribe_with(
     options: PgConnectOptions,
     channel: &str,
+    limit: Duration,
 ) -> Result<(PgListener, String), sqlx::Error> {
     // The driver needs a pool for a listener; this one has only its connection.
     let pool = PgPoolOptions::new()
         .max_connections(1)
-        .acquire_timeout(Duration::from_secs(5))
+        .acquire_timeout(limit)
         .idle_timeout(None)
         .max_lifetime(None)
         .test_before_acquire(false)

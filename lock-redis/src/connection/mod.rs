@@ -21,7 +21,7 @@ use futures_util::FutureExt;
 use lock_core::{
     StoreError,
     backend::{
-        connection::{Attempts, NextRequest, Pacer, may_be_refusal},
+        connection::{Attempts, NextRequest, Pacer, is_renewal, may_be_refusal},
         jitter, timeout,
     },
 };
@@ -221,11 +221,18 @@ impl Connection {
         let checked = link
             .idle
             .run(next, limit, ping, || self.reopen(open.number).boxed());
-        let replaced = checked.await.inspect_err(|_| self.discard(open.number))?;
-        Ok(replaced.is_none())
+        let replaced = checked.await;
+        // A renewal still needs a connection that is merely slow.
+        if replaced.is_err() && !is_renewal() {
+            self.discard(open.number);
+        }
+        Ok(replaced?.is_none())
     }
 
     async fn send(&self, command: &Cmd, script: Option<&Lua>) -> Result<Reply, Failure> {
+        if is_renewal() {
+            return Box::pin(self.send_renewal(command, script)).await;
+        }
         self.check_idle_if_due(NextRequest::Other)
             .await
             .map_err(Failure::broken)?;
@@ -240,6 +247,27 @@ impl Connection {
             .lock()
             .take_if(|it| it.number == used && it.link.idle.silence() >= limit);
         Err(Failure::broken(self.server.no_answer()))
+    }
+
+    /// Sends a command at once, and without a timeout.
+    ///
+    /// The watchdog replaces a handle that does not answer, but a Redlock answers without one of its servers. So such a
+    /// connection still gets its idle check, concurrently.
+    async fn send_renewal(&self, command: &Cmd, script: Option<&Lua>) -> Result<Reply, Failure> {
+        let (open, used) = (self.usable()?, AtomicU64::new(0));
+        let on_replacement = async {
+            match open.filter(|_| self.server.is_voter()) {
+                Some(open) if matches!(self.check(&open, NextRequest::Other).await, Ok(false)) => {
+                    self.exchange(command, script, &used).await
+                }
+                _ => std::future::pending().await,
+            }
+        };
+        select! {
+            biased;
+            answer = self.exchange(command, script, &used) => answer,
+            answer = on_replacement => answer,
+        }
     }
 
     /// Sends a command, and retries on a new connection after an I/O error or a demotion. All commands of this crate
@@ -315,7 +343,7 @@ impl Connection {
                 None => self.reopen(0).boxed().await?,
             };
             used.store(open.number, Ordering::Relaxed);
-            if !self.check(&open, NextRequest::Other).await? {
+            if !is_renewal() && !self.check(&open, NextRequest::Other).await? {
                 continue;
             }
             match self.server.sentinels() {

@@ -127,11 +127,25 @@ pub(crate) fn draining(process: Process) {
     with_history(|history| history.draining.insert(process));
 }
 
-pub(crate) fn disturbed(process: Process, until: Duration) {
+/// Records a fault that affects a request of `process`. One that `is_slow` only delays the reply a little.
+pub(crate) fn disturbed(process: Process, until: Duration, is_slow: bool) {
     with_history(|history| {
-        let known = history.disturbed_until.entry(process).or_default();
+        let faults = if is_slow {
+            &mut history.slowed_until
+        } else {
+            &mut history.disturbed_until
+        };
+        let known = faults.entry(process).or_default();
         *known = until.max(*known);
     });
+}
+
+/// Records that a compare-and-swap has lost a conflict. With slow replies, a renewal can lose every time.
+pub(crate) fn conflicted(process: Process) {
+    let slowed_until = with_history(|history| history.slowed_until.get(&process).copied());
+    if let Some(until) = slowed_until.filter(|until| *until >= now()) {
+        disturbed(process, until, false);
+    }
 }
 
 /// Suspends the token checks until the operator repeats the switch, as the manual requires.

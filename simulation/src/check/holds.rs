@@ -57,6 +57,8 @@ pub(super) struct Holder {
     pub(super) mode: Mode,
     pub(super) job_started: Duration,
     pub(super) since: Duration,
+    /// Whether half of the lease was left when the grant arrived.
+    pub(super) is_timely: bool,
 }
 
 impl Holder {
@@ -133,6 +135,7 @@ impl Hold {
                     mode: guard.mode(),
                     job_started: history.jobs[job.id()].started,
                     since: now(),
+                    is_timely: guard.valid_for() >= guard.ttl() / 2,
                 };
                 history.check_token(guard, holder, is_reentrant);
                 let holds = &mut history.key(&hold.key).holds;
@@ -342,7 +345,7 @@ impl History {
     /// Checks that an expiry has a cause. Without faults, the second half of a lease is enough to renew it.
     fn check_renewals(&self, hold: &Hold, since: Duration) {
         let (job, call) = (hold.job.id(), hold.call);
-        if self.is_undisturbed_since(Process::current(), since)
+        if self.can_renew_since(Process::current(), since)
             && !self.jobs[job].may_expire
             && !self.may_lose(job, &hold.key)
         {

@@ -68,8 +68,10 @@ struct History {
     /// Until when processes may disagree on tokens, because a failover has lost the record of a token switch.
     tokens_disagree_until: Option<Duration>,
     switch_confirmed_at: Option<Duration>,
-    /// For each process, when the last fault that affects its requests ends.
+    /// For each process, when the last fault that affects its requests ends, except for slow replies.
     disturbed_until: BTreeMap<Process, Duration>,
+    /// For each process, when its last slow reply arrives.
+    slowed_until: BTreeMap<Process, Duration>,
 }
 
 #[derive(Default)]
@@ -178,13 +180,32 @@ impl History {
 
     /// Whether no fault has affected a process since `time`.
     fn is_undisturbed_since(&self, process: Process, time: Duration) -> bool {
+        self.can_renew_since(process, time) && self.slowed_until.get(&process) < Some(&time)
+    }
+
+    /// Whether no fault other than slow replies has affected a process since `time`.
+    fn can_renew_since(&self, process: Process, time: Duration) -> bool {
         self.disturbed_until.get(&process) < Some(&time) && !process.was_paused_since(time)
+    }
+
+    /// Whether a fault may have kept the current process from renewing a lock of the job. Slow replies may only if they
+    /// have delayed its grant.
+    fn may_miss_renewals(&self, job: usize, key: &LockKey) -> bool {
+        let (process, since) = (Process::current(), self.jobs[job].started);
+        let holds = self.keys.get(key).into_iter();
+        let mut holds = holds.flat_map(|it| it.holds.by_call.values());
+        if holds.any(|it| it.holder.job == job && it.holder.is_timely) {
+            !self.can_renew_since(process, since)
+        } else {
+            !self.is_undisturbed_since(process, since)
+        }
     }
 
     fn check_loss(&self, job: usize, key: &LockKey, reason: LostReason) {
         let state = self.jobs[job];
         // A future that is not polled is a fault of its process, not of a minority.
-        let may_be_faulty = !self.rules.only_minority || self.jobs[state.root].was_parked;
+        let may_be_faulty = self.jobs[state.root].was_parked
+            || !self.rules.only_minority && self.may_miss_renewals(job, key);
         match reason {
             LostReason::Closed => {}
             // The guard's deadline had not passed.

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use lock_core::StoreError;
+use lock_core::{StoreError, backend::connection::reply_timeout};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -22,7 +22,7 @@ use crate::{
     sleep, timeout,
 };
 
-/// How long a store waits for a reply, as the real ones do by default.
+/// The longest that a store waits for a reply, as the SQL stores do by default.
 pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A network fault that affects one request.
@@ -42,6 +42,8 @@ pub enum Fault {
     Delayed(Duration),
     /// The reply is delayed by this duration, and so are the replies behind it.
     ReplyDelayed(Duration),
+    /// Like `ReplyDelayed`, but so briefly that it must not cost a lock.
+    Slow(Duration),
     /// The connection breaks, but the request is still applied after this time.
     Late(Duration),
     /// The store resends the request successfully, and the first copy is still applied after this time.
@@ -52,7 +54,7 @@ impl Fault {
     /// How long the fault holds up its connection.
     fn delay(self) -> Duration {
         match self {
-            Self::Delayed(by) | Self::ReplyDelayed(by) => by,
+            Self::Delayed(by) | Self::ReplyDelayed(by) | Self::Slow(by) => by,
             Self::RequestLost | Self::ReplyLost => OPERATION_TIMEOUT,
             _ => Duration::ZERO,
         }
@@ -67,6 +69,7 @@ impl Fault {
             Self::Duplicated => "fault: duplicated request",
             Self::Delayed(_) => "fault: delayed request",
             Self::ReplyDelayed(_) => "fault: delayed reply",
+            Self::Slow(_) => "fault: slow reply",
             Self::Late(_) => "fault: late request",
             Self::LateCopy(_) => "fault: late copy",
         }
@@ -134,7 +137,8 @@ impl Connection {
             count(fault.name());
             // One permanently stopped voter exempts the process from no check.
             if !self.server.is_stopped() {
-                check::disturbed(process, now() + fault.delay());
+                let is_slow = matches!(fault, Fault::Slow(_));
+                check::disturbed(process, now() + fault.delay(), is_slow);
             }
             trace!("{process} -> {}: {operation:?} {fault:?}", self.server);
         }
@@ -142,7 +146,7 @@ impl Connection {
         let (mut delay, mut reply_delay) = (Duration::ZERO, Duration::ZERO);
         match fault {
             Some(Fault::Delayed(by)) => delay = by,
-            Some(Fault::ReplyDelayed(by)) => reply_delay = by,
+            Some(Fault::ReplyDelayed(by) | Fault::Slow(by)) => reply_delay = by,
             Some(Fault::Late(by) | Fault::LateCopy(by)) => {
                 self.deliver(now() + by, &statement, drop);
             }
@@ -161,8 +165,8 @@ impl Connection {
                 _ => self.round_trip(&statement, delay, reply_delay).await.ok(),
             }
         };
-        let reply = timeout(OPERATION_TIMEOUT, reply).await;
-        let reply = reply.ok_or_else(|| StoreError::transient("the request timed out"))?;
+        let reply = reply_timeout(self.server.timeout(), reply).await;
+        let reply = reply.map_err(|_| StoreError::transient("the request timed out"))?;
         Ok(Reply {
             value: reply.ok_or_else(|| StoreError::transient("the connection broke"))?,
             is_repeated: matches!(fault, Some(Fault::Duplicated | Fault::LateCopy(_))),

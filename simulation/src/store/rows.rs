@@ -176,7 +176,10 @@ impl Statement for Swap {
         is_written
     }
 
-    fn executed(&self, _: &Server, _: Process, is_written: &bool) {
+    fn executed(&self, _: &Server, process: Process, is_written: &bool) {
+        if !*is_written {
+            check::conflicted(process);
+        }
         check::leases_changed(&self.key);
         if *is_written && !self.forced.is_empty() {
             check::force_released(&self.key, &self.forced);

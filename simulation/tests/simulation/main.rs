@@ -20,6 +20,7 @@ mod renew;
 mod rows;
 mod scenarios;
 mod seeded_bugs;
+mod slow_store;
 mod support;
 mod usage;
 mod voters;

@@ -1,6 +1,6 @@
 //! Renewal under faults: a lock is kept as long as possible, and its loss is reported in time.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use lock_core::{Error, LockClient, LostReason, ManualClock, MemoryLock, RunError, Wait};
 use simulation::{MS, SECOND, now, run, sleep, timeout};
@@ -304,5 +304,17 @@ fn run_cancels_work_when_lock_is_lost() {
             matches!(outcome, Err(RunError::Lost { finished: None, .. })),
             "{outcome:?}"
         );
+    });
+}
+
+#[test]
+fn tries_of_a_renewal_are_bounded() {
+    run(async || {
+        let (_store, faulty, client) = setup();
+        let guard = client.acquire("k").await.unwrap();
+        faulty.faults.renew.set(Fault::Hang);
+        guard.lost().await;
+        assert!(faulty.faults.renew.calls() > 10);
+        assert_eq!(faulty.faults.most_renewing.load(Ordering::SeqCst), 4);
     });
 }

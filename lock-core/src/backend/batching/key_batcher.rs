@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::{
     StoreError,
+    backend::connection::PendingRenewals,
     host::{self, yield_now},
 };
 
@@ -21,7 +22,7 @@ use crate::{
 pub struct KeyBatcher<K, R, A>(Arc<Queues<K, R, A>>);
 
 /// A key has an entry while its task runs.
-type Queues<K, R, A> = Mutex<HashMap<K, Vec<(R, Reply<A>)>>>;
+type Queues<K, R, A> = Mutex<HashMap<K, Vec<(R, Reply<A>, PendingRenewals)>>>;
 type Reply<A> = oneshot::Sender<Result<A, StoreError>>;
 
 impl<K, R, A> Default for KeyBatcher<K, R, A> {
@@ -62,13 +63,14 @@ where
         S: Future<Output = Result<Vec<A>, StoreError>> + Send + 'static,
     {
         let (reply, answer) = oneshot::channel();
+        let queued = (request, reply, PendingRenewals::current());
         let is_first = match self.0.lock().entry(key.clone()) {
             Entry::Occupied(mut queue) => {
-                queue.get_mut().push((request, reply));
+                queue.get_mut().push(queued);
                 false
             }
             Entry::Vacant(queue) => {
-                queue.insert(vec![(request, reply)]);
+                queue.insert(vec![queued]);
                 true
             }
         };
@@ -96,8 +98,8 @@ impl<K: Eq + Hash, R, A> Task<K, R, A> {
         while self.key.is_some() {
             // Every ready task runs once, so that concurrent requests share a batch.
             yield_now().await;
-            let (requests, mut replies) = self.take();
-            let served = serve(requests);
+            let (requests, mut replies, renewals) = self.take();
+            let served = renewals.scope(serve(requests));
             let answers = tokio::select! {
                 biased;
                 () = all_closed(&mut replies) => Ok(Vec::new()),
@@ -121,11 +123,19 @@ impl<K: Eq + Hash, R, A> Task<K, R, A> {
     }
 
     /// Takes the waiting requests, without those whose caller is gone.
-    fn take(&self) -> (Vec<R>, Vec<Reply<A>>) {
+    fn take(&self) -> (Vec<R>, Vec<Reply<A>>, PendingRenewals) {
         let mut queues = self.queues.lock();
         let queue = self.key.as_ref().and_then(|key| queues.get_mut(key));
         let waiting = queue.map(mem::take).unwrap_or_default().into_iter();
-        waiting.filter(|(_, reply)| !reply.is_closed()).unzip()
+        let mut renewals = PendingRenewals::default();
+        let (requests, replies) = waiting
+            .filter(|(_, reply, _)| !reply.is_closed())
+            .map(|(request, reply, own)| {
+                renewals.add(&own);
+                (request, reply)
+            })
+            .unzip();
+        (requests, replies, renewals)
     }
 
     fn end_if_idle(&mut self) {

@@ -6,6 +6,7 @@ use futures_util::{FutureExt, future::Shared};
 use parking_lot::Mutex;
 use tokio::{select, sync::oneshot};
 
+use super::is_renewal;
 use crate::{
     backend::Boxed,
     host::{self, Instant},
@@ -20,8 +21,9 @@ pub const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// The shortest idle timeout of MySQL (`wait_timeout`) and Redis (`timeout`).
 const MAX_SILENCE_BEFORE_RELEASE: Duration = Duration::from_secs(1);
 
-/// How long a request may be unanswered before its connection is pinged, and a ping before a replacement is opened.
-const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+/// How long a request may be unanswered before its connection is pinged, and a ping or a renewal before a
+/// replacement is opened.
+pub const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 
 /// The kind of request that is about to be sent on an idle connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +59,7 @@ pub async fn check_idle<T, E>(
     ping: impl Future<Output = bool>,
     replacement: impl Future<Output = Result<T, E>>,
 ) -> Result<Option<T>, E> {
-    if !next.needs_check(silence) {
+    if !next.needs_check(silence) || is_renewal() {
         return Ok(None);
     }
     Box::pin(keep_or_replace(Instant::now(), limit, ping, replacement)).await

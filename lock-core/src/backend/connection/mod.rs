@@ -5,16 +5,19 @@ mod attempts;
 pub mod certificates;
 mod idle;
 mod pacer;
+mod renewals;
 mod rotation;
 pub mod tls;
 
+pub(crate) use self::renewals::as_renewal;
 pub use self::{
     addresses::{Addresses, LOOKUP_TIMEOUT},
     attempts::Attempts,
-    idle::{IdleCheck, MAX_SILENCE, NextRequest, check_idle},
+    idle::{IdleCheck, MAX_SILENCE, NextRequest, SUSPECT_AFTER, check_idle},
     pacer::{Pacer, listener_pause},
+    renewals::{PendingRenewals, is_renewal, reply_timeout},
 };
-use crate::{StoreError, StoreErrorKind};
+use crate::{StoreError, StoreErrorKind, host::contain};
 pub use rotation::Rotation;
 
 /// Creates the error for a server that did not answer in time. The client prefers to report any other error.
@@ -35,7 +38,7 @@ pub fn may_be_refusal(error: &StoreError) -> bool {
 
 /// Logs that a connection is known to have reached a different server process than before.
 pub fn warn_of_failover() {
-    tracing::warn!("the store failed over or restarted; renewing all locks");
+    contain(|| tracing::warn!("the store failed over or restarted; renewing all locks"));
 }
 
 /// Combines the errors of all members that were tried, each with the member's name or an empty string. The result is

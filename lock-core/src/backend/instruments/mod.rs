@@ -5,6 +5,8 @@ mod fanout;
 
 use metrics::counter;
 
+use crate::host::contain;
+
 /// Runs `create`, which describes and creates instruments. Any that are created elsewhere reach only `metrics` 0.24.
 pub(crate) fn register<T>(create: impl FnOnce() -> T) -> T {
     #[cfg(feature = "metrics-0_25")]
@@ -19,8 +21,9 @@ pub(crate) fn register<T>(create: impl FnOnce() -> T) -> T {
 
 /// Counts a new connection, for `requests` or to `listen`.
 pub fn connected(store: &'static str, purpose: &'static str) {
-    register(|| counter!("distlock_connections_total", "store" => store, "for" => purpose))
-        .increment(1);
+    let counter = || counter!("distlock_connections_total", "store" => store, "for" => purpose);
+    // Renewals need their connection even if the recorder panics.
+    contain(|| register(counter).increment(1));
 }
 
 /// Counts a statement that failed with a deadlock or a serialization failure.

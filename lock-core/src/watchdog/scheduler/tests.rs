@@ -1,9 +1,5 @@
 //! Tests of the scheduler alone, which supply the time and the replies.
 
-use std::pin::pin;
-
-use futures_util::FutureExt;
-
 use super::*;
 use crate::{
     Asker, FencingToken, HoldId, LockKey, LostReason, OwnerId, Ttl,
@@ -74,6 +70,14 @@ fn watch_with(
     (held, wakes)
 }
 
+/// A scheduler that renews no lock early.
+fn connected() -> RenewalScheduler {
+    RenewalScheduler {
+        connected: true,
+        ..RenewalScheduler::default()
+    }
+}
+
 /// The locks that are renewed in a round at `now`.
 fn renewed(scheduler: &mut RenewalScheduler, now: Moment) -> Vec<u64> {
     let round = scheduler.round(now);
@@ -103,9 +107,9 @@ fn renew_all_makes_every_renewal_due() {
 
 #[test]
 fn round_renews_once_at_third_of_ttl() {
-    let mut scheduler = RenewalScheduler::default();
+    let mut scheduler = connected();
     assert_eq!(scheduler.round(NOW).next, Moment::NEVER);
-    let (_, wakes) = watch(&mut scheduler, 1, NOW, 30 * SECOND);
+    let (held, wakes) = watch(&mut scheduler, 1, NOW, 30 * SECOND);
     assert!(wakes, "an idle watchdog must be woken");
     assert_eq!(scheduler.round(NOW).next, NOW + SECOND);
     let (_, wakes) = watch(&mut scheduler, 2, NOW, 30 * SECOND);
@@ -117,11 +121,8 @@ fn round_renews_once_at_third_of_ttl() {
 
     // The next renewal is scheduled from when the last one was sent.
     let (sent, ttl) = (NOW + 11 * SECOND, ttl(30 * SECOND));
-    let answer = Renewal::Renewed {
-        ttl,
-        revocation: None,
-    };
-    scheduler.answered(1, sent, sent + 5 * SECOND, Ok(answer));
+    assert!(held.renewed(sent + 5 * SECOND, LeaseStart { sent, ttl }));
+    scheduler.answered(1, Some(LeaseStart { sent, ttl }));
     assert_eq!(renewed(&mut scheduler, sent + 8 * SECOND), [0_u64; 0]);
     assert_eq!(renewed(&mut scheduler, sent + 11 * SECOND), [1]);
 }
@@ -130,7 +131,7 @@ fn round_renews_once_at_third_of_ttl() {
 #[test]
 fn round_batches_nearly_due_renewals() {
     for (length, early) in [(6 * SECOND, 200 * MS), (9 * SECOND, 250 * MS)] {
-        let mut scheduler = RenewalScheduler::default();
+        let mut scheduler = connected();
         for (id, after) in [(1, Duration::ZERO), (2, early), (3, early + MS)] {
             watch(&mut scheduler, id, NOW, length);
             scheduler.plan_new();
@@ -155,7 +156,8 @@ fn retry_delay_fits_in_remaining_lease() {
     let (held, _) = watch(&mut scheduler, 1, NOW, 30 * SECOND);
     let now = NOW + 11 * SECOND;
     assert_eq!(renewed(&mut scheduler, now), [1]);
-    scheduler.answered(1, now, now, Err(refused()));
+    held.renewal_failed(&refused());
+    scheduler.failed(1, now);
     let soonest = held.lease.valid_for(now) / 32;
     assert_eq!(renewed(&mut scheduler, now + soonest - MS), [0_u64; 0]);
     assert_eq!(renewed(&mut scheduler, now + 2 * soonest), [1]);
@@ -174,16 +176,11 @@ fn round_signals_expiring_once_per_lease() {
     for _ in 0..2 {
         assert_eq!(renewed(&mut scheduler, sent + 11 * SECOND), [1]);
         let warning = held.expiring_at();
-        let mut notified = pin!(held.changed.notified());
-        scheduler.round(warning - MS);
-        assert!(notified.as_mut().now_or_never().is_none());
-        scheduler.round(warning);
-        assert!(notified.now_or_never().is_some());
-        let notified = held.changed.notified();
-        scheduler.round(warning + MS);
-        assert!(notified.now_or_never().is_none());
+        for (at, warnings) in [(warning - MS, 0), (warning, 1), (warning + MS, 0)] {
+            assert_eq!(scheduler.round(at).expiring.len(), warnings);
+        }
 
-        scheduler.answered(1, warning, warning, Err(refused()));
+        scheduler.failed(1, warning);
         sent = warning + MS;
         let granted = LeaseStart {
             sent,
@@ -277,7 +274,7 @@ fn withdraw_does_not_wait_for_renewal_in_flight() {
     scheduler.forget(1);
     scheduler.withdraw(Withdrawal::certain(claim(), now, now).of_guard());
     assert_eq!(scheduler.round(now).withdraw.len(), 1);
-    scheduler.answered(1, now, now, Err(refused()));
+    scheduler.failed(1, now);
     assert_eq!(scheduler.watched(), 0);
 }
 
@@ -286,26 +283,24 @@ fn round_connects_before_first_renewal_of_held_lock() {
     let mut scheduler = RenewalScheduler::default();
     watch(&mut scheduler, 1, NOW, 6 * SECOND);
     let round = scheduler.round(NOW);
-    assert!(round.connect.is_none());
+    assert!(round.renew.is_empty());
     assert_eq!(round.next, NOW + SECOND / 2);
     scheduler.forget(1);
     let round = scheduler.round(round.next);
-    assert!(round.connect.is_none());
+    assert!(round.renew.is_empty());
     assert_eq!(round.next, Moment::NEVER);
 
     watch(&mut scheduler, 2, NOW, 6 * SECOND);
-    let round = scheduler.round(NOW + SECOND / 2);
-    assert_eq!(round.connect.map(|held| held.id), Some(2));
-    let again = scheduler.round(NOW + SECOND).connect;
-    assert!(again.is_none(), "connected twice");
+    assert_eq!(renewed(&mut scheduler, NOW + SECOND / 2), [2]);
+    let again = scheduler.round(NOW + SECOND).renew;
+    assert!(again.is_empty(), "connected twice");
 
     let (now, ttl) = (NOW + SECOND, ttl(6 * SECOND));
-    let revocation = None;
-    scheduler.answered(2, now, now, Ok(Renewal::Renewed { ttl, revocation }));
+    scheduler.answered(2, Some(LeaseStart { sent: now, ttl }));
     scheduler.forget(2);
     watch(&mut scheduler, 3, now, 6 * SECOND);
     let round = scheduler.round(now + SECOND);
-    assert!(round.connect.is_none(), "already connected");
+    assert!(round.renew.is_empty(), "already connected");
 }
 
 #[test]
@@ -346,8 +341,7 @@ fn early_connect_skips_manual_renewal_locks() {
     for id in 1..100 {
         watch_with(&mut scheduler, id, NOW, 30 * SECOND, true);
     }
-    let connect = scheduler.round(NOW + 3 * SECOND).connect;
-    assert_eq!(connect.map(|held| held.id), Some(0));
+    assert_eq!(renewed(&mut scheduler, NOW + 3 * SECOND), [0]);
 }
 
 #[test]
@@ -355,5 +349,5 @@ fn early_connect_skips_lost_locks() {
     let mut scheduler = RenewalScheduler::default();
     let (held, _) = watch(&mut scheduler, 0, NOW, 30 * SECOND);
     held.gone(true, NOW);
-    assert!(scheduler.round(NOW + 3 * SECOND).connect.is_none());
+    assert!(scheduler.round(NOW + 3 * SECOND).renew.is_empty());
 }
