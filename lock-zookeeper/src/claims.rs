@@ -31,8 +31,8 @@ pub(crate) struct Claims(Mutex<BTreeMap<String, Entry>>);
 
 #[derive(Debug)]
 enum Entry {
-    /// A node is being created. The channel closes with the [`CreationGuard`].
-    Requested(watch::Receiver<()>),
+    /// A node is being created in this slot. The channel closes with the [`CreationGuard`].
+    Requested(watch::Receiver<()>, Arc<Slot>),
     Exists(Box<ClaimNode>),
 }
 
@@ -43,12 +43,17 @@ pub(crate) struct CreationGuard {
     pending: watch::Sender<()>,
 }
 
+impl CreationGuard {
+    fn is_current(&self, all: &BTreeMap<String, Entry>) -> bool {
+        let is_own = |own: &watch::Receiver<()>| own.same_channel(&self.pending.subscribe());
+        matches!(all.get(&self.id), Some(Entry::Requested(own, _)) if is_own(own))
+    }
+}
+
 impl Drop for CreationGuard {
     fn drop(&mut self) {
         let mut all = self.claims.0.lock();
-        if let Some(Entry::Requested(own)) = all.get(&self.id)
-            && own.same_channel(&self.pending.subscribe())
-        {
+        if self.is_current(&all) {
             all.remove(&self.id);
         }
     }
@@ -174,7 +179,11 @@ impl Drop for Entry {
 
 impl Claims {
     /// Reserves the creation of a request's node. Returns `None` if the node exists or is being created.
-    pub(crate) fn begin_creation(self: &Arc<Self>, id: &str) -> Option<CreationGuard> {
+    pub(crate) fn begin_creation(
+        self: &Arc<Self>,
+        id: &str,
+        slot: &Arc<Slot>,
+    ) -> Option<CreationGuard> {
         let mut all = self.0.lock();
         match all.get(id) {
             Some(Entry::Exists(node)) if node.session.state().is_terminated() => {}
@@ -182,7 +191,7 @@ impl Claims {
             None => {}
         }
         let (pending, requested) = watch::channel(());
-        all.insert(id.to_owned(), Entry::Requested(requested));
+        all.insert(id.to_owned(), Entry::Requested(requested, slot.clone()));
         Some(CreationGuard {
             claims: self.clone(),
             id: id.to_owned(),
@@ -190,10 +199,18 @@ impl Claims {
         })
     }
 
+    /// Stops waiting for a creation whose session `is_bypassed`, so that another one can begin.
+    pub(crate) fn abandon_creation(&self, id: &str, is_bypassed: impl Fn(&Client) -> bool) {
+        let mut all = self.0.lock();
+        if matches!(all.get(id), Some(Entry::Requested(_, slot)) if is_bypassed(&slot.session)) {
+            all.remove(id);
+        }
+    }
+
     /// Like [`get`](Self::get), but first waits for any creation in flight.
     pub(crate) async fn settled(&self, id: &str) -> Option<ClaimNode> {
         let requested = match self.0.lock().get(id) {
-            Some(Entry::Requested(requested)) => Some(requested.clone()),
+            Some(Entry::Requested(requested, _)) => Some(requested.clone()),
             _ => None,
         };
         if let Some(mut requested) = requested {
@@ -227,10 +244,20 @@ impl Claims {
         }
     }
 
-    /// Records an existing node, and starts its expiry timer.
-    pub(crate) fn put(self: &Arc<Self>, claim_node: ClaimNode, runtime: &Handle) {
+    /// Records an existing node, and starts its expiry timer. If its creation was abandoned, deletes the node instead
+    /// and returns `false`.
+    pub(crate) fn put(
+        self: &Arc<Self>,
+        claim_node: ClaimNode,
+        creation: &CreationGuard,
+        runtime: &Handle,
+    ) -> bool {
         let id = &claim_node.id().to_owned();
         let mut all = self.0.lock();
+        if !creation.is_current(&all) {
+            runtime.spawn(async move { claim_node.delete().await });
+            return false;
+        }
         // The timer task blocks on the mutex held here, so it cannot miss the new entry.
         let timer = delete_on_expiry(
             Arc::downgrade(self),
@@ -241,6 +268,7 @@ impl Claims {
         if let Some(Entry::Exists(claim_node)) = all.get_mut(id) {
             claim_node.timer = Some(runtime.spawn(timer).abort_handle());
         }
+        true
     }
 
     /// Stops tracking `old`, so that a node in a longer session can replace it. `old` is still deleted when its lease

@@ -7,6 +7,7 @@ use crate::{
     ops::{
         cleanup::CreatedLocks,
         join::{JoinRequest, NodeGrant},
+        renewal::Renewing,
         snapshot::Queue,
     },
     record::Data,
@@ -27,6 +28,7 @@ pub(crate) struct StoreState {
     pub(crate) reads: KeyBatcher<(i64, String), (), Arc<Queue>>,
     /// Batches requests to join a group, by session ID and lock.
     pub(crate) joins: KeyBatcher<(i64, String), JoinRequest, Option<NodeGrant>>,
+    pub(crate) renewing: Renewing,
     pub(crate) capabilities: Capabilities,
 }
 

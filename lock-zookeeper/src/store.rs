@@ -14,7 +14,10 @@ use futures_util::future::{join, join_all};
 use lock_core::{
     Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
     LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError,
-    backend::{Holds, KeyBatcher, Operations, RenewalResult, Renewed, timeout},
+    backend::{
+        Holds, KeyBatcher, Operations, RenewalResult, Renewed,
+        connection::{is_renewal, reply_timeout, timed_out},
+    },
 };
 
 use crate::{
@@ -23,7 +26,10 @@ use crate::{
     error::retry_on_disconnect,
     handle::StoreState,
     health,
-    ops::cleanup::{self, CreatedLocks},
+    ops::{
+        cleanup::{self, CreatedLocks},
+        renewal::Renewing,
+    },
 };
 
 /// A store that keeps locks in ZooKeeper; see the [crate documentation](crate).
@@ -84,6 +90,7 @@ impl ZooKeeperLock {
             clock: ServerClock::default(),
             reads: KeyBatcher::default(),
             joins: KeyBatcher::default(),
+            renewing: Renewing::default(),
             capabilities,
         });
         let cleanup = cleanup::run(Arc::downgrade(&shared));
@@ -111,7 +118,12 @@ impl ZooKeeperLock {
         if self.closed.load(Ordering::Acquire) {
             return Err(StoreError::closed());
         }
-        with_timeout(self.shared.sessions.operation_timeout(), work).await
+        let sessions = &self.shared.sessions;
+        if !is_renewal() {
+            // This has a timeout of its own, so a slow heartbeat does not use up the request's.
+            sessions.bypass_silent().await?;
+        }
+        with_timeout(sessions.operation_timeout(), work).await
     }
 }
 
@@ -119,8 +131,8 @@ async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, StoreError>>,
 ) -> Result<T, StoreError> {
-    timeout(limit, work).await.unwrap_or_else(|_| {
-        Err(lock_core::backend::connection::timed_out(format!(
+    reply_timeout(limit, work).await.unwrap_or_else(|_| {
+        Err(timed_out(format!(
             "ZooKeeper did not answer within {limit:?}"
         )))
     })
@@ -137,6 +149,9 @@ impl Operations for ZooKeeperLock {
     }
 
     async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+        let own = holds.iter().filter(|_| is_renewal());
+        let own = Vec::from_iter(own.map(|(claim, _)| claim.hold));
+        let _try = self.shared.renewing.begin(own).await;
         // A session pipelines the requests.
         let renew = |(claim, mode)| {
             self.with_retries(move || async move {

@@ -203,8 +203,7 @@ impl Ensemble {
             .connector()
             .await?
             .with_session_timeout(length)
-            // Leaves time to repeat a request on a new connection.
-            .with_connection_timeout(self.options.operation_timeout / 2)
+            .with_connection_timeout(self.connection_timeout(length))
             // When this process exits, its locks stay held until their leases expire.
             .with_detached();
         let addresses = self.repeated_addresses(length);
@@ -240,6 +239,16 @@ impl Ensemble {
         let limit = self.options.operation_timeout - self.hedge_delay() / 2;
         let connected = timeout(limit, connecting).await;
         self.rotation.login(connected.unwrap_or(Err(error)))
+    }
+
+    /// The silence after which the driver leaves the member of a session, whether that is slow or has hung.
+    ///
+    /// A reconnect to a member that hangs takes as long again. So a longer timeout would lose the locks of a default
+    /// session when the leader hangs, which its followers notice only after `syncLimit`, usually 10 s. The upper bound
+    /// limits how long calls fail on a dead connection.
+    pub(super) fn connection_timeout(&self, session: Duration) -> Duration {
+        let half = self.options.operation_timeout / 2;
+        (session / 5).clamp(half, 5 * half)
     }
 
     /// The members, repeated so that the client keeps trying to reconnect about once a second.
@@ -347,7 +356,7 @@ impl Ensemble {
         )))
     }
 
-    /// Whether all members refuse TCP connections, which they do not during an election. They do during an election.
+    /// Whether all members refuse TCP connections, which they do not during an election.
     /// Callers share one probe per hedge delay.
     pub(super) async fn refuses_connections(&self) -> bool {
         let mut last = self.last_probe.lock().await;

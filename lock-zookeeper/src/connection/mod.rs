@@ -2,6 +2,7 @@
 
 pub(crate) mod clock;
 pub(crate) mod ensemble;
+mod heartbeat;
 pub(crate) mod session;
 #[cfg(feature = "tls-no-provider")]
 pub(crate) mod tls;

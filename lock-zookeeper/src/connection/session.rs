@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::{OptionFuture, try_join_all};
 use lock_core::{StoreError, backend::KeyBatcher};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::Semaphore, time::sleep};
@@ -12,7 +13,10 @@ use zookeeper_client::{Acls, Client, SessionState};
 
 use crate::{
     builder::ZooKeeperLockBuilder,
-    connection::ensemble::{Ensemble, Limits, UncheckedMembers},
+    connection::{
+        ensemble::{Ensemble, Limits, UncheckedMembers},
+        heartbeat::Heartbeat,
+    },
     error::{retry_on_disconnect, store_error},
 };
 
@@ -61,6 +65,7 @@ struct Session {
     usage: Arc<Mutex<Usage>>,
     /// Whether the session was opened for reads, and has never had a node.
     is_spare: bool,
+    heartbeat: Heartbeat,
 }
 
 #[derive(Debug)]
@@ -164,7 +169,8 @@ impl Sessions {
         let fitting = open.iter_mut().filter(|session| {
             (needed..=tolerated).contains(&session.length) && session.has_room(path_bytes)
         });
-        let session = fitting.min_by_key(|it| it.length).ok_or(length)?;
+        let best = fitting.min_by_key(|it| (!it.is_responsive(), it.length));
+        let session = best.ok_or(length)?;
         session.is_spare = false;
         session.usage.lock().path_bytes += path_bytes;
         Ok(Slot {
@@ -203,17 +209,27 @@ impl Sessions {
         let open = move |calls: Vec<()>| {
             let sessions = sessions.clone();
             async move {
-                let fits = |session: &Session| {
+                let fits = |session: &&Session| {
                     let has_room = session.has_room(path_bytes.unwrap_or(0));
                     session.is_alive() && session.length == length && has_room
                 };
-                if !sessions.open.lock().iter().any(fits) {
-                    let client = sessions.ensemble.connect(length).await?;
-                    let session = Session::new(client, length, path_bytes.is_none());
-                    let mut open = sessions.open.lock();
-                    open.retain(|session| !session.is_spare);
-                    open.push(session);
-                }
+                let silent = {
+                    let open = sessions.open.lock();
+                    let mut fitting = open.iter().filter(fits);
+                    if fitting.clone().any(|it| !it.is_silent()) {
+                        return Ok(calls);
+                    }
+                    fitting.next().map(|it| it.heartbeat.clone().ended())
+                };
+                let client = tokio::select! {
+                    biased;
+                    Some(()) = OptionFuture::from(silent) => return Ok(calls),
+                    client = sessions.ensemble.connect(length) => client?,
+                };
+                let session = Session::new(client, length, path_bytes.is_none(), &sessions);
+                let mut open = sessions.open.lock();
+                open.retain(|session| !session.is_spare);
+                open.push(session);
                 Ok(calls)
             }
         };
@@ -222,6 +238,33 @@ impl Sessions {
         let opened = tokio::spawn(async move { sessions.opening.send(length, (), open).await });
         let ended = || StoreError::transient("the connection task stopped unexpectedly");
         opened.await.unwrap_or_else(|_| Err(ended()))
+    }
+
+    /// Opens a session beside each silent one, unless that answers first. Calls then need not wait for the driver, which
+    /// gives a silent connection the time that a slow one needs.
+    pub(crate) async fn bypass_silent(self: &Arc<Self>) -> Result<(), StoreError> {
+        let lengths = {
+            let open = self.open.lock();
+            Vec::from_iter(open.iter().filter(|it| it.is_silent()).map(|it| it.length))
+        };
+        let opened = lengths.into_iter().map(|length| self.add(length, Some(0)));
+        match try_join_all(opened).await {
+            Err(error) if error.is_transient() => Err(error),
+            // The open sessions may still be logged in.
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the session to use instead of `session`, if that is silent and another one of its length is not.
+    pub(crate) fn bypass_of(&self, session: &Client) -> Option<Client> {
+        let open = self.open.lock();
+        let is_it =
+            |it: &&Session| it.is_silent() && it.client.session_id() == session.session_id();
+        let length = open.iter().find(is_it)?.length;
+        let other = open
+            .iter()
+            .find(|it| it.length == length && it.is_responsive());
+        other.map(|it| it.client.clone())
     }
 
     /// Whether a session outlasts a lease, or already has the maximum timeout.
@@ -243,9 +286,8 @@ impl Sessions {
     pub(crate) fn best_open(&self) -> Option<Client> {
         let open = self.open.lock();
         let alive = open.iter().filter(|session| session.is_alive());
-        let clients = alive.map(|session| &session.client);
-        let best = clients.min_by_key(|client| client.state() != SessionState::SyncConnected);
-        best.cloned()
+        let best = alive.min_by_key(|it| (!it.is_connected(), it.is_silent()));
+        best.map(|session| session.client.clone())
     }
 
     /// Returns an error once no session is connected and every member refuses connections.
@@ -293,7 +335,9 @@ impl Sessions {
 }
 
 impl Session {
-    fn new(client: Client, length: Duration, is_spare: bool) -> Self {
+    fn new(client: Client, length: Duration, is_spare: bool, sessions: &Sessions) -> Self {
+        let timeout = sessions.ensemble.connection_timeout(length);
+        let heartbeat = Heartbeat::start(&client, timeout, sessions.runtime());
         let usage = Usage {
             path_bytes: 0,
             changed: Instant::now(),
@@ -304,11 +348,25 @@ impl Session {
             length,
             usage: Arc::new(Mutex::new(usage)),
             is_spare,
+            heartbeat,
         }
     }
 
     fn is_alive(&self) -> bool {
         !self.client.state().is_terminated()
+    }
+
+    fn is_connected(&self) -> bool {
+        self.client.state() == SessionState::SyncConnected
+    }
+
+    /// Whether the connection is slow or dead, and the driver has not given it up.
+    fn is_silent(&self) -> bool {
+        self.is_connected() && self.heartbeat.is_late()
+    }
+
+    fn is_responsive(&self) -> bool {
+        self.is_connected() && !self.heartbeat.is_late()
     }
 
     fn has_room(&self, path_bytes: usize) -> bool {

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use futures_util::future::{OptionFuture, join3};
-use lock_core::{Claim, Mode, Result, StoreError};
+use lock_core::{Claim, Mode, Result, StoreError, backend::connection::timed_out};
 use zookeeper_client::{Client, CreateMode, CreateSequence, Error, Stat};
 
 use crate::{
-    claims::ClaimNode,
+    claims::{ClaimNode, CreationGuard},
     connection::{clock, session::Slot},
     error::{is_disconnection, retry_on_disconnect, store_error},
     handle::StoreState,
@@ -51,19 +51,21 @@ impl StoreState {
     ) -> Result<OwnNode, StoreError> {
         let id = claim_path(&lock_path(&self.root, &claim.key), claim);
         loop {
+            // If that node exists, it is like one of the owner's from another process until its task deletes it.
+            (self.claims).abandon_creation(&id, |it| self.sessions.bypass_of(it).is_some());
             if let Some(claim_node) = self.claims.settled(&id).await {
                 return Ok(OwnNode::Existing(claim_node));
             }
             let lease = self.granted_ttl(claim).as_duration();
             let slot = self.sessions.reserve(lease, &node_path(&id, mode)).await?;
             let permit = slot.creations.clone().acquire_owned().await;
-            let Some(request) = self.claims.begin_creation(&id) else {
+            let Some(request) = self.claims.begin_creation(&id, &slot) else {
                 continue; // a concurrent call was faster
             };
             let (store, claim) = (self.clone(), claim.clone());
             let creation = self.sessions.runtime().spawn(async move {
-                let _in_flight = (permit, request);
-                store.create(slot, &claim, mode, purpose).await
+                let _in_flight = permit;
+                store.create(slot, &request, &claim, mode, purpose).await
             });
             return creation.await.unwrap_or_else(|_| Err(StoreError::closed()));
         }
@@ -73,6 +75,7 @@ impl StoreState {
     async fn create(
         &self,
         slot: Arc<Slot>,
+        creation: &CreationGuard,
         claim: &Claim,
         mode: Mode,
         purpose: Purpose,
@@ -82,8 +85,13 @@ impl StoreState {
         let record = |path, data, stat| {
             let mut node = ClaimNode::new(slot.clone(), path, data, &stat);
             node.may_have_two_nodes = purpose == Purpose::Move;
-            self.claims.put(node.clone(), self.sessions.runtime());
-            node
+            if !self
+                .claims
+                .put(node.clone(), creation, self.sessions.runtime())
+            {
+                return Err(timed_out("ZooKeeper did not answer in time"));
+            }
+            Ok(node)
         };
         let data = Data {
             ttl: self.granted_ttl(claim).as_millis(),
@@ -96,13 +104,13 @@ impl StoreState {
         match created.map_err(store_error) {
             Ok((stat, sequence)) => {
                 self.clock.observe(sent, stat.ctime);
-                let node = record(format!("{}{sequence}", node_path(id, mode)), data, stat);
+                let node = record(format!("{}{sequence}", node_path(id, mode)), data, stat)?;
                 Ok(OwnNode::Created(node, listed.map_err(store_error)?))
             }
             Err(error) if is_disconnection(&error) => {
                 let found = retry_on_disconnect(|| self.find_earlier_node(session, claim, lock));
                 let (path, data, stat) = found.await?.ok_or(error)?;
-                Ok(OwnNode::Existing(record(path, data, stat)))
+                Ok(OwnNode::Existing(record(path, data, stat)?))
             }
             Err(error) => Err(error),
         }

@@ -43,7 +43,8 @@ impl StoreState {
         let Some(claim_node) = claim_node else {
             return self.release_all(claim, &id, &lock).await;
         };
-        let session = &claim_node.session;
+        let bypass = self.sessions.bypass_of(&claim_node.session);
+        let session = bypass.as_ref().unwrap_or(&claim_node.session);
         if let Some(version) = claim_node.version_if_sole_holder {
             let mut transaction = session.new_multi_writer();
             let added = transaction.add_check_version(&lock, version);

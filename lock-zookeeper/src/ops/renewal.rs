@@ -1,8 +1,10 @@
 //! Renewing a hold, and moving it to another session.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
-use lock_core::{Claim, Mode, Renewal, Result, StoreError};
+use lock_core::{Claim, HoldId, Mode, Renewal, Result, StoreError};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 use zookeeper_client::Error;
 
 use crate::{
@@ -18,6 +20,47 @@ use crate::{
     },
     record::{claim_path, lock_path, to_bytes},
 };
+
+/// The holds that the watchdog is renewing.
+///
+/// All handles share their sessions, so a second try cannot overtake the first. It would only change the node's version
+/// without reading the reply, and the next renewal would take three round trips.
+#[derive(Debug, Default)]
+pub(crate) struct Renewing {
+    holds: Mutex<HashSet<HoldId>>,
+    ended: Notify,
+}
+
+/// One try of a renewal, which ends when this is dropped.
+pub(crate) struct RenewalTry<'a>(&'a Renewing, Vec<HoldId>);
+
+impl Renewing {
+    /// Waits until no other try has any of these holds.
+    pub(crate) async fn begin(&self, holds: Vec<HoldId>) -> RenewalTry<'_> {
+        loop {
+            let ended = self.ended.notified();
+            {
+                let mut all = self.holds.lock();
+                if !holds.iter().any(|hold| all.contains(hold)) {
+                    all.extend(&holds);
+                    return RenewalTry(self, holds);
+                }
+            }
+            ended.await;
+        }
+    }
+}
+
+impl Drop for RenewalTry<'_> {
+    fn drop(&mut self) {
+        let mut all = self.0.holds.lock();
+        for hold in &self.1 {
+            all.remove(hold);
+        }
+        drop(all);
+        self.0.ended.notify_waiters();
+    }
+}
 
 impl StoreState {
     /// Renews a hold. `mode` is for a new node, if the hold needs one.

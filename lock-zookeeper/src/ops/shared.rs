@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, num::NonZeroU32, sync::Arc};
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join, join_all};
 use lock_core::{
     Claim, GroupInfo, LockKey, Membership, Mode, OwnerId, Renewal, Result, SharedRenewal,
     StoreError,
@@ -30,17 +30,26 @@ impl StoreState {
         mode: Mode,
     ) -> Result<SharedRenewal, StoreError> {
         let lock = lock_path(&self.root, &claim.key);
+        let id = claim_path(&lock, claim);
         loop {
-            let (ttl, revocation) = match self.renew(claim, mode).await? {
+            // The session that renews the hold reads the queue behind its own write, in the same round trip.
+            let before = self.claims.get(&id);
+            let read = before
+                .as_ref()
+                .map(|it| self.read_queue(&it.session, &lock));
+            let (renewal, queue) = join(self.renew(claim, mode), OptionFuture::from(read)).await;
+            let (ttl, revocation) = match renewal? {
                 Renewal::Renewed { ttl, revocation } => (ttl, revocation),
                 Renewal::Gone { taken_over } => return Ok(SharedRenewal::Gone { taken_over }),
             };
-            // The session that has just renewed the hold sees its own write.
-            let id = claim_path(&lock, claim);
             let Some(own) = self.claims.get(&id) else {
                 continue;
             };
-            let queue = self.read_queue(&own.session, &lock).await?;
+            let queue = match queue {
+                Some(queue) if before.is_some_and(|it| it.is_held && it.path == own.path) => queue?,
+                // The hold has moved to another node.
+                _ => self.read_queue(&own.session, &lock).await?,
+            };
             if !downgrade(&own.session, &lock, &queue, claim, mode).await? {
                 continue;
             }
