@@ -1,15 +1,12 @@
 //! distlock's own errors, with their exit codes and messages.
 
-use std::{
-    ffi::OsStr,
-    fmt::Display,
-    io::{self, Write},
-    iter,
-};
+use std::{ffi::OsStr, fmt::Display, io, iter};
 
 use clap::ValueEnum;
 use distlock::{Busy, Error, Holder, LockKey, StoreErrorKind};
 use serde::Serialize;
+
+use crate::stderr::eprint_line;
 
 /// The kind of a failure. Its exit code is the discriminant plus the base.
 ///
@@ -149,12 +146,6 @@ impl Failure {
         };
         eprint_line(serde_json::json!(object));
     }
-}
-
-/// Writes a line to stderr. Unlike `eprintln`, it does not panic on failure, because a full disk or a closed pipe must
-/// not terminate a running command.
-pub(crate) fn eprint_line(line: impl Display) {
-    let _ = writeln!(io::stderr(), "{line}");
 }
 
 /// Writes a warning to stderr.

@@ -16,6 +16,7 @@ mod probe;
 mod run;
 mod sharing;
 mod signals;
+mod stderr;
 mod store;
 mod warnings;
 
@@ -31,6 +32,7 @@ use store::Store;
 use warnings::Warnings;
 
 fn main() {
+    stderr::write_directly();
     signals::exit_on_termination_as_pid_1();
     let mut args = env::args_os().skip(1);
     let code = match args.next().as_ref().and_then(|arg| arg.to_str()) {

@@ -1,9 +1,6 @@
 //! Prints the warnings that the library logs.
 
-use std::{
-    fmt::{self, Write},
-    thread::{self, ThreadId},
-};
+use std::fmt::{self, Write};
 
 use tracing::{
     Event, Level, Metadata, Subscriber,
@@ -17,18 +14,16 @@ use crate::failure::warn;
 pub(crate) struct Warnings {
     json: bool,
     shows_findings: bool,
-    main_thread: ThreadId,
 }
 
 impl Warnings {
-    /// Installs the subscriber for the process. Call this on the main thread.
+    /// Installs the subscriber for the process.
     ///
     /// `shows_findings` selects the warnings about the server's settings, which are the same for every connection.
     pub(crate) fn install(json: bool, shows_findings: bool) {
         let warnings = Self {
             json,
             shows_findings,
-            main_thread: thread::current().id(),
         };
         // This fails only if there is a subscriber already.
         let _ = tracing::subscriber::set_global_default(warnings);
@@ -56,13 +51,7 @@ impl Subscriber for Warnings {
         if is_finding(event.metadata()) {
             line.fields.clear();
         }
-        let json = self.json;
-        if thread::current().id() == self.main_thread {
-            warn(json, line);
-        } else {
-            // A full pipe must not block the thread that renews locks.
-            let _ = thread::Builder::new().spawn(move || warn(json, line));
-        }
+        warn(self.json, line);
     }
 
     // No span is enabled.
@@ -112,7 +101,6 @@ mod tests {
         let warnings = Warnings {
             json: false,
             shows_findings: true,
-            main_thread: thread::current().id(),
         };
         tracing::subscriber::with_default(warnings, || {
             assert!(tracing::event_enabled!(target: "lock_core::client", Level::WARN));

@@ -20,7 +20,7 @@ use crate::{Result, split_token_offset, store_of, stores::Store};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct StoreSettings {
-    /// The store with its options, and the `ttl`; everything else is at its default.
+    /// The store with its options, `ttl` and `operation_timeout`; everything else is at its default.
     pub config: LockConfig,
     /// Every setting that has a value, without secrets. A URL shows only its scheme, host, port and path.
     pub in_force: Vec<SettingInForce>,
@@ -42,7 +42,7 @@ pub struct SettingInForce {
 
 impl LockConfigLoader {
     /// Reads only the settings that decide which locks are used: `url`, `prefix`, `tls`, the section of the
-    /// store and the settings of a move; and also `ttl`.
+    /// store and the settings of a move; and also `ttl` and `operation_timeout`.
     ///
     /// This is for tools that use an application's locks, but have their own options for holding and waiting. It
     /// ignores unknown variables and settings for other stores; [`StoreSettings::passed_over`] lists them.
@@ -143,7 +143,9 @@ fn relevance_for(name: &str, url: &StoreUrl) -> Relevance {
     let defaults = Store::of(url).and_then(Store::defaults);
     let descriptor = defaults.as_ref().map(|it| it.descriptor());
     let fits = match name.split('.').next().unwrap_or(name) {
-        "url" | "also" | "also_prefix" | "move" | "token_offset" | "ttl" => true,
+        "url" | "also" | "also_prefix" | "move" | "token_offset" | "ttl" | "operation_timeout" => {
+            true
+        }
         "prefix" => descriptor.is_none_or(|it| it.prefix.is_ok()),
         "tls" => descriptor.is_none_or(|it| it.may_use_tls(url)),
         section if keys::store_of_section(section).is_some() => {
@@ -200,8 +202,10 @@ fn retain(
                 });
                 !section.is_empty()
             }
-            // Other programs may ignore this variable, so a wrong value is not an error here.
-            (_, Relevance::Used) if name == "ttl" && source.is_variables() => {
+            // Other programs and earlier versions may ignore these, so a wrong value is not an error here.
+            (_, Relevance::Used)
+                if name == "ttl" && source.is_variables() || name == "operation_timeout" =>
+            {
                 let is_valid = is_valid_duration(name, &value.to_string());
                 if !is_valid {
                     warn(name, "it is not a duration such as 30s, or out of range");

@@ -12,8 +12,9 @@ use crate::{
         self, Args, Command,
         global::{self, DEFAULT_EXIT_CODE_BASE, EXIT_CODE_BASE},
     },
-    failure::{Failure, Kind, eprint_line},
+    failure::{Failure, Kind},
     output,
+    stderr::eprint_line,
 };
 
 pub(crate) fn read() -> Result<Args, Error> {

@@ -35,6 +35,7 @@ use crate::{
         spawn::CommandSpec,
     },
     signals::Signals,
+    stderr,
     store::{self, Store},
 };
 
@@ -109,13 +110,13 @@ async fn acquire_and_run(
     };
     let code = match guard {
         Ok(Ok(guard)) => {
-            match run_job(&guard, group, outer_locks, policy, &args, &mut signals).await {
-                Ok(ended) => {
-                    keyboard.command_interrupted = ended.was_interrupted;
-                    release(guard, ended, policy).await
-                }
-                Err(failure) => Err(failure),
-            }
+            let hold = async {
+                let ended =
+                    run_job(&guard, group, outer_locks, policy, &args, &mut signals).await?;
+                keyboard.command_interrupted = ended.was_interrupted;
+                release(guard, ended, policy).await
+            };
+            stderr::without_blocking(hold).await
         }
         Ok(Err(signal)) => Ok(128 + signal),
         Err(error) => Err(error.into()),
@@ -146,6 +147,9 @@ fn request(
 /// eventually fails.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Even a short wait leaves this much time for connecting, which is enough to skip a silent host.
+const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Connects to the store, and retries within `wait` while it is unreachable. Also returns the remaining wait.
 pub(crate) async fn connect(store: &Store, wait: Wait) -> Result<(LockClient, Wait), Failure> {
     let started = Instant::now();
@@ -155,9 +159,10 @@ pub(crate) async fn connect(store: &Store, wait: Wait) -> Result<(LockClient, Wa
         Wait::Forever => STORE_TIMEOUT,
     };
     let mut pause = Duration::from_millis(50);
-    // A short wait must leave time to skip a silent host.
     let cutoff = match wait {
-        Wait::AtMost(limit) => limit.max(store.settings.config.operation_timeout),
+        Wait::AtMost(limit) => limit
+            .max(MIN_CONNECT_TIMEOUT)
+            .max(store.settings.config.operation_timeout),
         Wait::No | Wait::Forever => Duration::MAX,
     };
     let mut last_error = None;

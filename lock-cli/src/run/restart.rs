@@ -14,6 +14,7 @@ use crate::{
     failure::{Failure, Kind, warn},
     output::rounded,
     signals::Signals,
+    stderr,
     store::Store,
 };
 
@@ -56,7 +57,7 @@ impl Candidate<'_> {
     async fn campaign(&mut self, client: &LockClient, stop: &mut Signals) -> Result<i32, Failure> {
         let mut backoff = TermBackoff::new(self.ttl);
         loop {
-            let (reason, pause) = match self.term(client, stop).await? {
+            let (reason, pause) = match stderr::without_blocking(self.term(client, stop)).await? {
                 Next::Exit(code) => return Ok(code),
                 Next::Restart { reason, term } => (reason, backoff.after(term)),
             };

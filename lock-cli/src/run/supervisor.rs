@@ -25,13 +25,13 @@ use rustix::{
 };
 
 use crate::{
-    failure::eprint_line,
     run::{
         blocked_signals::BlockedSignals,
         keyboard::INTERRUPTED,
         process_tree::{ProcessTree, Reach, is_terminating},
         systemd,
     },
+    stderr::eprint_line,
 };
 
 /// With this first argument, the program is the supervisor.

@@ -497,3 +497,27 @@ fn run_warns_if_supervisor_dies() {
     fs::write(fixture.path("stop"), "").unwrap();
     assert_eq!(run.code(), 0);
 }
+
+#[test]
+fn warning_to_full_pipe_does_not_delay_supervision() {
+    let fixture = Fixture::new();
+    let (mut reader, writer) = std::io::pipe().unwrap();
+    // The pipe is full once a write would block.
+    rustix::io::ioctl_fionbio(&writer, true).unwrap();
+    while rustix::io::write(&writer, &[b'\n'; 4096]).is_ok() {}
+    rustix::io::ioctl_fionbio(&writer, false).unwrap();
+    let script = "trap 'sleep 3.5; echo on > ended; exit 6' TERM; echo on > started;
+        while :; do sleep 0.01; done 2> /dev/null";
+    let mut run = ChildProcess::start(
+        fixture
+            .run_script("k --ttl 3s --on-ask end", script)
+            .stderr(writer),
+    );
+    fixture.text("started");
+    assert_eq!(code(&mut fixture.distlock("release k --ask")), 0);
+    fixture.text("ended");
+    until("the release", || fixture.is_free("k"));
+    let printed = std::io::read_to_string(&mut reader).unwrap();
+    assert!(printed.contains("receives SIGTERM"), "{}", printed.trim());
+    assert_eq!(run.code(), 6);
+}

@@ -6,7 +6,7 @@ use std::{fs, process::Command};
 
 use serde_json::Value;
 
-use crate::support::{ChildProcess, Fixture, code, output, stderr, until};
+use crate::support::{ChildProcess, Fixture, code, during_outage, output, stderr, until};
 
 /// Removes the fixture's `DISTLOCK_URL`, and moves the default store into its directory.
 fn without_url(mut command: Command, fixture: &Fixture) -> Command {
@@ -49,6 +49,7 @@ fn ignored_variables_only_cause_warning() {
         ("DISTLOCK_PREFIX", "shop", true),
         ("DISTLOCK_REDIS__CLAIM_WINDOW", "1s", true),
         ("DISTLOCK_TTL", "soon", true),
+        ("DISTLOCK_OPERATION_TIMEOUT", "soon", true),
         ("DISTLOCK_ULR", "x", true),
         ("DISTLOCK_WAIT", "1ms", false),
         ("DISTLOCK_MAX_HOLD", "1ms", false),
@@ -188,4 +189,14 @@ fn a_nested_command_finds_a_relative_store_from_another_directory() {
         let info: Value = serde_json::from_str(info).unwrap();
         assert!(info["holder"].is_object(), "{path}: {printed}");
     }
+}
+
+#[test]
+fn operation_timeout_limits_requests() {
+    let fixture = Fixture::new();
+    assert_eq!(code(&mut fixture.distlock("run k -- true")), 0);
+    let mut try_lock = fixture.distlock("try k");
+    try_lock.env("DISTLOCK_OPERATION_TIMEOUT", "77ms");
+    let failed = during_outage(&fixture, || output(&mut try_lock));
+    assert!(stderr(&failed).contains("timeout is 77ms"), "{failed:?}");
 }
