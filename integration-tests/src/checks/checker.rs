@@ -86,6 +86,11 @@ pub enum Violation {
         /// The time until the grant, in milliseconds.
         millis: u64,
     },
+    /// A lock with the default TTL was lost although the store answered every renewal.
+    LostToSlowStore {
+        /// How long each reply took, in milliseconds.
+        millis: u64,
+    },
     /// After maintenance, held locks were not renewed or free ones were not granted.
     NoRecovery,
     /// Acquires that never returned.

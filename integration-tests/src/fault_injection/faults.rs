@@ -68,6 +68,8 @@ pub enum Kind {
     /// one client's host loses all packets, in one direction or both
     Unplug,
 
+    /// the replies to one holder take longer than the store's timeout
+    SlowStore,
     /// the server is paused (SIGSTOP)
     PauseServer,
     /// the server is killed and restarts with its data
@@ -134,7 +136,7 @@ impl Kind {
             HoldRequests, IsolateMember, KillClient, KillClients, LockFile, LockTable, LoseData,
             LosePackets, LoseReplies, MoveLeader, MoveSlots, NoSpace, OtherServer, PauseClient,
             PauseClients, PauseServer, ReadFile, ReadOnly, Refuse, RefuseWrites, Reset,
-            RestartServer, RevokeLeases, Unplug, VacuumFile, VacuumTable,
+            RestartServer, RevokeLeases, SlowStore, Unplug, VacuumFile, VacuumTable,
         };
         let clients = [
             PauseClient,
@@ -162,7 +164,7 @@ impl Kind {
             Unplug,
             OtherServer,
         ];
-        let server = [ClientClock, PauseServer, RestartServer];
+        let server = [ClientClock, SlowStore, PauseServer, RestartServer];
         let clocks = [ClockForward, ClockBack];
         match store {
             Deployment::Redis => [
@@ -332,6 +334,7 @@ impl Harness {
                 u64::from(ahead.signum() == hour.signum() && ahead.abs() > hour.abs() / 2)
             }
             Kind::ForceRelease => self.force_release().await,
+            Kind::SlowStore => self.slow_down_store(fault).await,
             Kind::PauseServer => u64::from(self.server.pause(fault.duration(), fault.dice).await),
             Kind::RestartServer => {
                 // Stay down long enough to trigger a failover.

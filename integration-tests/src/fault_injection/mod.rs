@@ -15,6 +15,7 @@ mod report;
 pub mod sale;
 mod schedule;
 mod server;
+mod slow_store;
 mod store_faults;
 
 use std::{
@@ -117,6 +118,8 @@ struct Harness {
     commands: ClientCommands,
     log: Arc<Mutex<EventLog>>,
     allowed_overlaps: Vec<AllowedOverlap>,
+    /// The violations that faults have found themselves.
+    violations: Vec<Violation>,
     /// When the last fault ended.
     last_end: u64,
     /// etcd's Raft term when the last fault ended.
@@ -242,6 +245,7 @@ pub async fn run(options: Options, program: &Path) -> Report {
     report.violations.append(&mut findings.violations);
     report.violations.extend(checker::writes(&written));
     report.violations.extend(stuck);
+    report.violations.extend_from_slice(&harness.violations);
     if unanswered > 0 {
         let count = unanswered as u64;
         report.violations.push(Violation::Unanswered { count });
@@ -330,6 +334,7 @@ impl Harness {
             },
             log: Arc::default(),
             allowed_overlaps: Vec::new(),
+            violations: Vec::new(),
             caught_up: Instant::now(),
             last_end: 0,
             term: 0,

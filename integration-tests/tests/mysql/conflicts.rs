@@ -155,3 +155,15 @@ async fn two_grants_in_one_batch_have_different_tokens() {
     );
     assert!(later.token > earlier.token);
 }
+
+/// Each write holds its row for 5 s, as on a slow disk, so the tries of a renewal queue behind each other.
+#[tokio::test]
+async fn tries_of_a_slow_renewal_do_not_fail_each_other() {
+    let server = MySqlServer::start();
+    let client = distlock::connect(&server.url()).await.unwrap();
+    let guard = client.acquire("l").await.unwrap();
+    let slow = "CREATE TRIGGER slow AFTER UPDATE ON distlock_lock FOR EACH ROW SET @slept = SLEEP(5)";
+    run(&mut server.admin().await, slow).await;
+    let lost = tokio::time::timeout(std::time::Duration::from_secs(45), guard.lost()).await;
+    assert!(lost.is_err(), "{:?}", guard.renewal_error());
+}

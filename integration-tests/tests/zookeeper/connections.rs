@@ -91,3 +91,30 @@ async fn canceled_attempts_leave_a_bounded_backlog() {
     let info = store.inspect(&held.key).await.unwrap().unwrap();
     assert!(info.waiters.len() <= 32, "{}", info.waiters.len());
 }
+
+/// The first attempt has created a node, which its session finds only after it has reconnected.
+#[tokio::test]
+async fn attempt_is_repeated_beside_a_silent_session() {
+    let fixture = Fixture::of(1);
+    let proxy = proxy_to(&fixture).await;
+    let operator = open(&fixture, &fixture.0.addresses()[0], 30_000).await;
+    let store = open(&fixture, &proxy.address().to_string(), 3000).await;
+    let held = with_ttl(claim("l"), 30_000);
+    granted(&store, &with_ttl(claim("other"), 30_000)).await;
+    proxy.faults().hold_replies(true);
+    let silence = async {
+        eventually("the node exists", async || holder(&operator, "l").await.is_some()).await;
+        proxy.forget_all();
+        proxy.faults().hold_replies(false);
+    };
+    let (first, ()) = tokio::join!(store.try_acquire(&held), silence);
+    assert!(first.unwrap_err().is_transient());
+    assert_eq!(granted(&store, &held).await.holds, 1);
+
+    let opened = proxy.opened();
+    eventually("the session reconnects", async || proxy.opened() > opened).await;
+    let renewal = store.renew(&held).await.unwrap();
+    assert!(matches!(renewal, Renewal::Renewed { .. }), "{renewal:?}");
+    store.release(&held).await.unwrap();
+    assert_eq!(holder(&operator, "l").await, None);
+}

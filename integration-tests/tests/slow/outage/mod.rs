@@ -5,6 +5,7 @@ mod connections;
 mod election;
 mod reconnect_rate;
 mod restart;
+mod slow_store;
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use integration_tests::{
     deployment::{Deployment, Network},
     outages, test_deployments,
 };
-use lock_core::{Error, LockClient, RunError};
+use lock_core::{Error, LockClient, Outcome, RunError};
 use tokio::time::sleep;
 
 test_deployments! {
@@ -26,8 +27,9 @@ test_deployments! {
     waiters_that_time_out_during_outage_leave_queue, except Sqlite: "it has no network",
         except MysqlPair: "replication does not affect this test";
     client_replaces_each_silently_dropped_connection, except Sqlite: "it has no network";
-    slow_connection_is_not_replaced, except Sqlite: "it has no network",
-        except Zookeeper: "its driver has a single timeout; see docs/stores/zookeeper.md";
+    slow_connection_is_not_replaced, except Sqlite: "it has no network";
+    run_once_outlasts_refused_connections, except Sqlite: "it has no network",
+        except Sentinel | Cluster | Redlock | Pair | MysqlPair | Etcd3: "one deployment of each store is enough";
     reconnects_are_rate_limited, except Sqlite: "it has no network",
         except Sentinel | Cluster | Redlock | Pair | MysqlPair | Etcd3: "one deployment of each store is enough";
     connect_and_reconnect_tolerate_slow_dns, except Sqlite: "it has no network",
@@ -100,6 +102,25 @@ async fn run_reports_loss_despite_dead_idle_connection(deployment: Deployment) {
         case("closed", Network::close_all),
         case("dropped", Network::forget_all)
     );
+}
+
+#[tokio::main(worker_threads = 2)]
+async fn run_once_outlasts_refused_connections(deployment: Deployment) {
+    let servers = deployment.shared();
+    let network = Network::to(&servers).await;
+    let store = distlock::open(network.url()).await.unwrap();
+    let client = LockClient::builder(store).operation_timeout(PATIENCE);
+    let client = client.build().unwrap();
+    network.faults().refuse(true);
+    network.reset_all();
+    let outage = async {
+        for _ in 0..2 {
+            client.try_acquire("refused/other").await.unwrap_err();
+        }
+        network.faults().heal();
+    };
+    let (done, ()) = tokio::join!(client.lock("refused/job").run_once(async |_| ()), outage);
+    assert_eq!(done.unwrap(), Outcome::Done(()));
 }
 
 /// The client cancels every request before any timeout of the store has elapsed.
