@@ -280,7 +280,8 @@ pub(crate) fn random_fraction() -> f64 {
     fastrand::f64()
 }
 
-/// Fills `bytes` from the operating system's random source, which a forked process does not repeat.
+/// Fills `bytes` from the operating system's random source. Never fetch IDs in advance: the copies of a forked process
+/// or a restored snapshot would share them, and so hold the same lock.
 pub(crate) fn fill_random(bytes: &mut [u8]) {
     if_simulated!(|host| host.fill_random(bytes));
     getrandom::fill(bytes)

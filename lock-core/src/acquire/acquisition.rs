@@ -77,7 +77,7 @@ impl<'a> Acquisition<'a> {
     ) -> Result<LockGuard> {
         match self.owner {
             None => {
-                let owner = OwnerId::from_u128(self.inner.random_ids.next());
+                let owner = OwnerId::random();
                 self.compete(owner, now, permit, None).await
             }
             // Boxed, like everything that a free lock does not need: this future is moved several
@@ -207,7 +207,7 @@ impl<'a> Acquisition<'a> {
             hold: match self.owner {
                 // See `Claim::is_only_hold`.
                 None => HoldId::from_u128(owner.as_u128()),
-                Some(_) => HoldId::from_u128(self.inner.random_ids.next()),
+                Some(_) => HoldId::random(),
             },
             ttl: self.first_ttl,
             // A store without FIFO order may keep a free lock from waiters for longer than a short wait. Such a

@@ -12,7 +12,6 @@ use crate::{
     client::{
         builder::Options,
         outage::OutageLog,
-        random_ids::RandomIds,
         reentry::ReentryTable,
         shutdown::{Lifecycle, Phase},
     },
@@ -42,7 +41,6 @@ pub(crate) struct Inner {
     pub(super) in_order: bool,
     pub(crate) has_two_stores: bool,
     pub(crate) is_fifo: bool,
-    pub(crate) random_ids: RandomIds,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) max_ttl: Ttl,
     pub(super) max_ttl_setting: Option<&'static str>,

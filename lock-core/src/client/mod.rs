@@ -7,10 +7,7 @@ use crate::{
     Acquire, Asker, Capabilities, Clock, DistributedLock, Error, Fairness, LockClientBuilder,
     LockGuard, LockKey, Owner, OwnerId, Result, SystemClock,
     admission::Admission,
-    client::{
-        builder::Options, outage::OutageLog, random_ids::RandomIds, reentry::ReentryTable,
-        shutdown::Lifecycle,
-    },
+    client::{builder::Options, outage::OutageLog, reentry::ReentryTable, shutdown::Lifecycle},
     metrics::Metrics,
     watchdog::Watchdog,
 };
@@ -214,7 +211,6 @@ impl LockClient {
                 in_order: capabilities.in_order,
                 is_fifo: capabilities.fairness == Fairness::Fifo,
                 has_two_stores: capabilities.also.is_some(),
-                random_ids: RandomIds::default(),
                 max_ttl: capabilities.max_ttl,
                 max_ttl_setting: capabilities.max_ttl_setting,
                 outages: OutageLog::default(),
@@ -317,6 +313,5 @@ pub(crate) mod builder;
 pub(crate) mod inner;
 pub(crate) mod outage;
 pub(crate) mod owner;
-pub(crate) mod random_ids;
 pub(crate) mod reentry;
 pub(crate) mod shutdown;

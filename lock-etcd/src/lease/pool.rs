@@ -2,11 +2,18 @@
 //!
 //! Granting and revoking are etcd's slow requests, so leases are reused. The exception is a lease that a
 //! request in flight may still attach to a key.
+//!
+//! The copies of a memory snapshot must not share an idle lease, because each would revoke the others' locks with it. So
+//! the pool is forgotten whenever this process may be such a copy.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::HashMap,
+    process,
+    time::{Duration, SystemTime},
+};
 
 use lock_core::{Clock, Moment, SystemClock};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The length of a lease at the server, for a TTL in whole seconds.
 ///
@@ -84,6 +91,29 @@ struct State {
     /// Leases to revoke.
     to_revoke: Vec<i64>,
     closed: bool,
+    last_visit: Option<Visit>,
+}
+
+/// When a process looked at the pool. The task that keeps the leases alive does so several times a second.
+#[derive(Clone, Copy, Debug)]
+struct Visit {
+    process: u32,
+    /// The monotonic clock of a restored machine continues from its snapshot.
+    time: SystemTime,
+}
+
+impl Visit {
+    fn now() -> Self {
+        let (process, time) = (process::id(), SystemTime::now());
+        Self { process, time }
+    }
+
+    /// Whether this is the same process as at `last`, and has not been suspended since.
+    fn follows(self, last: Self) -> bool {
+        const MAX_GAP: Duration = Duration::from_secs(2);
+        let gap = self.time.duration_since(last.time);
+        self.process == last.process && gap.is_ok_and(|gap| gap < MAX_GAP)
+    }
 }
 
 impl State {
@@ -103,10 +133,24 @@ impl Leases {
         }
     }
 
+    /// Locks the state in order to use or revoke idle leases. Those that another copy may have are left to expire.
+    fn visit(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock();
+        let now = Visit::now();
+        if state
+            .last_visit
+            .replace(now)
+            .is_some_and(|last| !now.follows(last))
+        {
+            state.unused.clear();
+        }
+        state
+    }
+
     /// Takes an unused lease of this length, for a request that attaches it to a key.
     pub(crate) fn take(&self, seconds: u64) -> Option<Lease> {
         let now = SystemClock.now();
-        let mut state = self.state.lock();
+        let mut state = self.visit();
         let fits = |(lease, _): &(Lease, _)| lease.seconds == seconds && lease.end() > now;
         let index = state.unused.iter().rposition(fits)?;
         let (lease, _) = state.unused.remove(index);
@@ -168,7 +212,7 @@ impl Leases {
     /// Returns a lease without keys to the pool. Marks it for revocation instead if the pool is full or closed, or if a
     /// put with it may still be in flight.
     pub(crate) fn put_back(&self, id: i64) {
-        let mut state = self.state.lock();
+        let mut state = self.visit();
         let has_room = !state.closed && state.unused.len() < self.max_idle;
         match state.used.remove(&id) {
             Some(lease) if has_room && lease.unanswered == 0 => {
@@ -181,7 +225,7 @@ impl Leases {
     /// The leases that need a keep-alive now, among the unused ones and those of waiters.
     pub(crate) fn due(&self, now: Moment, queued: &[i64]) -> Vec<i64> {
         const MAX_UNUSED: Duration = Duration::from_secs(60);
-        let mut state = self.state.lock();
+        let mut state = self.visit();
         let State {
             used,
             unused,
@@ -203,7 +247,7 @@ impl Leases {
     /// Marks all unused leases for revocation. When one of them has ended early, the others may have
     /// ended as well.
     pub(crate) fn revoke_unused_later(&self) {
-        let mut state = self.state.lock();
+        let mut state = self.visit();
         let unused = std::mem::take(&mut state.unused);
         state
             .to_revoke
@@ -217,6 +261,32 @@ impl Leases {
     }
 
     pub(crate) fn take_pending_revokes(&self) -> Vec<i64> {
-        std::mem::take(&mut self.state.lock().to_revoke)
+        std::mem::take(&mut self.visit().to_revoke)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_of_a_snapshot_neither_uses_nor_revokes_idle_leases() {
+        let restores: [fn(&mut Visit); 2] = [
+            |before| before.process += 1,
+            |before| before.time -= Duration::from_secs(3),
+        ];
+        for restore in restores {
+            let leases = Leases::new(2);
+            for id in [1, 2] {
+                leases.add(Lease::new(id, 31, SystemClock.now(), 1));
+                leases.answered(id);
+                leases.put_back(id);
+            }
+            assert_eq!(leases.state.lock().unused.len(), 2);
+            leases.state.lock().last_visit.as_mut().map(restore);
+            assert_eq!(leases.take(31), None);
+            leases.close();
+            assert!(leases.take_pending_revokes().is_empty());
+        }
     }
 }

@@ -240,3 +240,18 @@ fn acquire_throttles_spurious_notifications() {
         drop(waiting.await.unwrap().unwrap());
     });
 }
+
+/// The copies of a memory snapshot have the same past, and then get different bytes from the operating system.
+#[test]
+fn copies_of_a_client_draw_different_ids() {
+    let owners = [1, 2].map(|copy| {
+        let restored = simulation::simulate(0, false, async move {
+            let (_, _, client) = setup();
+            client.with_lock("before", async |_| ()).await.unwrap();
+            simulation::random::seed(copy);
+            client.acquire("k").await.unwrap().owner()
+        });
+        restored.0.unwrap()
+    });
+    assert_ne!(owners[0], owners[1]);
+}
