@@ -19,6 +19,7 @@ use crate::{
     output::rounded,
     run::{
         process_group::{Change, Group},
+        procfs::Process,
         spawn::CommandSpec,
         terminal::Terminal,
     },
@@ -223,7 +224,13 @@ impl<'a> Job<'a> {
         let outcome = if !is_over {
             "a process of the command cannot be killed".into()
         } else if was_signaled {
-            "the command was terminated".into()
+            match &self.group.survivors()[..] {
+                [] => "the command was terminated".into(),
+                left => format!(
+                    "the command exited, but left {} running in another session",
+                    names(left)
+                ),
+            }
         } else {
             format!("the command exited with {code}")
         };
@@ -299,7 +306,6 @@ impl<'a> Job<'a> {
         if !self.policy.kills() {
             return warn(self.policy.json, format!("{error}; the command continues"));
         }
-        self.group.signal(Signal::TERM);
         let grace = self.policy.grace;
         let grace = match lost {
             Some(_) => grace,
@@ -311,6 +317,8 @@ impl<'a> Job<'a> {
             self.group.set_deadline(end);
         }
         self.lost = Some(error);
+        // This scans /proc, which must not delay the deadlines.
+        self.group.signal(Signal::TERM);
     }
 
     /// Whether the lock has been held for `time`, with 10% tolerance for the command's startup.
@@ -383,7 +391,7 @@ impl<'a> Job<'a> {
         let left = if left.is_empty() {
             "processes".into()
         } else {
-            left.join(", ")
+            names(&left)
         };
         let what = format!(
             "the command exited but left {left} behind; terminating the rest of the job, which would otherwise \
@@ -482,4 +490,12 @@ async fn at(moment: Option<Instant>) {
         Some(moment) => sleep_until(moment.into()).await,
         None => pending().await,
     }
+}
+
+/// Lists processes as in `sleep (pid 123)`.
+fn names(processes: &[Process]) -> String {
+    let names = processes
+        .iter()
+        .map(|it| format!("{} (pid {})", it.name, it.pid));
+    Vec::from_iter(names).join(", ")
 }

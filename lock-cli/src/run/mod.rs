@@ -10,6 +10,7 @@ mod procfs;
 pub(crate) mod progress;
 mod restart;
 pub(crate) mod spawn;
+mod su;
 pub(crate) mod supervisor;
 pub(crate) mod systemd;
 pub(crate) mod terminal;

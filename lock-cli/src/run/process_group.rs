@@ -1,11 +1,9 @@
 //! Starts, signals and reaps the command's process group and its supervisor.
 
 use std::{
-    env,
     io::{self, Read, Write},
     mem,
     os::unix::process::CommandExt,
-    path::PathBuf,
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
@@ -17,6 +15,7 @@ use tokio::{net::unix::pipe::Receiver, time::sleep};
 use crate::run::{
     keyboard::INTERRUPTED,
     process_tree::{ProcessTree, Reach, is_terminating},
+    procfs::{Process, this_program},
     supervisor::{self, Message},
     systemd, terminal,
 };
@@ -145,13 +144,19 @@ impl Group {
         self.scope = Scope::WholeJob;
     }
 
-    /// The names of the processes that must still exit, such as `sleep (pid 123)`; empty without /proc.
-    pub(crate) fn remaining(&mut self) -> Vec<String> {
-        let members = self.tree.members().into_iter();
+    /// The processes that must still exit; empty without /proc.
+    pub(crate) fn remaining(&mut self) -> Vec<Process> {
+        if self.tree.is_empty() {
+            return Vec::new();
+        }
+        let mut members = self.tree.members();
+        members.retain(|it| self.scope == Scope::WholeJob || it.group == self.id.as_raw_pid());
         members
-            .filter(|it| self.scope == Scope::WholeJob || it.group == self.id.as_raw_pid())
-            .map(|it| format!("{} (pid {})", it.name, it.pid))
-            .collect()
+    }
+
+    /// The processes that the command has started, and that outlive its job.
+    pub(crate) fn survivors(&self) -> Vec<Process> {
+        self.tree.survivors()
     }
 
     /// Signals the job. After a terminating signal, the whole job must exit.
@@ -286,15 +291,6 @@ fn adopt_orphans() -> io::Result<bool> {
 #[cfg(not(target_os = "linux"))]
 fn adopt_orphans() -> io::Result<bool> {
     Ok(false)
-}
-
-/// The running program, even if its file was replaced in the meantime.
-pub(crate) fn this_program() -> io::Result<PathBuf> {
-    if cfg!(target_os = "linux") {
-        Ok("/proc/self/exe".into())
-    } else {
-        env::current_exe()
-    }
 }
 
 impl Drop for Group {

@@ -2,14 +2,13 @@
 //!
 //! A job starts in the supervisor's process group, the *main group*, but `timeout` and shells with job control
 //! create more groups. The command and a group that it leads are known by its PID. On Linux, the job also includes
-//! every descendant that is still in the session.
+//! every descendant that is still in the session, or in one that `su` has started for the job.
 //!
 //! An orphan's ancestry is lost. It belongs to the job if it was seen there before, if `distlock run` has adopted it
 //! and can adopt nothing else, or if its environment has the job's ID.
 
 use std::{collections::HashSet, env};
 
-use nix::unistd::{self, getpgid};
 use rustix::{
     io::Errno,
     process::{
@@ -20,7 +19,7 @@ use rustix::{
 
 use crate::run::{
     procfs::{self, Process},
-    supervisor,
+    su, supervisor,
 };
 
 /// The IDs of all enclosing jobs. The settings loader would warn about an unknown name that starts with `DISTLOCK_`.
@@ -76,6 +75,8 @@ pub(crate) struct ProcessTree {
     owns_all_children: bool,
     /// The identities of the members at the last scan.
     known: HashSet<(i32, u64)>,
+    /// This process's session, and those that `su` has started.
+    sessions: Vec<i32>,
 }
 
 impl ProcessTree {
@@ -86,6 +87,7 @@ impl ProcessTree {
             job_id: Process::read(supervisor.as_raw_pid()).map(|process| process.identity()),
             owns_all_children,
             known: HashSet::new(),
+            sessions: Vec::from_iter(procfs::session_of(0)),
         }
     }
 
@@ -133,22 +135,61 @@ impl ProcessTree {
         self.scan().0
     }
 
-    /// Splits the session into the job's members and the other processes.
+    /// Whether the job certainly has no process but the supervisor. This needs no scan, because every other one would
+    /// descend from a child of `distlock run`, which adopts orphans.
+    pub(crate) fn is_empty(&mut self) -> bool {
+        let supervisor = self.supervisor.id().map(Pid::as_raw_pid);
+        procfs::children().is_some_and(|all| all.iter().all(|pid| Some(*pid) == supervisor))
+    }
+
+    /// The descendants that have left the job, and that `distlock run` has adopted now that the job is over.
+    pub(crate) fn survivors(&self) -> Vec<Process> {
+        let (this, children) = (getpid().as_raw_pid(), procfs::children());
+        let mut found = procfs::scan(|pid| children.as_ref().is_none_or(|it| it.contains(&pid)));
+        found.retain(|it| it.parent == this && (self.owns_all_children || self.has_marker(it)));
+        found
+    }
+
+    /// Splits the processes of the job's sessions into its members and the others.
     fn scan(&mut self) -> (Vec<Process>, Vec<Process>) {
-        let mut session = procfs::session();
-        session.retain(|process| Some(process.identity()) != self.job_id);
         let leaders = self.leaders();
-        let this = getpid().as_raw_pid();
-        let (mut members, mut others) = session.into_iter().partition(|process| {
-            leaders.contains(&process.pid)
-                || leaders.contains(&process.group)
-                || self.known.contains(&process.identity())
-                || (self.owns_all_children && process.parent == this)
-                || self.has_marker(process)
+        loop {
+            let is_in_session =
+                |pid| procfs::session_of(pid).is_some_and(|it| self.sessions.contains(&it));
+            let mut found = procfs::scan(is_in_session);
+            found.retain(|process| Some(process.identity()) != self.job_id);
+            let is_member = |it: &Process| leaders.contains(&it.group) || self.owns(it, &leaders);
+            let (mut members, mut others) = found.into_iter().partition(is_member);
+            move_descendants(&mut members, &mut others);
+            self.known = members.iter().map(Process::identity).collect();
+            if !self.add_sessions_of_su(&members) {
+                return (members, others);
+            }
+        }
+    }
+
+    /// Whether a process in one of the job's sessions is a member, whatever its group and ancestors.
+    fn owns(&self, process: &Process, leaders: &[i32]) -> bool {
+        leaders.contains(&process.pid)
+            || self.known.contains(&process.identity())
+            || (self.owns_all_children && process.parent == getpid().as_raw_pid())
+            || self.has_marker(process)
+    }
+
+    /// Returns whether a member has started a session that was not known yet.
+    fn add_sessions_of_su(&mut self, members: &[Process]) -> bool {
+        let all_su = Vec::from_iter(members.iter().filter(|it| su::is_su(it)));
+        if all_su.is_empty() {
+            return false;
+        }
+        let is_new = |pid| procfs::session_of(pid) == Some(pid) && !self.sessions.contains(&pid);
+        let mut started = procfs::scan(is_new);
+        started.retain(|leader| {
+            let parent = all_su.iter().find(|it| it.pid == leader.parent);
+            parent.is_some_and(|parent| su::has_started_session(parent, leader))
         });
-        move_descendants(&mut members, &mut others);
-        self.known = members.iter().map(Process::identity).collect();
-        (members, others)
+        self.sessions.extend(started.iter().map(|it| it.session));
+        !started.is_empty()
     }
 
     fn leaders(&mut self) -> Vec<i32> {
@@ -168,14 +209,18 @@ impl ProcessTree {
     }
 
     fn send(&mut self, signal: Signal, reach: Reach, main_group: Option<Pid>) {
+        if signal == Signal::KILL {
+            self.stop_groups(main_group);
+        }
         // Scanning first finds children before they are orphaned, and spares those that a signal handler starts.
-        let (mut members, others) = if is_terminating(signal) {
+        let (mut members, mut others) = if is_terminating(signal) {
             self.scan()
         } else {
             Default::default()
         };
         if signal != Signal::KILL {
             remove_nested_jobs(&mut members);
+            others.extend(remove_children_of_su(&mut members));
         }
         if reach == Reach::TimeoutGroups {
             remove_workers(&mut members, self.leaders());
@@ -200,16 +245,45 @@ impl ProcessTree {
             }
         }
         if let Leader::Unreaped(command) = self.command
-            && let Ok(group) = getpgid(Some(unistd::Pid::from_raw(command.as_raw_pid())))
-            && !signaled_groups.contains(&group.as_raw())
+            && let Some(group) = procfs::group_of(command.as_raw_pid())
+            && !signaled_groups.contains(&group)
             && !signaled_processes.contains(&command.as_raw_pid())
         {
             let _ = kill_process(command, signal);
         }
     }
 
-    /// Stops every member, so that none can fork, or react to the death of another.
-    pub(crate) fn freeze(&mut self) {
+    /// Stops whole groups with one system call each, because a scan of a large job can outlast the lease. Unlike
+    /// SIGKILL, that keeps the ancestry that the scan needs. Only group leaders are read from /proc.
+    fn stop_groups(&mut self, main_group: Option<Pid>) {
+        for group in [main_group, self.command.id()].into_iter().flatten() {
+            let _ = kill_process_group(group, Signal::STOP);
+        }
+        if let Leader::Unreaped(supervisor) = self.supervisor {
+            // It must still act if this process is paused now.
+            let _ = kill_process(supervisor, Signal::CONT);
+        }
+        let mut groups = self.leaders();
+        for leader in procfs::scan(|pid| pid > 1 && procfs::group_of(pid) == Some(pid)) {
+            let is_child = leader.parent > 0
+                && procfs::group_of(leader.parent).is_some_and(|it| groups.contains(&it));
+            let is_member = if self.sessions.contains(&leader.session) {
+                is_child || self.owns(&leader, &[])
+            } else {
+                let is_step = |it: Process| su::is_su(&it) && su::has_started_session(&it, &leader);
+                is_child && Process::read(leader.parent).is_some_and(is_step)
+            };
+            if is_member && !groups.contains(&leader.pid) {
+                groups.push(leader.pid);
+                let _ = Pid::from_raw(leader.pid).map(|id| kill_process_group(id, Signal::STOP));
+            }
+        }
+    }
+
+    /// Stops every member, so that none can fork, or react to the death of another. The supervisor gives `main_group`
+    /// only if it has left that group.
+    pub(crate) fn freeze(&mut self, main_group: Option<Pid>) {
+        self.stop_groups(main_group);
         let mut seen = HashSet::new();
         // A member that may not be signaled could fork forever, so the number of scans is limited.
         for _ in 0..8 {
@@ -249,11 +323,18 @@ fn remove_workers(members: &mut Vec<Process>, mut groups: Vec<i32>) {
 fn remove_nested_jobs(members: &mut Vec<Process>) {
     let runs: Vec<_> = members
         .iter()
-        .filter(|it| it.pid == it.group && it.first_argument().as_deref() == Some(supervisor::NAME))
+        .filter(|it| it.pid == it.group && it.arguments() == [supervisor::NAME])
         .map(|supervisor| supervisor.parent)
         .collect();
     let runs = members.iter().filter(|member| runs.contains(&member.pid));
     move_descendants(&mut runs.cloned().collect(), members);
+}
+
+/// Removes and returns the session leaders to which `su` forwards the signal.
+fn remove_children_of_su(members: &mut Vec<Process>) -> Vec<Process> {
+    let all_su = Vec::from_iter(members.iter().filter(|it| su::is_su(it)).map(|it| it.pid));
+    let is_child = |it: &mut Process| it.pid == it.session && all_su.contains(&it.parent);
+    members.extract_if(.., is_child).collect()
 }
 
 #[cfg(test)]

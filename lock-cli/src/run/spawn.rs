@@ -1,21 +1,32 @@
 //! Starts the command. If the child process needs setup, it first runs this program, which then executes the command.
 
 use std::{
+    convert::Infallible,
     env,
-    ffi::OsString,
-    io,
-    os::unix::process::{CommandExt, parent_id},
+    ffi::{CString, OsStr, OsString},
+    fs::File,
+    io::{self, Read},
+    iter,
+    os::unix::{
+        ffi::OsStrExt,
+        process::{CommandExt, parent_id},
+    },
+    path::{Path, PathBuf},
     process::{self, Command},
+    sync::Arc,
 };
 
-use rustix::{io::Errno, process::Pid};
+use nix::unistd::execve;
+use rustix::{
+    fs::{Access, access},
+    io::Errno,
+    process::Pid,
+};
+use signal_hook::consts::SIGPIPE;
 
 use crate::{
     failure::report_exec_error,
-    run::{
-        process_group::{Group, this_program},
-        terminal,
-    },
+    run::{process_group::Group, procfs::this_program, terminal},
 };
 
 /// With this first argument, the program replaces itself with the command that follows.
@@ -88,8 +99,16 @@ pub(crate) fn main(mut args: impl Iterator<Item = OsString>) -> i32 {
     if has(TAKES_TERMINAL) {
         terminal::take();
     }
+    let is_wrong_format =
+        |error: &io::Error| error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error());
+    let binary = find_program(&name).filter(|path| is_binary(path));
+    if let Some(Err(error)) = binary.map(|path| exec_binary(&path, &name, &args))
+        && is_wrong_format(&error)
+    {
+        return report_exec_error(&name, &error, has(JSON), has(RESTARTS));
+    }
     let error = exec(Command::new(&name).args(&args));
-    if error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error()) {
+    if is_wrong_format(&error) {
         // The `execvp` of glibc runs a script without `#!` with a shell, but that of musl does not. The shell repeats
         // the search in PATH, and then interprets the file (POSIX, "Command Search and Execution").
         let mut shell = Command::new("/bin/sh");
@@ -103,13 +122,59 @@ pub(crate) fn main(mut args: impl Iterator<Item = OsString>) -> i32 {
     report_exec_error(&name, &error, has(JSON), has(RESTARTS))
 }
 
+/// Returns the file that `execvp` would try first.
+fn find_program(name: &OsStr) -> Option<PathBuf> {
+    if name.as_bytes().contains(&b'/') {
+        return Some(name.into());
+    }
+    let directories = env::var_os("PATH")?;
+    let mut paths = env::split_paths(&directories).map(|directory| directory.join(name));
+    paths.find(|path| path.is_file() && access(path, Access::EXEC_OK).is_ok())
+}
+
+/// Whether a file has a NUL byte in its first line, as shells check. A script may have binary data further down.
+fn is_binary(path: &Path) -> bool {
+    let mut start = [0; 80];
+    let read = path.is_file().then(|| File::open(path)?.read(&mut start));
+    let start = &start[..read.and_then(Result::ok).unwrap_or(0)];
+    start
+        .iter()
+        .take_while(|it| **it != b'\n')
+        .any(|it| *it == 0)
+}
+
+/// Like [`exec`], but never passes the file to a shell, as the `execvp` of glibc does.
+fn exec_binary(path: &Path, name: &OsStr, args: &[OsString]) -> io::Result<Infallible> {
+    let c_string = |text: &OsStr| CString::new(text.as_bytes());
+    let args = iter::once(name).chain(args.iter().map(OsString::as_os_str));
+    let args: Vec<_> = args.map(c_string).collect::<Result<_, _>>()?;
+    let variables =
+        environment().map(|(name, value)| c_string(&[name, value].join(OsStr::new("="))));
+    let variables: Vec<_> = variables.collect::<Result<_, _>>()?;
+    let path = c_string(path.as_os_str())?;
+    // Rust ignores SIGPIPE, which the command would inherit. A handler is reset to the default instead.
+    signal_hook::flag::register(SIGPIPE, Arc::default())?;
+    Ok(terminal::with_callers_mask(|| {
+        execve(&path, &args, &variables)
+    })?)
+}
+
+/// This process's environment, with systemd's variables passed on from its parent.
+fn environment() -> impl Iterator<Item = (OsString, OsString)> {
+    let passed = SYSTEMD_PID_VARIABLES
+        .into_iter()
+        .filter(|it| env_is_pid(it, parent_id()));
+    let passed = Vec::from_iter(passed);
+    env::vars_os().filter_map(move |(name, value)| {
+        if passed.iter().any(|it| name == *it) {
+            return Some((name, process::id().to_string().into()));
+        }
+        (passed.is_empty() || name != LISTEN_PIDFDID).then_some((name, value))
+    })
+}
+
 /// Replaces this process with `command`.
 fn exec(command: &mut Command) -> io::Error {
-    for variable in SYSTEMD_PID_VARIABLES {
-        if env_is_pid(variable, parent_id()) {
-            command.env(variable, process::id().to_string());
-            command.env_remove(LISTEN_PIDFDID);
-        }
-    }
+    command.env_clear().envs(environment());
     terminal::with_callers_mask(|| command.exec())
 }

@@ -2,7 +2,7 @@
 //! run` cannot.
 //!
 //! It reads deadlines from its stdin, the control pipe. When the last deadline passes, or the pipe closes because
-//! `distlock run` has died, it kills the job and itself. A command therefore never runs without the lock after a
+//! `distlock run` has died, it kills the job and exits. A command therefore never runs without the lock after a
 //! SIGKILL or SIGSTOP to `distlock run`. The supervisor leads the group, so the group's ID cannot be reused while it
 //! lives.
 //!
@@ -12,7 +12,11 @@
 use std::{
     fs::File,
     io::{self, Read},
-    os::fd::AsFd,
+    os::{
+        fd::AsFd,
+        unix::process::{CommandExt, parent_id},
+    },
+    process::{Command, Stdio},
     time::Duration,
 };
 
@@ -21,7 +25,7 @@ use nix::sys::signal::SigSet;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     io::Errno,
-    process::{Pid, Signal, getpgrp, getpid, kill_current_process_group},
+    process::{Pid, Signal, getpgrp, getpid, kill_process_group, setpgid},
 };
 
 use crate::{
@@ -29,6 +33,7 @@ use crate::{
         blocked_signals::BlockedSignals,
         keyboard::INTERRUPTED,
         process_tree::{ProcessTree, Reach, is_terminating},
+        procfs::{self, this_program},
         systemd,
     },
     stderr::eprint_line,
@@ -108,11 +113,27 @@ fn supervise() -> io::Result<i32> {
             return Ok(exit_code);
         }
     }
-    // The supervisor dies with its own group, so that group comes last.
-    tree.freeze();
+    let main_group = getpid();
+    tree.freeze(leave_group().is_ok().then_some(main_group));
     tree.relay(Signal::KILL, Reach::AllGroups);
-    kill_current_process_group(Signal::KILL)?;
+    // This comes last, in case the supervisor is still in that group.
+    kill_process_group(main_group, Signal::KILL)?;
     Ok(0)
+}
+
+/// Leaves the main group, in order to stop it. A leader can only move to a group that exists (`setpgid(2)`): that of
+/// `distlock run`, or else that of a new child, which stays a zombie until the supervisor exits.
+fn leave_group() -> io::Result<()> {
+    let parents = procfs::group_of(parent_id() as i32).and_then(Pid::from_raw);
+    if parents.is_some_and(|it| it != getpid() && setpgid(None, Some(it)).is_ok()) {
+        return Ok(());
+    }
+    let mut child = Command::new(this_program()?);
+    child
+        .arg("--version")
+        .stdout(Stdio::null())
+        .process_group(0);
+    Ok(setpgid(None, Some(Pid::from_child(&child.spawn()?)))?)
 }
 
 /// The supervisor writes this once it has blocked signals.

@@ -314,3 +314,21 @@ fn run_keeps_ignored_signals_ignored() {
     assert_eq!(String::from_utf8_lossy(&survived.stdout), "alive\n");
     assert_eq!(survived.status.code(), Some(0));
 }
+
+/// glibc would pass the file to a shell, which reports syntax errors and exits with 2.
+#[cfg(target_os = "linux")]
+#[test]
+fn binary_for_another_cpu_exits_with_126() {
+    let fixture = Fixture::new();
+    let mut program = std::fs::read("/bin/true").unwrap();
+    // An `e_machine` that is not assigned.
+    program[18..20].copy_from_slice(&[0xfe, 0xfe]);
+    std::fs::write(fixture.path("bytes"), program).unwrap();
+    assert_eq!(
+        code(&mut fixture.run_script("k", "install bytes program")),
+        0
+    );
+    assert_eq!(code(&mut fixture.distlock("run k -- ./program")), 126);
+    let mut in_path = fixture.distlock("run k -- program");
+    assert_eq!(code(in_path.env("PATH", fixture.path(""))), 126);
+}

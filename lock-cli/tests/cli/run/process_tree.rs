@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, geteuid, getsid, kill_process};
 
 use crate::support::{ChildProcess, Fixture, code, is_alive, read, state, until};
 
@@ -222,4 +222,73 @@ fn nested_job_receives_sigterm_only_from_its_own_run() {
     until("SIGTERM", || read(&fixture.path("got")) == "WINCH\nTERM\n");
     fs::write(fixture.path("stop"), "").unwrap();
     assert_eq!(run.code(), 143);
+}
+
+/// Returns the `su` command for `script`. Only root can run the real one without a password, so other users get a script
+/// that starts a session and forwards SIGTERM in the same way.
+fn su(fixture: &Fixture, script: &str) -> String {
+    if geteuid().is_root() {
+        return format!("su - nobody -s /bin/sh -c '{script}'");
+    }
+    let imitation = "#!/bin/sh\ntrap 'kill $!; exit' TERM\nenv -i setsid sh -c \"$3\" & wait";
+    fs::write(fixture.path("imitation"), imitation).unwrap();
+    format!("install imitation su; ./su app -c '{script}'")
+}
+
+#[test]
+fn step_under_su_ends_with_the_job_unless_it_calls_setsid() {
+    let step = "setsid sleep 100 & echo $!; sleep 100 & echo $!; echo $$; wait";
+    for signal in [None, Some(Signal::TERM), Some(Signal::KILL)] {
+        let fixture = Fixture::new();
+        let script = format!("{} >> pids; exit", su(&fixture, step));
+        let mut run = start(&fixture, "k --ttl 3s", &script);
+        let pids = fixture.pids("pids", 3);
+        let daemon = Pid::from_raw(pids[0]);
+        until("setsid", || getsid(daemon).ok() == daemon);
+        match signal {
+            Some(signal) => run.signal(signal),
+            None => assert_eq!(code(&mut fixture.distlock("release k --force")), 0),
+        }
+        run.ended();
+        assert!(signal == Some(Signal::KILL) || have_exited(&pids[1..]));
+        until("the step to exit", || have_exited(&pids[1..]));
+        assert_running_and_kill(&pids[..1]);
+    }
+}
+
+#[test]
+fn survivor_is_named_instead_of_a_termination() {
+    let fixture = Fixture::new();
+    let script = "setsid sh -c 'echo $$ >> pids; exec sleep 100'; exit";
+    let mut run = start(&fixture, "k --ttl 3s", script);
+    let pids = fixture.pids("pids", 1);
+    assert_eq!(code(&mut fixture.distlock("release k --force")), 0);
+    assert_eq!(run.code(), 202);
+    assert_running_and_kill(&pids);
+    let log = fixture.text("log");
+    assert!(
+        log.contains(&format!("left sleep (pid {}) running", pids[0])),
+        "{log}"
+    );
+    assert!(!log.contains("was terminated"), "{log}");
+}
+
+/// Reading all its processes from /proc would take longer than the margin before the lease expires.
+#[test]
+fn large_job_stops_before_the_next_holder_starts() {
+    for wrapper in ["exec", "timeout 100"] {
+        let fixture = Fixture::new();
+        let job = "for n in $(seq 3000); do sleep 100 & done; echo $$ > pids; \
+                   until test -e next; do :; done; echo > overlap";
+        let run = start(
+            &fixture,
+            "k --ttl 3s",
+            &format!("{wrapper} sh -c '{job}'; exit"),
+        );
+        let pids = fixture.pids("pids", 1);
+        run.signal(Signal::STOP);
+        assert_eq!(code(&mut fixture.run_script("k", "echo > next")), 0);
+        until("the job to exit", || have_exited(&pids));
+        assert!(!fixture.path("overlap").exists(), "{wrapper}");
+    }
 }
