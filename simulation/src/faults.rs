@@ -361,21 +361,7 @@ fn fail_over(fleet: &Fleet, server: &Server) {
             .count()
     };
     let marks_before = count_marks();
-    let keys = fleet.keys();
-    let state_of = |key| (server.view(key).members, server.row_version(key));
-    let before: Vec<_> = keys.iter().map(state_of).collect();
-    let lost = server.fail_over(between(MS, MAX_REPLICATION_LAG));
-    for (key, (before, version)) in keys.iter().zip(before) {
-        let after = server.view(key).members;
-        let changed = before.iter().chain(&after);
-        let changed = changed.filter(|it| !before.contains(it) || !after.contains(it));
-        let holders: Vec<_> = changed.map(|it| it.asker.clone()).collect();
-        // The replica may also have another founder for the same members. If it lacks a grant and its release, a late
-        // copy of the grant's request applies again.
-        if !before.is_empty() || !after.is_empty() || server.row_version(key) != version {
-            check::failed_over(key, &holders);
-        }
-    }
+    let lost = check::fail_over(server, &fleet.keys(), between(MS, MAX_REPLICATION_LAG));
     if count_marks() < marks_before {
         count("moves: lost switch");
         check::switch_lost();

@@ -37,6 +37,7 @@ pub(crate) async fn keep_moving(fleet: Rc<Fleet>) {
 }
 
 /// Performs moves. Its methods return `None` when the fault period ends, leaving the fleet at its current step.
+/// A lost switch is still repeated.
 struct Operator(Rc<Fleet>);
 
 impl Operator {
@@ -81,7 +82,7 @@ impl Operator {
 
     async fn pause(&self, time: Duration) -> Option<()> {
         sleep(time).await;
-        (now() < self.0.plan.fault_period.end).then_some(())
+        (now() < self.0.plan.fault_period.end || check::is_switch_lost()).then_some(())
     }
 
     async fn with_proposed_offset(&self, mut settings: Settings) -> Option<Settings> {

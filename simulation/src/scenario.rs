@@ -101,6 +101,9 @@ async fn main(scenario: Scenario, wrapper: Wrapper) {
         sleep(100 * MS).await;
     }
     sleep(plan.max_ttl().max(CLAIM_WINDOW) + SECOND).await;
+    if check::is_switch_lost() {
+        record::fail("liveness: a lost switch could not be repeated");
+    }
     check::check_empty(&fleet.servers, &keys);
     for instance in fleet.instances() {
         let report = instance.process.spawn(instance.client.drain(SECOND)).await;

@@ -147,6 +147,12 @@ impl Job {
             for (key, mode) in &locks {
                 let key = history.key(key);
                 key.users.push((self.id(), *mode));
+                if order == Order::Fifo {
+                    key.acquisitions.insert(self.id(), now());
+                }
+                if !mode.is_exclusive() {
+                    key.tokens.read_by(self.id());
+                }
                 if order == Order::Fifo && wait != Wait::No {
                     key.waiting.insert(id);
                 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use lock_core::{Asker, Claim, FencingToken, LockKey, Membership};
 
 use super::{History, places::call_id, with_history};
-use crate::{Process, SECOND, now};
+use crate::{Process, SECOND, Server, now};
 
 impl History {
     /// Returns the job that has made a request.
@@ -82,12 +82,36 @@ pub(crate) fn vote_force_released(key: &LockKey, token: FencingToken) {
     with_history(|history| history.key(key).force_released_votes.insert(token));
 }
 
-/// Records that a failover has ended, shortened or revived the grants of these holders.
-pub(crate) fn failed_over(key: &LockKey, holders: &[Arc<Asker>]) {
-    with_history(|history| {
-        history.key(key).failed_over_at = Some(now());
-        history.end_grants(key, holders);
-    });
+/// Fails `server` over to a replica that is `lag` behind, and records whose grants that has ended, shortened or revived.
+/// Returns the number of lost changes.
+pub(crate) fn fail_over(server: &Server, keys: &[LockKey], lag: Duration) -> usize {
+    let state_of = |key| (server.view(key).members, server.row_version(key));
+    let before: Vec<_> = keys.iter().map(state_of).collect();
+    let lost = server.fail_over(lag);
+    for (key, (before, version)) in keys.iter().zip(before) {
+        let after = server.view(key).members;
+        let changed = before.iter().chain(&after);
+        let changed = changed.filter(|it| !before.contains(it) || !after.contains(it));
+        let holders: Vec<_> = changed.map(|it| it.asker.clone()).collect();
+        // The replica may also have another founder for the same members. If it lacks a grant and its release, a late
+        // copy of the grant's request applies again.
+        if !before.is_empty() || !after.is_empty() || server.row_version(key) != version {
+            with_history(|history| {
+                history
+                    .key(key)
+                    .tokens
+                    .failovers
+                    .push((server.clone(), now()));
+                history.track_tokens(key);
+                history.end_grants(key, &holders);
+            });
+        }
+    }
+    lost
+}
+
+pub(crate) fn uses_offset(offset: u64) {
+    with_history(|history| history.offsets.insert(offset));
 }
 
 /// Records that an eligible voter refused to restore a holder's vote.
@@ -151,6 +175,11 @@ pub(crate) fn conflicted(process: Process) {
 /// Suspends the token checks until the operator repeats the switch, as the manual requires.
 pub(crate) fn switch_lost() {
     with_history(|history| history.tokens_disagree_until = Some(Duration::MAX));
+}
+
+/// Returns whether a switch was lost and has not been repeated.
+pub(crate) fn is_switch_lost() -> bool {
+    with_history(|history| history.tokens_disagree_until == Some(Duration::MAX))
 }
 
 pub(crate) fn switch_confirmed() {

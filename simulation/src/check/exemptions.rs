@@ -57,11 +57,13 @@ exemptions! {
          lease.";
     UNNOTICED_END: "a guard has not noticed its ended grant", ONE_LEASE, GUARANTEES,
         "a holder whose lock is force-released finds out only at its next renewal.";
-    ENDED_GRANT: "a job loses its ended grant", Until("that job ends"), GUARANTEES,
+    ENDED_GRANT: "a job loses its ended grant", Until("that job acquires the lock again"), GUARANTEES,
         "A forced release ends a grant early, and so does a failover that loses it.";
     REVIVED_GRANT: "the token of a revived grant", Until("the next writer of another owner"), GUARANTEES,
         "After a failover that loses data, a token can repeat: a released grant can come back";
-    REPEATED_TOKEN: "an owner gets its token again", Until("another owner is granted"), GUARANTEES,
+    IN_FLIGHT_TOKEN: "a token from before a failover", Until("that grant ends"), GUARANTEES,
+        "an acquisition that is in flight during such a failover can get a smaller token than a lost grant had.";
+    REPEATED_TOKEN: "an owner gets its token again", Until("its release arrives"), GUARANTEES,
         "If a release has not reached the store, the owner's next acquisition is reentrant and gets the same token.";
     OWN_UPGRADE: "a reader's ticket after its own upgrade", ONE_LEASE, GUARANTEES,
         "After an owner's upgrade, even a canceled one, its read guards get the new ticket with their next renewal.";
@@ -94,8 +96,8 @@ exemptions! {
     LOST_SWITCH: "tokens after a lost switch", Until("the switch is repeated"), SWITCHING,
         "processes disagree on the tokens until you run `move` again.";
     DOWNGRADE_ACROSS_SWITCH: "a downgrade across the switch", Until("the next writer"), SWITCHING,
-        "If a lock stays held across the switch and is then downgraded, a step 4 process that joins it can get a \
-         smaller token.";
+        "If a lock is held exclusively across the switch and then becomes shared, a step 4 process that joins it can get \
+         another token than its holder.";
 }
 
 impl Exemption {

@@ -11,11 +11,12 @@ use crate::{Process, SECOND, executor::at, now};
 /// Checks the last known deadlines of a key's guards, after a request that may have ended a lease.
 pub(crate) fn leases_changed(key: &LockKey) {
     with_history(|history| {
-        let Some(state) = history.keys.get(key) else {
+        if !history.keys.contains_key(key) {
             return;
-        };
+        }
+        history.track_tokens(key);
         let mut unbacked = Vec::new();
-        for (call, hold) in &state.holds.by_call {
+        for (call, hold) in &history.keys[key].holds.by_call {
             if history.backed_until(key, hold.holder) < hold.valid_until {
                 unbacked.push(*call);
             }

@@ -10,6 +10,8 @@ pub(crate) mod exemptions;
 mod holds;
 mod leases;
 mod places;
+#[cfg(test)]
+mod scripts;
 mod stores;
 mod tokens;
 
@@ -68,6 +70,8 @@ struct History {
     /// Until when processes may disagree on tokens, because a failover has lost the record of a token switch.
     tokens_disagree_until: Option<Duration>,
     switch_confirmed_at: Option<Duration>,
+    /// The token offsets that processes have used.
+    offsets: BTreeSet<u64>,
     /// For each process, when the last fault that affects its requests ends, except for slow replies.
     disturbed_until: BTreeMap<Process, Duration>,
     /// For each process, when its last slow reply arrives.
@@ -94,8 +98,8 @@ struct KeyState {
     force_released_at: Option<Duration>,
     /// The tokens of the grants that were force-released on a voter.
     force_released_votes: BTreeSet<FencingToken>,
-    /// When a failover last changed the lock's row, or found the lock held before or after.
-    failed_over_at: Option<Duration>,
+    /// When each job last asked for a new grant.
+    acquisitions: BTreeMap<usize, Duration>,
     /// The jobs whose grant a forced release or a failover has changed, and when.
     ended_grants: BTreeMap<usize, Duration>,
     /// The jobs that have lost a vote of a bare majority.
@@ -146,9 +150,13 @@ impl History {
         exemption.covers(!self.is_calm_since(time))
     }
 
-    /// When a forced release or a failover last changed the job's grant.
+    /// When a forced release or a failover last changed the job's current grant.
     fn grant_ended_at(&self, job: usize, key: &LockKey) -> Option<Duration> {
-        self.keys.get(key)?.ended_grants.get(&job).copied()
+        let key = self.keys.get(key)?;
+        let ended = key.ended_grants.get(&job);
+        ended
+            .copied()
+            .filter(|_| ended >= key.acquisitions.get(&job))
     }
 
     /// Returns whether the job's grant ended early for a documented reason.
@@ -305,21 +313,17 @@ impl Job {
 
     /// Fails the run unless `is_true`, or the job's grant of `key` has ended early.
     pub(crate) fn expect(&self, key: &LockKey, is_true: bool, clause: &str, what: &str) {
-        let is_exempt = |history: &mut History| {
-            let started = history.jobs[self.id()].started;
-            history.may_lose(self.id(), key)
-                || LOST_SWITCH.covers(history.tokens_disagree_until >= Some(started))
-        };
-        if !is_true && !with_history(is_exempt) {
+        if !is_true && !with_history(|history| history.may_lose(self.id(), key)) {
             violated(clause, format_args!("job {} at {key}: {what}", self.id()));
         }
     }
 
-    /// Like [`expect`](Self::expect), for conditions that require all voters to agree on the grant's token.
+    /// Like [`expect`](Self::expect), for conditions that require all voters and processes to agree on the grant's token.
     pub(crate) fn expect_one_token(&self, key: &LockKey, is_true: bool, clause: &str, what: &str) {
         let is_split = |history: &mut History| {
             let started = history.jobs[self.id()].started;
             history.may_be_split(key, started)
+                || LOST_SWITCH.covers(history.tokens_disagree_until >= Some(started))
         };
         self.expect(key, is_true || with_history(is_split), clause, what);
     }

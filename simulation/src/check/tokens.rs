@@ -1,18 +1,19 @@
 //! Checks of tokens: they increase (clauses 3 and 4), and a fence accepts every valid holder.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use lock_core::{LockGuard, Mode, Ticket};
+use lock_core::{LockGuard, LockKey, Mode, Ticket};
 
 use super::{
     History,
     exemptions::{
-        DOWNGRADE_ACROSS_SWITCH, ENDED_GRANT, LOST_SWITCH, OWN_UPGRADE, REPEATED_TOKEN,
-        REVIVED_GRANT, UNNOTICED_END,
+        DOWNGRADE_ACROSS_SWITCH, ENDED_GRANT, IN_FLIGHT_TOKEN, LOST_SWITCH, OWN_UPGRADE,
+        REPEATED_TOKEN, REVIVED_GRANT, UNNOTICED_END,
     },
     holds::Holder,
     violated,
 };
+use crate::Server;
 
 /// The tickets that the holders of one key have presented to the fence.
 #[derive(Default)]
@@ -21,21 +22,51 @@ pub(super) struct Tokens {
     newest: Option<AcceptedTicket>,
     /// The newest exclusive grant that was downgraded.
     downgraded: Option<AcceptedTicket>,
+    /// The failovers that have changed the lock's row, or found the lock held before or after.
+    pub(super) failovers: Vec<(Server, Duration)>,
+    /// The tokens from before a failover that a server has had after it, without offsets.
+    restored: BTreeSet<u64>,
 }
 
 #[derive(Clone)]
 struct AcceptedTicket {
     ticket: Ticket,
     holder: Holder,
+    /// Whether its owner has since been gone from all servers.
+    is_released: bool,
 }
 
 impl Tokens {
     pub(super) fn downgrade(&mut self) {
         self.downgraded.clone_from(&self.newest);
     }
+
+    /// Records a job's read. If its write is still on a server, the two holds can end in either order.
+    pub(super) fn read_by(&mut self, job: usize) {
+        let is_own_write = |it: &AcceptedTicket| {
+            it.holder.job == job && it.holder.mode.is_exclusive() && !it.is_released
+        };
+        if self.newest.as_ref().is_some_and(is_own_write) {
+            self.downgrade();
+        }
+    }
 }
 
 impl History {
+    /// Looks at the servers after a change of the lock.
+    pub(super) fn track_tokens(&mut self, key: &LockKey) {
+        let tokens = &mut self.keys.entry(key.clone()).or_default().tokens;
+        if let Some(newest) = tokens.newest.as_mut().filter(|it| !it.is_released) {
+            let mut members = self.servers.iter().flat_map(|it| it.view(key).members);
+            newest.is_released = members.all(|it| it.owner != newest.holder.owner);
+        }
+        // A write that was prepared before the failover can bring a token back later.
+        for (server, at) in &tokens.failovers {
+            let token = server.token(key).filter(|it| *it <= server.token_at(*at));
+            tokens.restored.extend(token);
+        }
+    }
+
     /// Checks the token of a new grant against the earlier ones.
     pub(super) fn check_token(&self, guard: &LockGuard, holder: Holder, is_reentrant: bool) {
         let (key, token) = (guard.key(), guard.token());
@@ -51,7 +82,8 @@ impl History {
                 return;
             }
             // An upgrade never keeps the token.
-            let may_repeat = is_same_owner && !self.is_calm_since(holder.job_started);
+            let may_repeat =
+                is_same_owner && !earlier.is_released && !self.is_calm_since(holder.job_started);
             if REPEATED_TOKEN.covers(may_repeat && !self.calls[holder.call].is_upgrade()) {
                 return;
             }
@@ -78,7 +110,11 @@ impl History {
         {
             return false;
         }
-        *newest = Some(AcceptedTicket { ticket, holder });
+        *newest = Some(AcceptedTicket {
+            ticket,
+            holder,
+            is_released: false,
+        });
         true
     }
 
@@ -92,8 +128,8 @@ impl History {
         let may_have_upgraded =
             !holder.mode.is_exclusive() && state.users.contains(&(holder.job, Mode::Exclusive));
         if self.is_exempt(UNNOTICED_END, self.grant_ended_at(holder.job, key))
-            || may_have_upgraded && self.is_exempt(OWN_UPGRADE, Some(since))
             || self.may_be_behind(guard, holder, newest)
+            || may_have_upgraded && self.is_exempt(OWN_UPGRADE, Some(since))
         {
             return;
         }
@@ -115,10 +151,22 @@ impl History {
         let is_same_grant = earlier.holder.owner == holder.owner
             || is_reader && !earlier.holder.mode.is_exclusive()
             || is_reader && earlier.ticket.token == guard.token();
-        let joins_revived = is_reader || key.ended_grants.contains_key(&holder.job);
+        let (token, earlier_token) = (guard.token().as_u64(), earlier.ticket.token.as_u64());
+        let is_restored = |offset: &u64| key.tokens.restored.contains(&token.wrapping_sub(*offset));
+        let joins_revived = (is_reader || key.ended_grants.contains_key(&holder.job))
+            && key.tokens.failovers.last().map(|(_, at)| *at) >= since
+            && self.offsets.iter().chain(&[0]).any(is_restored);
+        let was_in_flight = |(server, at): &(Server, Duration)| {
+            let started = server.token_at(self.calls[holder.call].place_since);
+            server.reads_before_writing()
+                && (started..earlier_token).contains(&token)
+                && earlier_token <= server.token_at(*at)
+                && *at <= holder.since
+        };
         let spans_switch = |it: &AcceptedTicket| {
-            it.ticket.token == earlier.ticket.token
-                && Some(it.holder.job_started) < self.switch_confirmed_at
+            let is_either = it.ticket.token == earlier.ticket.token
+                || it.ticket.token == guard.token() && !earlier.holder.mode.is_exclusive();
+            is_either && Some(it.holder.job_started) < self.switch_confirmed_at
         };
         let joins_downgraded =
             is_reader && key.tokens.downgraded.as_ref().is_some_and(spans_switch);
@@ -127,7 +175,8 @@ impl History {
                 guard.key(),
                 earlier.holder.job_started.min(holder.job_started),
             )
-            || REVIVED_GRANT.covers(joins_revived && key.failed_over_at >= since)
+            || IN_FLIGHT_TOKEN.covers(key.tokens.failovers.iter().any(was_in_flight))
+            || REVIVED_GRANT.covers(joins_revived)
             || LOST_SWITCH.covers(self.tokens_disagree_until >= since)
             || DOWNGRADE_ACROSS_SWITCH.covers(joins_downgraded)
     }
