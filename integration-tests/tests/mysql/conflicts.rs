@@ -162,7 +162,8 @@ async fn tries_of_a_slow_renewal_do_not_fail_each_other() {
     let server = MySqlServer::start();
     let client = distlock::connect(&server.url()).await.unwrap();
     let guard = client.acquire("l").await.unwrap();
-    let slow = "CREATE TRIGGER slow AFTER UPDATE ON distlock_lock FOR EACH ROW SET @slept = SLEEP(5)";
+    let slow =
+        "CREATE TRIGGER slow AFTER UPDATE ON distlock_lock FOR EACH ROW SET @slept = SLEEP(5)";
     run(&mut server.admin().await, slow).await;
     let lost = tokio::time::timeout(std::time::Duration::from_secs(45), guard.lost()).await;
     assert!(lost.is_err(), "{:?}", guard.renewal_error());

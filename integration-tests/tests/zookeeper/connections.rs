@@ -103,7 +103,10 @@ async fn attempt_is_repeated_beside_a_silent_session() {
     granted(&store, &with_ttl(claim("other"), 30_000)).await;
     proxy.faults().hold_replies(true);
     let silence = async {
-        eventually("the node exists", async || holder(&operator, "l").await.is_some()).await;
+        eventually("the node exists", async || {
+            holder(&operator, "l").await.is_some()
+        })
+        .await;
         proxy.forget_all();
         proxy.faults().hold_replies(false);
     };

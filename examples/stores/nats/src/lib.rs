@@ -4,12 +4,13 @@ mod setup;
 
 use std::{
     error::Error,
+    iter,
     time::{Duration, SystemTime},
 };
 
 use async_nats::{
     ConnectOptions, ServerAddr,
-    jetstream::{kv, stream::LastRawMessageErrorKind},
+    jetstream::{self, ErrorCode, kv, stream::LastRawMessageErrorKind},
 };
 use distlock::{
     LockKey, StoreError,
@@ -86,7 +87,7 @@ impl RecordStore for Bucket {
         let revision = expected.copied().unwrap_or(0);
         match self.kv.update(name_of(key), record.into(), revision).await {
             Ok(_) => Ok(true),
-            Err(error) if error.kind() == kv::UpdateErrorKind::WrongLastRevision => Ok(false),
+            Err(error) if is_conflict(&error) => Ok(false),
             Err(error) => Err(failed(error)),
         }
     }
@@ -107,6 +108,15 @@ impl RecordStore for Bucket {
     }
 }
 
+/// A replicated bucket rejects a write with another code while a concurrent one is in flight. async-nats 0.53 reports
+/// that as `Other` (`next_with_timeout` in its `jetstream/context.rs`).
+fn is_conflict(error: &kv::UpdateError) -> bool {
+    let sources = iter::successors(error.source(), |it| (*it).source());
+    let mut replies = sources.filter_map(|it| it.downcast_ref::<jetstream::Error>());
+    error.kind() == kv::UpdateErrorKind::WrongLastRevision
+        || replies.any(|it| it.error_code() == ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT)
+}
+
 /// A lock's key can be any string, but NATS allows only a few characters.
 fn name_of(key: &LockKey) -> String {
     hex::encode(key.as_str())
@@ -119,4 +129,21 @@ fn key_of(subject: &str) -> Option<LockKey> {
 
 fn failed(error: impl Error + Send + Sync + 'static) -> StoreError {
     StoreError::transient("a request to NATS failed").with_source(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use async_nats::jetstream::context::{PublishError, PublishErrorKind};
+
+    use super::*;
+
+    #[test]
+    fn is_conflict_recognizes_a_write_in_flight() {
+        for (code, expected) in [(10164, true), (10077, false)] {
+            let reply = serde_json::json!({ "code": 400, "err_code": code });
+            let reply: jetstream::Error = serde_json::from_value(reply).unwrap();
+            let error = PublishError::with_source(PublishErrorKind::Other, reply);
+            assert_eq!(is_conflict(&error.into()), expected, "{code}");
+        }
+    }
 }
