@@ -61,13 +61,7 @@ fn main() -> ExitCode {
     ExitCode::from(u8::from(has_failed))
 }
 
-/// The seeds for which calls are known to time out with admission control but not with strict FIFO, and why.
-const KNOWN_TIMEOUTS: &[(u64, &str)] = &[(
-    205,
-    "the round trip jumps to over half of the wait, and slow start delays two calls by another round trip",
-)];
-
-/// Prints the workloads that the default serves worse than strict FIFO. Fails on a wrong order or on unknown timeouts.
+/// Prints the workloads that the default serves worse than strict FIFO. Fails on a wrong order or on timeouts.
 fn compare_admission(seeds: Range<u64>) -> ExitCode {
     let mut counts = BTreeMap::<_, u32>::new();
     let mut has_failed = false;
@@ -80,10 +74,7 @@ fn compare_admission(seeds: Range<u64>) -> ExitCode {
             if kind >= RegressionKind::Share {
                 println!("  default {:?}; strict {:?}", default.grants, strict.grants);
             }
-            match KNOWN_TIMEOUTS.iter().find(|(known, _)| *known == seed) {
-                Some((_, reason)) => println!("  known: {reason}"),
-                None => has_failed |= kind <= RegressionKind::Order,
-            }
+            has_failed |= kind <= RegressionKind::Order;
             *counts.entry(kind).or_default() += 1;
         }
     }

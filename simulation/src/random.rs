@@ -8,7 +8,8 @@ thread_local! {
     static RNG: RefCell<Rng> = const { RefCell::new(Rng::with_seed(0)) };
 }
 
-pub(crate) fn seed(seed: u64) {
+/// Restarts the sequence of random numbers.
+pub fn seed(seed: u64) {
     RNG.set(Rng::with_seed(seed));
 }
 

@@ -1,6 +1,11 @@
 //! The acquisition of one lock: reentrancy, the guard, and the errors.
 
-use std::{borrow::Cow, pin::pin, sync::Arc, time::Duration};
+use std::{
+    borrow::Cow,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
 
 use tracing::Instrument;
 
@@ -49,16 +54,11 @@ pub(crate) struct Acquisition<'a> {
 }
 
 impl<'a> Acquisition<'a> {
-    /// Acquires the lock. `permit` is set if the call has already waited for admission.
-    pub(crate) async fn acquire(&self, permit: Option<AdmissionPermit<'a>>) -> Result<LockGuard> {
-        self.acquire_from(self.deadlines.started, permit).await
-    }
-
-    /// Acquires one lock of a set, starting at `now`.
-    pub(super) async fn acquire_from(
+    /// Acquires the lock, starting at `now`. Takes the `permit`, if the call has already waited for admission.
+    pub(crate) async fn acquire(
         &self,
         now: Moment,
-        permit: Option<AdmissionPermit<'a>>,
+        permit: &mut Option<AdmissionPermit<'a>>,
     ) -> Result<LockGuard> {
         let acquiring = self.metrics.acquiring(&self.key);
         let acquired = pin!(self.acquire_unrecorded(now, permit));
@@ -73,13 +73,10 @@ impl<'a> Acquisition<'a> {
     async fn acquire_unrecorded(
         &self,
         now: Moment,
-        permit: Option<AdmissionPermit<'a>>,
+        permit: &mut Option<AdmissionPermit<'a>>,
     ) -> Result<LockGuard> {
         match self.owner {
-            None => {
-                let owner = OwnerId::random();
-                self.compete(owner, now, permit, None).await
-            }
+            None => self.admit_and_compete(now, permit, None).await,
             // Boxed, like everything that a free lock does not need: this future is moved several
             // times, and should stay small.
             Some(owner) => Box::pin(self.reenter_or_compete(owner, now, permit)).await,
@@ -94,7 +91,7 @@ impl<'a> Acquisition<'a> {
         // The set has been admitted already.
         once.holds_others = true;
         let limit = self.deadlines.first_limit(now);
-        let acquired = timeout(limit, once.acquire_unrecorded(now, None)).await;
+        let acquired = timeout(limit, once.acquire_unrecorded(now, &mut None)).await;
         let cut_off = |_| Err(self.refused(self.deadlines.presumed_refusal(now)));
         let mut guard = acquired.unwrap_or_else(cut_off)?;
         guard.wait = self.deadlines.wait;
@@ -121,7 +118,7 @@ impl<'a> Acquisition<'a> {
         &self,
         owner: OwnerId,
         mut now: Moment,
-        mut permit: Option<AdmissionPermit<'a>>,
+        permit: &mut Option<AdmissionPermit<'a>>,
     ) -> Result<LockGuard> {
         let (inner, Deadlines { started, wait, .. }) = (self.inner, self.deadlines);
         let end = match wait {
@@ -151,7 +148,7 @@ impl<'a> Acquisition<'a> {
                 }
                 Entry::First(reentry_permit) => {
                     let guard = call
-                        .compete(owner, now, permit, Some(&reentry_permit))
+                        .admit_and_compete(now, permit, Some(&reentry_permit))
                         .await?;
                     reentry_permit.complete(guard.held());
                     self.refresh_tickets(&guard).await;
@@ -160,7 +157,8 @@ impl<'a> Acquisition<'a> {
                 // Another task of the same owner is acquiring the lock, after which this task can reacquire it. With
                 // `Wait::No`, the call waits only for that task's first attempt.
                 Entry::Wait { changed, is_busy } => {
-                    if wait == Wait::No && is_busy || self.until(end, changed).await.is_err() {
+                    if wait == Wait::No && is_busy || self.until(end, pin!(changed)).await.is_none()
+                    {
                         let overload = self.refusal_by_limiter().filter(|_| !is_busy);
                         return Err(self.refused(overload.or(Some(Ok(Busy::default())))));
                     }
@@ -200,7 +198,26 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    pub(super) fn claim(&self, owner: OwnerId) -> Claim {
+    /// Awaits `future`, unless `end` passes or the client closes first.
+    pub(super) async fn until<F: Future>(
+        &self,
+        end: Moment,
+        future: Pin<&mut F>,
+    ) -> Option<F::Output> {
+        let elapsed = match self.paused_start {
+            Some(start) => Box::pin(start.sleep(end.since(self.deadlines.started))),
+            None => self.inner.clock.sleep_until(end),
+        };
+        tokio::select! {
+            biased;
+            () = self.inner.lifecycle.reached(self.open_until()) => None,
+            output = future => Some(output),
+            () = elapsed => None,
+        }
+    }
+
+    pub(super) fn claim(&self) -> Claim {
+        let owner = self.owner.unwrap_or_else(OwnerId::random);
         Claim {
             key: self.key.clone(),
             owner,

@@ -207,7 +207,9 @@ impl Acquire {
     pub async fn acquire(self) -> Result<LockGuard> {
         let mode = self.mode()?;
         let acquisition = self.options.start(&self.client.inner, self.key?, mode)?;
-        acquisition.acquire(None).await
+        acquisition
+            .acquire(acquisition.deadlines.started, &mut None)
+            .await
     }
 
     /// Validates the key and the mode, for a caller that acquires the lock repeatedly.
@@ -412,6 +414,7 @@ impl IntoFuture for Acquire {
 
 // These come last, because rustdoc lists methods in the order of their declarations.
 pub(crate) mod acquisition;
+mod admit;
 pub(crate) mod all;
 mod compete;
 pub(crate) mod once;

@@ -60,9 +60,7 @@ impl<'a> Progress<'a> {
         // Calls for the same set are serialized by its first lock, so only one of them tries the others.
         while let Some(mut one) = self.missing.pop_front() {
             one.holds_others = !self.held.is_empty();
-            let guard = one
-                .acquire_from(one.inner.clock.now(), permit.take())
-                .await?;
+            let guard = one.acquire(one.inner.clock.now(), &mut permit).await?;
             self.held.push(without_min_hold(guard));
             // Two concurrent calls may each get some of the locks. If neither waited, both would fail.
             if one.deadlines.wait != Wait::No && self.missing.len() > 1 {

@@ -13,7 +13,6 @@ use crate::{
         outage::FailureStreak,
         shutdown::{Activity, Phase},
     },
-    metrics::Shed,
     store::dispatch,
     watchdog::{PriorReleases, Withdrawal},
 };
@@ -23,13 +22,11 @@ use crate::{
 pub(crate) struct PendingRequest<'a> {
     inner: &'a Arc<Inner>,
     pub(super) place: Place,
-    /// The limiter's slot for the next attempt. It moves into the request, which an heir may continue.
+    /// The limiter's slot for the first attempt. It moves into the request, which an heir may continue.
     pub(super) slot: Option<Slot>,
     mode: Mode,
     attempts: u32,
     pub(super) failures: FailureStreak<'a>,
-    /// Whether the call does not wait for a busy lock.
-    is_try: bool,
     /// `None` for a call that does not wait.
     permit: Option<AdmissionPermit<'a>>,
     /// Dropped only after `drop` has passed the request to the watchdog.
@@ -39,20 +36,21 @@ pub(crate) struct PendingRequest<'a> {
 impl<'a> PendingRequest<'a> {
     pub(crate) fn new(
         inner: &'a Arc<Inner>,
-        claim: Claim,
+        place: Place,
         mode: Mode,
         permit: Option<AdmissionPermit<'a>>,
+        slot: Option<Slot>,
+        activity: Activity<'a>,
     ) -> Self {
         Self {
             inner,
-            place: Place::new(claim),
-            slot: None,
+            place,
+            slot,
             mode,
             attempts: 0,
             failures: FailureStreak::new(&inner.outages),
-            is_try: permit.is_none(),
             permit,
-            _activity: inner.lifecycle.begin(),
+            _activity: activity,
         }
     }
 
@@ -76,10 +74,14 @@ impl<'a> PendingRequest<'a> {
         self.attempts
     }
 
-    /// Whether the next attempt needs a limiter slot. Retries after a failure never do, so that a failed shard does not
-    /// use up the limit.
-    pub(crate) fn needs_slot(&self) -> bool {
-        self.slot.is_none() && self.place.request.is_none() && !self.place.attempt_in_flight
+    /// Counts the next attempt as in flight. Retries after a failure do not count, so that a failed shard does not use up
+    /// the limit.
+    fn take_slot(&mut self, now: Moment) -> Option<Slot> {
+        let limiter = self.inner.admission.limiter.as_ref()?;
+        let counts = self.place.request.is_none() && !self.place.attempt_in_flight;
+        self.slot
+            .take()
+            .or_else(|| counts.then(|| limiter.bypass(now)))
     }
 
     /// Whether the call has sent a request, or inherited one.
@@ -98,7 +100,7 @@ impl<'a> PendingRequest<'a> {
         now: Moment,
         own_limit: Duration,
     ) -> Result<SharedAttempt, StoreError> {
-        let slot = self.slot.take();
+        let slot = self.take_slot(now);
         self.attempts += 1;
         if let Some(permit) = &mut self.permit {
             permit.sending();
@@ -212,9 +214,7 @@ impl<'a> PendingRequest<'a> {
         let Some(mut permit) = self.permit.take() else {
             return;
         };
-        if let Some(place) = permit.stop_waiting() {
-            self.place = place;
-        }
+        permit.stop_requesting();
         if self.place.state != State::NothingToCancel
             && self.place.claim.queue
             && !self.inner.lifecycle.has_reached(Phase::Draining)
@@ -262,13 +262,6 @@ impl<'a> PendingRequest<'a> {
 
 impl Drop for PendingRequest<'_> {
     fn drop(&mut self) {
-        // Calls that wait are counted by their admission permit.
-        if self.is_try && !self.has_begun() {
-            self.inner
-                .metrics
-                .of(&self.claim().key)
-                .shed(Shed::Overload);
-        }
         self.leave_admission();
         self.withdraw();
     }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use crate::{
     Busy, Moment, StoreError, Wait,
-    admission::Turn,
     backend::{CLAIM_WINDOW, backoff, jitter},
 };
 
@@ -63,6 +62,11 @@ impl Deadlines {
         now + self.wait_end().since(now) / 2
     }
 
+    /// Returns the deadline of the full attempt that a short wait is owed at a lock that it starts acquiring at `begin`.
+    pub(super) fn owed_until(self, begin: Moment) -> Option<Moment> {
+        self.is_short().then(|| self.first_attempt_end(begin))
+    }
+
     /// Returns the deadline of the first attempt at a lock that the call starts acquiring at `begin`.
     fn first_attempt_end(self, begin: Moment) -> Moment {
         match self.wait {
@@ -99,14 +103,8 @@ impl Deadlines {
 /// An input to the state machine.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// The call may send its first request immediately.
+    /// The call has been admitted, or starts over.
     Started,
-    /// The call has become a local waiter.
-    HeldBack,
-    /// Admission control has admitted or rejected the local waiter.
-    Decided(Turn),
-    /// The call timed out waiting for a limiter slot.
-    Shed,
     /// A handover has granted less than the full lease.
     ShortLease,
     Refused(Refusal),
@@ -116,10 +114,8 @@ pub(super) enum Event {
     TimerFired,
     /// A pause has ended, or this client is releasing the lock.
     Due,
-    /// The wait has elapsed. While tokio's time is paused, the clock does not show that.
-    WaitElapsed,
-    /// The client is draining or closed.
-    Closed,
+    /// The wait has elapsed, or the client is draining or closed. While tokio's time is paused, the clock shows neither.
+    Ended,
 }
 
 /// What an acquisition does next.
@@ -130,16 +126,11 @@ pub(super) enum Action {
     Wait(WaitTarget),
     /// Fails with the last refusal, after spending at most this long on canceling the request.
     GiveUp(Duration),
-    /// Like `GiveUp`, for a call that exceeds `max_waiters`.
-    Reject(Duration),
 }
 
 /// What an acquisition waits for. All of these are interrupted when the wait elapses or the client closes.
 #[derive(Debug, PartialEq)]
 pub(super) enum WaitTarget {
-    Admission,
-    /// Admission or the refusal of another call, for this long after the wait has elapsed.
-    Overdue(Duration),
     /// Its turn in the store's queue.
     Turn(Box<Busy>),
     Elapsed(Duration),
@@ -151,7 +142,8 @@ pub(super) struct Retry {
     deadlines: Deadlines,
     /// The deadline of the full attempt that the call is owed, if any.
     owed_until: Option<Moment>,
-    stage: Stage,
+    /// When the call began to acquire this lock.
+    pub(super) begin: Moment,
     pub(super) last_refusal: Option<Refusal>,
     /// Consecutive transient failures.
     failures: u32,
@@ -159,25 +151,15 @@ pub(super) struct Retry {
     idle_notifications: u32,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    Local,
-    Overdue,
-    InStore,
-}
-
 impl Retry {
-    /// `begin` is when the call starts acquiring this lock.
-    pub(super) fn new(mut deadlines: Deadlines, begin: Moment) -> Self {
+    pub(super) fn new(mut deadlines: Deadlines, begin: Moment, owed_until: Option<Moment>) -> Self {
         if deadlines.wait == Wait::No {
             deadlines.started = begin;
         }
         Self {
             deadlines,
-            owed_until: deadlines
-                .is_short()
-                .then(|| deadlines.first_attempt_end(begin)),
-            stage: Stage::Local,
+            owed_until,
+            begin,
             last_refusal: None,
             failures: 0,
             idle_notifications: 0,
@@ -188,25 +170,9 @@ impl Retry {
         self.deadlines.wait_end()
     }
 
-    /// Returns the deadline for sending the first attempt.
-    pub(super) fn send_by(&self) -> Moment {
-        self.owed_until.unwrap_or(self.wait_end())
-    }
-
     pub(super) fn step(&mut self, event: Event, now: Moment) -> Action {
         match event {
             Event::Started | Event::ShortLease => self.attempt(now),
-            Event::HeldBack => Action::Wait(WaitTarget::Admission),
-            Event::Decided(Turn::Admitted { is_contended }) => {
-                // If the store has refused another call, this call no longer needs an attempt of its own.
-                self.owed_until = self.owed_until.filter(|_| !is_contended);
-                match self.owed_until {
-                    Some(_) => self.attempt(now),
-                    None if self.stage == Stage::Overdue => self.give_up(now),
-                    None => self.retry(now),
-                }
-            }
-            Event::Decided(Turn::TooMany) => Action::Reject(self.deadlines.limit(now)),
             Event::Refused(refusal) => self.refused(refusal, now),
             Event::Notified => self.notified(now),
             Event::TimerFired => {
@@ -214,14 +180,7 @@ impl Retry {
                 self.retry(now)
             }
             Event::Due => self.retry(now),
-            Event::WaitElapsed => match (self.stage, self.owed_until) {
-                (Stage::Local, Some(end)) => {
-                    self.stage = Stage::Overdue;
-                    Action::Wait(WaitTarget::Overdue(end.since(now)))
-                }
-                _ => self.give_up(now),
-            },
-            Event::Decided(Turn::Refused) | Event::Shed | Event::Closed => self.give_up(now),
+            Event::Ended => self.give_up(now),
         }
     }
 
@@ -232,15 +191,14 @@ impl Retry {
         }
     }
 
-    fn attempt(&mut self, now: Moment) -> Action {
-        self.stage = Stage::InStore;
+    fn attempt(&self, now: Moment) -> Action {
         match self.limit(now) {
             Duration::ZERO => self.give_up(now),
             limit => Action::Attempt(limit),
         }
     }
 
-    fn retry(&mut self, now: Moment) -> Action {
+    fn retry(&self, now: Moment) -> Action {
         if now < self.wait_end() {
             self.attempt(now)
         } else {

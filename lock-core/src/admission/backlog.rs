@@ -50,8 +50,8 @@ pub(super) enum Verdict {
 
 /// A place that is being transferred to an heir.
 #[derive(Debug)]
-pub(super) struct InheritedPlace {
-    pub(super) place: Place,
+pub(crate) struct InheritedPlace {
+    pub(crate) place: Place,
     pub(super) queued: Option<(Rank, Arc<Signals>)>,
 }
 

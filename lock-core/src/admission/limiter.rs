@@ -8,7 +8,7 @@
 //! | Outage | If the store only returns errors, there is no limit, so that every call gets one promptly. |
 //! | Bypass | Only a call's first attempt waits, and only if it is not reentrant and its set holds no lock. |
 //! | Newest first | Waiters are FIFO, but LIFO in [`Overload`]. One that far outlasts the others still goes first. |
-//! | Poll delay | The time between an attempt's wakeup and its poll does not count as latency, unless many calls fail. |
+//! | Poll delay | The time between an attempt's wakeup and its poll does not count as latency, unless there is a limit. |
 //! | Expiry | An attempt counts for two [`PERIOD`]s at most, so unpolled futures cannot exhaust the limit. |
 //!
 //! Each rule has a test in the simulator's `admission/limiter.rs`.
@@ -33,13 +33,10 @@ use super::{
     controller::{Controller, RECENT, Sample},
     overload::Overload,
 };
-use crate::{Clock, LockKey, Moment, StoreError, metrics::Metrics};
+use crate::{Clock, Moment, StoreError, metrics::Metrics};
 
 /// Below one, the limit is about the number of attempts in this time.
 const PACING_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How long a saturated store may be silent before it counts as unreachable.
-const SATURATED_SILENCE: Duration = Duration::from_secs(3);
 
 /// An attempt counts during the period in which it is sent, and the next one.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -91,20 +88,14 @@ impl Limiter {
         }
     }
 
-    /// Records that a call has timed out or was dropped, wherever it waited.
-    pub(super) fn call_failed(&self) {
-        self.state.lock().control.call_failed();
-    }
-
-    /// Explains why a call got no reply: `Ok` if the store is saturated but answers other calls, or else the last
-    /// failure.
-    pub(crate) fn diagnosis(&self) -> Option<Result<(), StoreError>> {
-        let now = self.clock.now();
+    /// Explains why a call that began at `started` got no reply: `Ok` if the store is saturated but has answered another
+    /// call since, or else the last failure.
+    pub(crate) fn diagnosis(&self, started: Moment) -> Option<Result<(), StoreError>> {
         let state = self.state.lock();
         state.control.limit()?;
         match &state.last_error {
             Some(error) => Some(Err(error.clone())),
-            None => (now < state.saturated_until).then_some(Ok(())),
+            None => (state.last_reply >= started).then_some(Ok(())),
         }
     }
 
@@ -134,8 +125,6 @@ pub(crate) struct Slot {
     poll_delay: Duration,
     /// The call's time limit for a first attempt. Set only if the attempt is sampled.
     time_limit: Option<Duration>,
-    /// The lock's bit in [`Slots::keys`].
-    key_bit: u64,
     /// When the call began, if it has waited for this slot.
     waited_since: Option<Moment>,
     outcome: Option<Result<(), StoreError>>,
@@ -152,7 +141,6 @@ impl Slot {
             }),
             poll_delay: Duration::ZERO,
             time_limit: None,
-            key_bit: 0,
             waited_since: None,
             outcome: None,
         }
@@ -160,12 +148,7 @@ impl Slot {
 
     /// Samples this attempt's latency. Use it only for first attempts: the etcd store answers later ones from its
     /// watch.
-    pub(crate) fn measure(&mut self, key: &LockKey, time_limit: Duration) {
-        let hash = key
-            .as_str()
-            .bytes()
-            .fold(0, |hash, byte| (hash * 37 + u64::from(byte)) % 64);
-        self.key_bit = 1 << hash;
+    pub(crate) fn measure(&mut self, time_limit: Duration) {
         self.time_limit = Some(time_limit);
     }
 
@@ -197,21 +180,22 @@ impl Drop for Slot {
         let now = limiter.clock.now();
         let mut state = limiter.state.lock();
         let outcome = self.outcome.take();
-        state.slots[0].keys |= self.key_bit;
         // A saturated runtime delays polls too, and then fewer attempts do shorten the delay.
-        if state.control.many_fail() {
+        if state.control.limit().is_some() {
             self.poll_delay = Duration::ZERO;
         }
-        if let Some(time_limit) = self.time_limit
-            && !matches!(outcome, Some(Err(_)))
-        {
+        if let Some(time_limit) = self.time_limit {
             let sample = Sample {
+                sent: sent.at,
                 latency: now.since(sent.at).saturating_sub(self.poll_delay),
-                is_answered: outcome.is_some(),
                 time_limit,
                 in_flight: sent.in_flight,
             };
-            state.control.record(sent.at, sample, now);
+            match outcome {
+                Some(Ok(())) => state.control.answered(sample, now),
+                Some(Err(_)) => {}
+                None => state.control.abandoned(sample, now),
+            }
         }
         if let Some(outcome) = outcome {
             state.finished(outcome, now);
@@ -248,9 +232,6 @@ impl AttemptWaker {
         let WakeState::Woken(update) = mem::replace(&mut *self.state.lock(), next) else {
             return Duration::ZERO;
         };
-        if let Some(slots) = self.limiter.state.lock().slots_of(self.sent) {
-            slots.woken -= 1;
-        }
         let since = |at: &Moment| self.limiter.clock.now().since(*at);
         update.get().map_or(Duration::ZERO, since)
     }
@@ -259,11 +240,7 @@ impl AttemptWaker {
 impl Wake for AttemptWaker {
     fn wake(self: Arc<Self>) {
         if let wake_state @ WakeState::Waiting = &mut *self.state.lock() {
-            let mut state = self.limiter.state.lock();
-            *wake_state = WakeState::Woken(state.next_update.clone());
-            if let Some(slots) = state.slots_of(self.sent) {
-                slots.woken += 1;
-            }
+            *wake_state = WakeState::Woken(self.limiter.state.lock().next_update.clone());
         }
         self.task.wake();
     }
@@ -340,8 +317,6 @@ struct State {
     overload: Overload,
     /// How long the last call that gave up here had waited.
     failed_wait: Duration,
-    /// See [`SATURATED_SILENCE`].
-    saturated_until: Moment,
     last_reply: Moment,
     /// The last failure since `last_reply`.
     last_error: Option<StoreError>,
@@ -352,10 +327,6 @@ struct Slots {
     occupied: usize,
     /// How many occupied slots belong to waiters that have not been polled since their admission.
     unclaimed: usize,
-    /// How many occupied slots belong to attempts that wait for their poll, not for the store.
-    woken: usize,
-    /// A hashed set of the locks whose first attempts have ended in the period.
-    keys: u64,
 }
 
 impl State {
@@ -369,9 +340,6 @@ impl State {
         if self.last_error.is_none() {
             self.last_reply = now;
             self.overload.served();
-            if self.control.is_late() {
-                self.saturated_until = now + SATURATED_SILENCE;
-            }
         }
     }
 
@@ -428,19 +396,12 @@ impl State {
 
     /// Updates the limit, and admits the waiters that it has room for.
     fn advance(&mut self, now: Moment) {
-        if !self.waiters.is_empty() {
-            self.control.needed_at = now;
-        }
         if Arc::strong_count(&self.next_update) > 1 {
             mem::take(&mut self.next_update).get_or_init(|| now);
         }
         self.expire(now);
         let is_overloaded = self.overload.is_active(now);
-        self.control.recent_locks = (self.slots[0].keys | self.slots[1].keys).count_ones();
-        let woken: usize = self.slots.iter().map(|it| it.woken).sum();
-        let in_flight = self.in_flight();
-        let at_store = in_flight.saturating_sub(woken);
-        self.control.update(in_flight, at_store, now);
+        (self.control).update(self.in_flight(), !self.waiters.is_empty(), now);
         if self.last_error.is_some() && now >= self.last_reply + RECENT {
             self.control.remove_limit();
         }

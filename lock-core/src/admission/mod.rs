@@ -39,7 +39,7 @@ use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-pub(crate) use backlog::Call;
+pub(crate) use backlog::{Call, InheritedPlace};
 use gate::Gate;
 pub(crate) use limiter::{Limiter, Slot};
 pub(crate) use permit::{AdmissionPermit, Turn};

@@ -1,4 +1,4 @@
-//! One call's view of admission control.
+//! A call's registration with the gate of its lock, through which it waits for a place and reports what the store replies.
 
 use std::sync::Arc;
 
@@ -17,8 +17,8 @@ use crate::{Busy, LockKey, Moment, StoreError, host, metrics::Shed};
 /// The outcome of a local waiter's wait for admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Turn {
-    /// The call may send its first request. `is_contended` means that the store has refused another call.
-    Admitted { is_contended: bool },
+    /// The call may send its first request.
+    Admitted,
     /// The wait has elapsed, and the store would refuse the call.
     Refused,
     /// The client has `max_waiters` other waiters.
@@ -41,6 +41,7 @@ pub(crate) struct AdmissionPermit<'a> {
     outcome: CallOutcome,
     /// Whether the gate has already counted the call as given up.
     is_counted: bool,
+    has_left: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +71,7 @@ impl<'a> AdmissionPermit<'a> {
             queued: None,
             outcome: CallOutcome::GaveUp,
             is_counted: false,
+            has_left: false,
         }
     }
 
@@ -89,39 +91,53 @@ impl<'a> AdmissionPermit<'a> {
     }
 
     /// Waits for the verdict on a call that is held back, and returns the place that it inherits. It is cancel safe.
-    pub(crate) async fn turn(&mut self) -> (Turn, Option<Place>) {
+    pub(crate) async fn turn(&mut self) -> (Turn, Option<Box<InheritedPlace>>) {
         let mut place = None;
         if let Some(verdict) = &mut self.verdict {
             match verdict.await.unwrap_or(Verdict::Refused) {
                 Verdict::Admitted => self.verdict = None,
-                Verdict::Inherits(inherited) => place = Some(self.inherit(*inherited)),
+                Verdict::Inherits(inherited) => place = Some(self.inherit(inherited)),
                 Verdict::Refused => return (Turn::Refused, None),
                 Verdict::TooMany => return (Turn::TooMany, None),
             }
         }
-        let is_contended = self.is_refused();
-        (Turn::Admitted { is_contended }, place)
+        (Turn::Admitted, place)
     }
 
-    fn inherit(&mut self, inherited: InheritedPlace) -> Place {
-        (self.verdict, self.queued) = (None, inherited.queued);
+    fn inherit(&mut self, mut inherited: Box<InheritedPlace>) -> Box<InheritedPlace> {
+        (self.verdict, self.queued) = (None, inherited.queued.take());
         (self.has_request, self.is_heir) = (true, true);
-        inherited.place
+        inherited
     }
 
-    /// Records that the call gives up. Returns any place that it has inherited but not yet received.
-    pub(crate) fn stop_waiting(&mut self) -> Option<Place> {
-        self.is_counted = true;
-        self.with_gate(|gate, now| {
-            gate.window.gave_up(&gate.backlog, now);
-            if gate.backlog.get(self.id).is_some() {
-                gate.gave_up(self.id);
+    /// Records that a call without a request gives up, and returns the last refusal of another call. That locks the gate
+    /// once, unless the call has just inherited a place, which it then has to pass on or cancel.
+    pub(crate) fn stop_waiting(
+        &mut self,
+    ) -> (
+        Option<Result<Busy, StoreError>>,
+        Option<Box<InheritedPlace>>,
+    ) {
+        let mut verdict = self.verdict.take();
+        let left = self.with_gate(|gate, now| {
+            let refusal = gate.last_refusal();
+            // Verdicts are sent with the gate locked, so none can follow.
+            if let Some(Ok(Verdict::Inherits(inherited))) = verdict.as_mut().map(|it| it.try_recv())
+            {
+                return (refusal, Some(inherited));
             }
+            self.leave(gate, now);
+            (refusal, None)
         });
-        match self.verdict.take()?.try_recv() {
-            Ok(Verdict::Inherits(inherited)) => Some(self.inherit(*inherited)),
-            _ => None,
-        }
+        let (refusal, inherited) = left.unwrap_or_default();
+        self.has_left = inherited.is_none();
+        (refusal, inherited.map(|it| self.inherit(it)))
+    }
+
+    /// Records that a call gives up its request.
+    pub(crate) fn stop_requesting(&mut self) {
+        self.is_counted = true;
+        self.with_gate(|gate, now| gate.window.gave_up(&gate.backlog, now));
     }
 
     /// Ends the call, and in overload leaves its place to a local waiter. `place` then has nothing to cancel.
@@ -267,13 +283,13 @@ impl<'a> AdmissionPermit<'a> {
 
 impl Drop for AdmissionPermit<'_> {
     fn drop(&mut self) {
+        if self.has_left {
+            return;
+        }
         let now = match self.outcome {
             CallOutcome::Granted(now) => now,
             _ => self.admission.clock.now(),
         };
-        if let (CallOutcome::GaveUp, Some(limiter)) = (self.outcome, &self.admission.limiter) {
-            limiter.call_failed();
-        }
         (self.admission).with_gate(&self.key, now, |gate| self.leave(gate, now));
     }
 }

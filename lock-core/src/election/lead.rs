@@ -68,7 +68,10 @@ impl Acquire {
         let mut backoff = TermBackoff::new(options.ttl);
         loop {
             let campaign = options.start(inner, key.clone(), mode)?;
-            let term = match campaign.acquire(None).await {
+            let term = match campaign
+                .acquire(campaign.deadlines.started, &mut None)
+                .await
+            {
                 Ok(guard) => {
                     let elected = inner.clock.now();
                     match serve_term(guard, &metrics, work.clone()).await {

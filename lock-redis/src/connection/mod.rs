@@ -256,7 +256,7 @@ impl Connection {
     async fn send_renewal(&self, command: &Cmd, script: Option<&Lua>) -> Result<Reply, Failure> {
         let (open, used) = (self.usable()?, AtomicU64::new(0));
         let on_replacement = async {
-            match open.filter(|_| self.server.is_voter()) {
+            match open.filter(|_| self.server.voter().is_some()) {
                 Some(open) if matches!(self.check(&open, NextRequest::Other).await, Ok(false)) => {
                     self.exchange(command, script, &used).await
                 }

@@ -169,11 +169,6 @@ impl Server {
         }
     }
 
-    /// Whether the server is part of a Redlock.
-    pub(crate) fn is_voter(&self) -> bool {
-        self.voter.is_some()
-    }
-
     /// Returns another node of the same cluster. An empty `host` means this server's host.
     pub(crate) fn node(&self, host: &str, port: u16) -> Self {
         let host = match self.info.addr() {

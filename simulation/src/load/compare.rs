@@ -8,7 +8,7 @@ use crate::SECOND;
 /// With fewer grants than this, a difference of 10% is noise.
 const MIN_GRANTS: u32 = 100;
 
-/// The queue lengths in "Joining the queue" of docs/guarantees.md.
+/// The queue lengths in "Joining the queue" of docs/overload.md.
 const SHORT_QUEUE: u32 = 64;
 const LONG_QUEUE: u32 = 1024;
 
@@ -84,6 +84,8 @@ impl Load {
         let round_trips = strict.max_waiting.div_ceil(4);
         let latency = self.latency_jump.map_or(self.latency, |jump| jump.to);
         let joining = (2 * latency + 4 * self.cost) * round_trips + strict.max_store_delay;
+        // No call joins during a stall.
+        let joining = joining + (self.stall.end - self.stall.start);
         strict.overtaken_by + joining + SECOND * u32::from(strict.max_waiting >= SHORT_QUEUE)
     }
 }

@@ -1,8 +1,8 @@
 //! Seeded workloads for the comparison with strict FIFO.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
-use super::{Arrivals, Callers, LatencyJump, Load, Lock, MEASUREMENT_WINDOW, SlowHolder};
+use super::{Arrivals, Callers, LatencyJump, Load, Lock, SlowHolder, WARM_UP};
 use crate::{
     MS, SECOND,
     random::{self, below, between, chance, fraction, pick},
@@ -94,7 +94,7 @@ impl Load {
         let wait = between(200 * MS, 2 * SECOND);
         let hold = between(wait, 2 * wait);
         load.slow_holder = Some(SlowHolder {
-            arrives_at: MEASUREMENT_WINDOW.start - hold,
+            arrives_at: WARM_UP - hold,
             hold,
         });
         load.callers = vec![Callers {
@@ -110,7 +110,7 @@ impl Load {
     /// A sale whose load ranges from a tenth of the store's capacity to ten times that capacity.
     fn sale_of_many_items() -> Self {
         let mut load = Self::with_many_keys(log_uniform(100));
-        load.cost = between(MS / 2, 2 * MS);
+        (load.cost, load.is_sale) = (between(MS / 2, 2 * MS), true);
         let capacity = SECOND.div_duration_f64(2 * load.cost);
         let arrivals = if chance(0.2) {
             Arrivals::Workers(log_uniform(1000))
@@ -118,6 +118,7 @@ impl Load {
             Arrivals::PerSecond((capacity * log_uniform(100) as f64 / 10.0) as u32)
         };
         load.callers = vec![load.buyers(arrivals)];
+        load.stall = occasional_stall();
         load
     }
 
@@ -136,6 +137,7 @@ impl Load {
             let burst = Arrivals::Burst(log_uniform(2000), between(4 * SECOND, 8 * SECOND));
             load.callers.push(load.buyers(burst));
         }
+        load.stall = occasional_stall();
         load
     }
 
@@ -148,7 +150,7 @@ impl Load {
         let burst = Callers {
             clients: 1..2,
             wait: between(queue_time * 3 / 2, 3 * queue_time),
-            ..load.buyers(Arrivals::Burst(calls, MEASUREMENT_WINDOW.start))
+            ..load.buyers(Arrivals::Burst(calls, WARM_UP))
         };
         load.callers = vec![pool(workers), burst];
         load.cancellations = rare_cancellations();
@@ -220,6 +222,12 @@ fn pool(workers: usize) -> Callers {
         wait: 35 * SECOND,
         is_dropped: false,
     }
+}
+
+/// Returns an empty range for half of the seeds.
+fn occasional_stall() -> Range<Duration> {
+    let start = between(3 * SECOND, 7 * SECOND);
+    start..start + between(200 * MS, 2 * SECOND) * u32::from(chance(0.5))
 }
 
 /// Returns up to three cancellation times, at least two seconds apart.

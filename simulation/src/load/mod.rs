@@ -16,11 +16,12 @@ use lock_core::{Error, LockClient, LockKey};
 
 pub use self::compare::{Regression, RegressionKind};
 use crate::{
-    Engine, Process, SECOND, Server, executor::at, now, simulate, sleep, sleep_until, timeout,
+    Engine, Fault, Process, SECOND, Server, executor::at, now, simulate, sleep, sleep_until,
+    timeout,
 };
 
-/// The measurement window. Earlier grants and timeouts belong to the warm-up or to a transient disturbance.
-const MEASUREMENT_WINDOW: Range<Duration> = Duration::from_secs(5)..Duration::from_secs(10);
+/// When the measurement begins. Earlier grants and timeouts belong to the warm-up or to a transient disturbance.
+const WARM_UP: Duration = Duration::from_secs(5);
 
 /// How long after its deadline a call may return, by clause 13 of docs/guarantees.md.
 const GRACE: Duration = Duration::from_millis(100);
@@ -36,6 +37,10 @@ pub struct Load {
     /// The time that a message takes in each direction.
     pub latency: Duration,
     pub latency_jump: Option<LatencyJump>,
+    /// When the store answers nothing. It then serves the requests that have waited.
+    pub stall: Range<Duration>,
+    /// Whether the run lasts 30 s instead of 10, since a saturated store can also fail after a good start.
+    pub is_sale: bool,
     /// How long the server works on one request.
     pub cost: Duration,
     pub hold: Duration,
@@ -156,10 +161,18 @@ impl Load {
         simulate(seed, false, main).0.expect("the workload ends")
     }
 
+    fn end(&self) -> Duration {
+        SECOND * if self.is_sale { 30 } else { 10 }
+    }
+
     async fn main(self: Rc<Self>, mut rng: Rng, strict_fifo: bool) -> Tally {
         let server = Server::new("store", Engine::Memory);
         server.set_latency(self.latency);
         server.set_cost(self.cost);
+        let stall = self.stall.clone();
+        server.set_faults(move |_| {
+            (stall.contains(&now())).then(|| Fault::Delayed(stall.end - now()))
+        });
         let client = |_| {
             LockClient::builder(server.connect())
                 .strict_fifo(strict_fifo)
@@ -198,9 +211,9 @@ impl Load {
                 timeout(CANCELED_AFTER, client.acquire("0")).await;
             });
         }
-        sleep_until(MEASUREMENT_WINDOW.start).await;
+        sleep_until(WARM_UP).await;
         let requests_before = server.all_requests();
-        sleep_until(MEASUREMENT_WINDOW.end).await;
+        sleep_until(self.end()).await;
         let first = LockKey::new("0").expect("a valid key");
         Tally {
             queued: server.view(&first).waiters.len(),
@@ -328,7 +341,7 @@ impl Run {
 
     fn count<G>(&self, call: Call, acquired: Option<Result<G, Error>>) -> Option<G> {
         self.record_order(call, matches!(acquired, Some(Ok(_))));
-        if MEASUREMENT_WINDOW.contains(&now()) {
+        if (WARM_UP..self.load.end()).contains(&now()) {
             let mut tally = self.tally.borrow_mut();
             match &acquired {
                 Some(Ok(_)) => tally.grants[call.client] += 1,

@@ -5,7 +5,7 @@ use std::{cell::RefCell, pin::pin, rc::Rc, time::Duration};
 use futures_util::{StreamExt, future::join_all, pending, poll, stream};
 use lock_core::{Error, LockClient, RunError};
 use simulation::{
-    Batch, Fault, MS, Operation, SECOND, Server, Topology,
+    Fault, MS, Operation, SECOND, Server,
     load::{Arrivals, Callers, LatencyJump, Load, Lock},
     now, run, sleep,
 };
@@ -18,6 +18,7 @@ fn sale(clients: usize, rate: u32, lock: Lock) -> Load {
     Load {
         keys: 1000,
         skew: 1.0,
+        is_sale: true,
         ..load(clients, [callers(clients, Arrivals::PerSecond(rate), lock)])
     }
 }
@@ -90,7 +91,7 @@ async fn burst_requests_sent(server: &Server, client: &LockClient) -> usize {
 }
 
 #[test]
-fn no_limit_applies_before_and_after_an_overload() {
+fn end_leaves_no_limit_after_an_overload() {
     run(async || {
         let (server, client) = setup(|it| it);
         assert_eq!(burst_requests_sent(&server, &client).await, 1000);
@@ -111,15 +112,47 @@ fn strict_fifo_disables_limiter() {
 }
 
 #[test]
-fn slow_start_holds_calls_back_during_a_stall_and_then_catches_up() {
+fn gradient_holds_no_call_back_during_or_after_a_stall() {
+    for (latency, stall) in [(MS, 400 * MS), (25 * MS, 1500 * MS), (100 * MS, 1500 * MS)] {
+        run(move || async move {
+            let (server, client) = setup(|it| it);
+            Buyers::start(&client, 6);
+            sleep(SECOND).await;
+            server.set_latency(latency);
+            let window = 2 * SECOND..2 * SECOND + stall;
+            server.set_faults(move |_| {
+                (window.contains(&now())).then(|| Fault::Delayed(window.end - now()))
+            });
+            while now() < 5 * SECOND {
+                let before = server.requests(Operation::Acquire);
+                sleep(100 * MS).await;
+                assert!(
+                    server.requests(Operation::Acquire) - before >= 49,
+                    "{:?}",
+                    now()
+                );
+            }
+        });
+    }
+}
+
+/// Half of the replies are missing, and the others are slow, but not slower and slower.
+#[test]
+fn abandonment_begins_a_limit_without_a_gradient() {
     run(async || {
         let (server, client) = setup(|it| it);
-        server.set_faults(|_| (now() == Duration::ZERO).then_some(Fault::Delayed(400 * MS)));
-        Buyers::start(&client, 1);
-        sleep(399 * MS).await;
-        assert!(server.requests(Operation::Acquire) < 50);
-        sleep(10 * MS).await;
-        assert_eq!(server.requests(Operation::Acquire), 205);
+        Buyers::start(&client, 4);
+        sleep(SECOND).await;
+        server.set_faults(|_| {
+            let is_late = now().as_millis() / 100 % 2 == 0;
+            Some(if is_late {
+                Fault::ReplyLost
+            } else {
+                Fault::Delayed(400 * MS)
+            })
+        });
+        sleep(2500 * MS).await;
+        assert!(burst_requests_sent(&server, &client).await < 100);
     });
 }
 
@@ -129,6 +162,7 @@ fn saturation_is_not_inferred_from_a_jump_in_latency() {
         assert_no_worse_than_fifo(&Load {
             keys: 100_000,
             skew: 0.0,
+            is_sale: false,
             latency_jump: Some(LatencyJump { at: 6 * SECOND, to }),
             ..sale(1, 250, Lock::Exclusive)
         });
@@ -145,7 +179,7 @@ fn saturation_is_not_inferred_from_pool_with_long_wait() {
         keys: 1000,
         ..load(20, [pool])
     };
-    // Slow start delays a few calls while the pool grows. A request takes 400 ms.
+    // A request takes 400 ms.
     assert!(load.run(0, false).overtaken_by < 100 * MS);
 }
 
@@ -193,7 +227,7 @@ fn limiter_keeps_throughput_at_ten_times_capacity() {
 }
 
 #[test]
-fn probe_lifts_limit_caused_by_link_latency() {
+fn slower_link_becomes_the_base_during_an_overload() {
     run(async || {
         let (server, client) = setup(|it| it);
         let buyers = saturate(&server, &client, 16).await;
@@ -205,31 +239,35 @@ fn probe_lifts_limit_caused_by_link_latency() {
 }
 
 #[test]
-fn trial_accepts_a_link_whose_latency_has_risen_in_steps() {
-    for (first_step, accepted_after) in [(75 * MS, 6), (30 * MS, 14)] {
+fn saturation_is_not_inferred_from_a_link_that_slows_down_in_steps() {
+    for steps in [[75, 200, 200], [30, 200, 200], [30, 300, 100]] {
         run(move || async move {
             let (server, client) = setup(|it| it);
-            let buyers = Buyers::start(&client, 18);
-            for (latency, seconds) in [(MS, 1), (first_step, 1), (200 * MS, accepted_after)] {
-                server.set_latency(latency);
-                sleep(seconds * SECOND).await;
+            let buyers = Buyers::start(&client, 8);
+            for latency in steps {
+                sleep(SECOND).await;
+                server.set_latency(latency * MS);
             }
-            buyers.assert_all_served().await;
+            sleep(4 * SECOND).await;
+            assert!(buyers.0.take().iter().all(Result::is_ok));
         });
     }
 }
 
 #[test]
-fn steady_latency_ends_the_trial_early() {
+fn slower_link_with_much_jitter_becomes_the_base() {
     run(async || {
         let (server, client) = setup(|it| it);
-        let buyers = Buyers::start(&client, 10);
-        // The last latency is far from both the plateau and the peak.
-        for (latency, seconds) in [(MS, 1), (30 * MS, 1), (300 * MS, 1), (100 * MS, 5)] {
-            server.set_latency(latency);
-            sleep(seconds * SECOND).await;
-        }
-        buyers.assert_all_served().await;
+        let buyers = saturate(&server, &client, 30).await;
+        server.set_cost(Duration::ZERO);
+        spawn(async move {
+            loop {
+                server.set_latency(simulation::random::between(40 * MS, 110 * MS));
+                sleep(100 * MS).await;
+            }
+        });
+        sleep(20 * SECOND).await;
+        assert!(buyers.next_second().await.iter().all(Result::is_ok));
     });
 }
 
@@ -271,7 +309,7 @@ async fn stall_slow_link(latencies: &'static [u32], stall: Duration) -> Buyers {
 }
 
 #[test]
-fn usual_latency_after_a_stall_causes_no_timeouts() {
+fn short_stall_on_a_slow_link_causes_no_timeouts() {
     for latencies in [&[35][..], &[30, 60, 45]] {
         run(move || async move {
             let buyers = stall_slow_link(latencies, 500 * MS).await;
@@ -283,7 +321,7 @@ fn usual_latency_after_a_stall_causes_no_timeouts() {
 }
 
 #[test]
-fn usual_latency_restores_the_rate_after_a_stall_that_fails_calls() {
+fn rate_recovers_after_a_stall_that_fails_calls() {
     for latencies in [&[35][..], &[30, 60, 45]] {
         run(move || async move {
             let buyers = stall_slow_link(latencies, 1500 * MS).await;
@@ -306,20 +344,12 @@ fn saturation_is_not_inferred_from_jitter_that_the_waits_allow() {
     });
 }
 
-/// With an unresponsive voter, a burst slows down the attempts on two locks. A free lock must still be granted
-/// promptly.
 #[test]
-fn saturation_is_not_inferred_from_a_few_slow_locks() {
-    let batch = Batch::run(Topology::Majority, 92_100_651..92_100_652);
-    assert!(batch.failures.is_empty(), "{batch}");
-}
-
-#[test]
-fn failures_rule_keeps_throughput_with_dropped_futures() {
+fn gradient_keeps_throughput_with_dropped_futures() {
     let mut load = sale(25, 2000, Lock::Exclusive);
     load.callers[0].is_dropped = true;
     let tally = load.run(0, false);
-    assert!(tally.total() > 5 * 600, "{tally}");
+    assert!(tally.total() > 25 * 600, "{tally}");
 }
 
 #[test]
@@ -335,13 +365,13 @@ fn retries_do_not_count_against_limit() {
 }
 
 #[test]
-fn limiter_throttles_unresponsive_store_until_it_recovers() {
+fn abandonment_throttles_unresponsive_store_until_it_recovers() {
     run(async || {
         let (server, client) = setup(|it| it);
-        let buyers = Buyers::start(&client, 8);
+        let buyers = Buyers::start(&client, 13);
         sleep(SECOND).await;
         server.set_faults(|_| Some(Fault::RequestLost));
-        sleep(2 * SECOND).await;
+        sleep(7 * SECOND).await;
         let before = server.requests(Operation::Acquire);
         for result in buyers.next_second().await {
             assert!(matches!(result, Err(Error::Store { .. })), "{result:?}");
@@ -351,6 +381,19 @@ fn limiter_throttles_unresponsive_store_until_it_recovers() {
         server.set_latency(10 * MS);
         sleep(1200 * MS).await;
         buyers.assert_all_served().await;
+    });
+}
+
+#[test]
+fn store_that_falls_silent_during_an_overload_gives_store_errors() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let buyers = saturate(&server, &client, 8).await;
+        server.set_faults(|_| Some(Fault::RequestLost));
+        sleep(1300 * MS).await;
+        for result in buyers.next_second().await {
+            assert!(matches!(result, Err(Error::Store { .. })), "{result:?}");
+        }
     });
 }
 
@@ -467,21 +510,19 @@ async fn poll_late(future: impl Future, delay: Duration) {
 }
 
 #[test]
-fn poll_delay_counts_as_latency_while_many_calls_fail() {
-    for (dropped_per_call, is_limited) in [(0, false), (2, true)] {
+fn poll_delay_counts_as_latency_under_a_limit() {
+    for (delay, is_limited) in [(Duration::ZERO, false), (300 * MS, true)] {
         run(move || async move {
             let (server, client) = setup(|it| it);
-            let _held = client.acquire("held").await.unwrap();
+            saturate(&server, &client, 3).await;
+            server.set_cost(Duration::ZERO);
             for item in 0..1000 {
-                let call = client.lock(item.to_string()).wait(SECOND).acquire();
-                spawn(poll_late(call, now() / 4));
-                for _ in 0..dropped_per_call {
-                    assert!(poll!(pin!(client.acquire("held"))).is_pending());
-                }
+                let call = client.lock(format!("late/{item}")).wait(SECOND).acquire();
+                spawn(poll_late(call, delay));
                 sleep(2 * MS).await;
             }
             let sent = burst_requests_sent(&server, &client).await;
-            assert_eq!(sent < 1000, is_limited, "{sent}");
+            assert_eq!(sent < 3, is_limited, "{sent}");
         });
     }
 }

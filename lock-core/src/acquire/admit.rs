@@ -1,0 +1,300 @@
+//! The first stage of an acquisition: waiting for [admission](crate::admission).
+//!
+//! In overload most calls end here, so this stage is small. Only a call that is admitted builds its request and the future
+//! that [competes](super::compete) for the lock.
+
+use std::{future::poll_fn, pin::pin, sync::Arc};
+
+use crate::{
+    Busy, Error, LockGuard, Moment, Result, StoreError, Wait,
+    acquire::{
+        acquisition::Acquisition,
+        pending::PendingRequest,
+        retry::{Event, Refusal, Retry},
+    },
+    admission::{
+        AdmissionPermit, Call, InheritedPlace, Slot, Turn,
+        place::{Place, RequestKind},
+    },
+    client::{reentry::ReentryPermit, shutdown::Activity},
+    host::Runtime,
+    metrics::Shed,
+};
+
+/// A call that has no request yet. Dropping it gives the call up.
+struct Applicant<'a, 'b> {
+    call: &'b Acquisition<'a>,
+    /// When the call began to acquire this lock.
+    begin: Moment,
+    /// `None` for a call that does not wait.
+    permit: Option<AdmissionPermit<'a>>,
+    /// The deadline of the full attempt that a short wait is owed.
+    owed_until: Option<Moment>,
+    inherited: Option<Box<InheritedPlace>>,
+    slot: Option<Slot>,
+    /// Makes a shutdown wait, since the call can inherit a request at any time. `None` once this stage is over.
+    activity: Option<Activity<'a>>,
+}
+
+impl<'a> Applicant<'a, '_> {
+    /// Waits for a place in the store's queue, and then for the limiter.
+    async fn wait(&mut self, reentry_permit: Option<&ReentryPermit>) -> Result<()> {
+        let call = self.call;
+        if self
+            .permit
+            .as_ref()
+            .is_some_and(AdmissionPermit::is_held_back)
+        {
+            if let Some(reentry_permit) = reentry_permit {
+                reentry_permit.set_waiting();
+            }
+            match self.wait_for_place().await {
+                Some(Turn::Admitted) => {}
+                Some(Turn::TooMany) => {
+                    self.activity = None;
+                    return Err(call.reject(self.permit.take()));
+                }
+                Some(Turn::Refused) | None => return Err(self.refuse()),
+            }
+        }
+        let Some(limiter) = call
+            .inner
+            .admission
+            .limiter
+            .as_ref()
+            .filter(|_| self.inherited.is_none())
+        else {
+            return Ok(());
+        };
+        let now = call.inner.clock.now();
+        self.slot = if call.may_reenter || call.holds_others {
+            Some(limiter.bypass(now))
+        } else {
+            limiter.try_enter(now)
+        };
+        if self.slot.is_none() {
+            let end = self.owed_until.unwrap_or(call.deadlines.wait_end());
+            let slot = pin!(limiter.enter(call.deadlines.started, &call.metrics));
+            self.slot = call.until(end, slot).await;
+        }
+        match &mut self.slot {
+            Some(slot) => slot.measure(call.deadlines.first_limit(call.deadlines.started)),
+            None => return Err(self.refuse()),
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the call is out of time, or the client closes.
+    async fn wait_for_place(&mut self) -> Option<Turn> {
+        let (call, permit) = (self.call, self.permit.as_mut()?);
+        let (mut end, mut is_overdue) = (call.deadlines.wait_end(), false);
+        let (turn, inherited) = loop {
+            if let Some(decided) = call.until(end, pin!(permit.turn())).await {
+                break decided;
+            }
+            // A short wait stays until it is admitted, or the store refuses another call.
+            end = self.owed_until.filter(|_| !is_overdue)?;
+            is_overdue = true;
+            permit.set_overdue();
+        };
+        self.inherited = inherited;
+        // If the store has refused another call, this call no longer needs an attempt of its own.
+        self.owed_until.take_if(|_| permit.is_refused());
+        let has_time = !is_overdue && call.inner.clock.now() < end;
+        let goes_on = has_time || self.owed_until.is_some() || self.inherited.is_some();
+        (goes_on || turn != Turn::Admitted).then_some(turn)
+    }
+
+    /// Ends this stage with a request, which is new unless the call has inherited one.
+    fn request(&mut self, activity: Activity<'a>) -> PendingRequest<'a> {
+        let place = match self.inherited.take() {
+            Some(inherited) => inherited.place,
+            None => Place::new(self.call.claim()),
+        };
+        let (permit, slot) = (self.permit.take(), self.slot.take());
+        PendingRequest::new(
+            self.call.inner,
+            place,
+            self.call.mode,
+            permit,
+            slot,
+            activity,
+        )
+    }
+
+    /// Ends this stage without a request. Returns the last refusal of another call for the lock.
+    fn give_up(&mut self) -> Option<Refusal> {
+        let activity = self.activity.take()?;
+        let Some(permit) = &mut self.permit else {
+            // Calls that wait are counted by their permit.
+            self.call.metrics.shed(Shed::Overload);
+            return None;
+        };
+        let (refusal, inherited) = permit.stop_waiting();
+        self.inherited = inherited;
+        if self.inherited.is_some() {
+            drop(self.request(activity));
+        }
+        refusal
+    }
+
+    fn refuse(&mut self) -> Error {
+        let last = self.give_up();
+        self.call.refused(self.call.explain(last, self.begin))
+    }
+
+    async fn compete(&mut self, reentry_permit: Option<&ReentryPermit>) -> Result<LockGuard> {
+        let activity = self.activity.take().ok_or(Error::Closed)?;
+        let mut pending = self.request(activity);
+        let event = match &pending.place.turn {
+            Some((busy, _)) => Event::Refused(Ok(Busy::clone(busy))),
+            None if pending.has_begun() && self.owed_until.is_none() => Event::Due,
+            None => Event::Started,
+        };
+        let retry = Retry::new(self.call.deadlines, self.begin, self.owed_until);
+        (self.call)
+            .compete(&mut pending, retry, event, reentry_permit)
+            .await
+    }
+}
+
+impl Drop for Applicant<'_, '_> {
+    fn drop(&mut self) {
+        self.give_up();
+    }
+}
+
+impl<'a> Acquisition<'a> {
+    /// Waits for admission, and then competes for the lock. `permit` is set if the call has a place already.
+    pub(super) async fn admit_and_compete(
+        &self,
+        begin: Moment,
+        permit: &mut Option<AdmissionPermit<'a>>,
+        reentry_permit: Option<&ReentryPermit>,
+    ) -> Result<LockGuard> {
+        if permit.is_none() && self.deadlines.wait != Wait::No {
+            let is_holder = reentry_permit.is_some_and(|it| it.is_holder);
+            *permit = Some(self.arrive(is_holder, self.kind(), begin)?);
+        }
+        let poll_probe = permit.as_ref().map(AdmissionPermit::poll_probe);
+        let mut applicant = Applicant {
+            call: self,
+            begin,
+            permit: permit.take(),
+            owed_until: self.deadlines.owed_until(begin),
+            inherited: None,
+            slot: None,
+            activity: Some(self.inner.lifecycle.begin()),
+        };
+        let mut stages = pin!(async {
+            applicant.wait(reentry_permit).await?;
+            Box::pin(applicant.compete(reentry_permit)).await
+        });
+        poll_fn(|context| {
+            if let Some(poll_probe) = &poll_probe {
+                poll_probe.record_poll(context.waker());
+            }
+            stages.as_mut().poll(context)
+        })
+        .await
+    }
+
+    /// Returns the refusal to report for a call that began this lock at `begin`, given the `last` one that is known.
+    pub(super) fn explain(&self, last: Option<Refusal>, begin: Moment) -> Option<Refusal> {
+        last.or_else(|| self.refusal_by_limiter())
+            .or_else(|| self.deadlines.presumed_refusal(begin))
+    }
+
+    /// Returns the refusal for a call that got no reply while the limiter is active. The lock may be free, so a call
+    /// that does not wait must not get `Busy`.
+    pub(super) fn refusal_by_limiter(&self) -> Option<Refusal> {
+        let limiter = self.inner.admission.limiter.as_ref()?;
+        Some(
+            limiter
+                .diagnosis(self.deadlines.started)?
+                .and_then(|()| match self.deadlines.wait {
+                    Wait::No => Err(StoreError::transient("the store is overloaded")),
+                    _ => Ok(Busy::default()),
+                }),
+        )
+    }
+
+    /// Whether the call would be held back as a local waiter. Never true if its owner holds the lock in this client.
+    pub(super) fn is_congested(&self) -> bool {
+        let holds = |owner| !self.inner.watchdog.holds_of(owner, &self.key).is_empty();
+        self.deadlines.wait != Wait::No
+            && self.inner.admission.is_congested(&self.key)
+            && !self.owner.is_some_and(holds)
+    }
+
+    /// Waits for admission ahead of the acquisition. Returns `None` if the wait ends without a refusal by the store.
+    pub(super) async fn wait_for_admission(&self) -> Result<Option<AdmissionPermit<'a>>> {
+        let mut permit = self.arrive(false, None, self.inner.clock.now())?;
+        let turn = self
+            .until(self.deadlines.wait_end(), pin!(permit.turn()))
+            .await;
+        match turn.map(|(turn, _)| turn) {
+            Some(Turn::Admitted) => Ok(Some(permit)),
+            Some(Turn::TooMany) => Err(self.reject(Some(permit))),
+            // The acquisition then decides whether the call is still owed an attempt.
+            Some(Turn::Refused) | None if !permit.is_refused() => {
+                permit.release_unused();
+                Ok(None)
+            }
+            Some(Turn::Refused) | None => {
+                let error = self.refused(permit.last_refusal());
+                self.metrics.acquiring(&self.key).failed(&error);
+                Err(error)
+            }
+        }
+    }
+
+    /// Returns `None` if the call cannot inherit a request. An heir adopts the request's owner ID, so it must not have
+    /// an explicit owner.
+    fn kind(&self) -> Option<RequestKind> {
+        if self.owner.is_some() || self.holds_others {
+            return None;
+        }
+        Some(RequestKind {
+            mode: self.mode,
+            ttl: self.first_ttl,
+            asker: self.asker.clone(),
+            runtime: Runtime::current()?,
+        })
+    }
+
+    fn arrive(
+        &self,
+        is_holder: bool,
+        kind: Option<RequestKind>,
+        now: Moment,
+    ) -> Result<AdmissionPermit<'a>> {
+        let call = Call {
+            started: self.deadlines.started,
+            mode: self.mode,
+            owner: self.owner,
+            lookup_by: self.deadlines.lookup_by(now),
+            is_holder: is_holder || self.is_holder,
+            holds_others: self.holds_others,
+            kind,
+            poll_probe: Arc::default(),
+        };
+        let permit = self.inner.admission.arrive(&self.key, call, now);
+        permit.map_err(|busy| {
+            let key = self.key.clone();
+            Error::Busy { key, busy }
+        })
+    }
+
+    /// Builds the error for a call that exceeds `max_waiters`.
+    pub(super) fn reject(&self, permit: Option<AdmissionPermit<'_>>) -> Error {
+        let last = permit.as_ref().and_then(AdmissionPermit::last_refusal);
+        if let Some(permit) = permit {
+            permit.reject();
+        }
+        Error::Busy {
+            key: self.key.clone(),
+            busy: Box::new(last.and_then(Result::ok).unwrap_or_default()),
+        }
+    }
+}
