@@ -10,15 +10,16 @@ use std::{
     io,
     net::{SocketAddr, ToSocketAddrs},
     panic::{self, AssertUnwindSafe},
-    pin::pin,
+    pin::Pin,
     sync::mpsc,
-    task::Poll,
+    task::{Context, Poll},
     thread,
     time::Duration,
 };
 
 use futures_util::FutureExt;
-use tokio::{runtime, sync::oneshot};
+use pin_project_lite::pin_project;
+use tokio::{runtime, sync::oneshot, task::unconstrained};
 
 #[cfg(feature = "simulation")]
 pub use simulated::{Host, enter};
@@ -129,26 +130,42 @@ pub struct Elapsed(());
 /// # Cancel safety
 ///
 /// This function is cancel safe if `work` is.
-pub async fn timeout<F: Future>(limit: Duration, work: F) -> Result<F::Output, Elapsed> {
-    let start = Instant::now();
-    let mut work = pin!(work);
-    #[cfg(feature = "simulation")]
-    if let Some(elapsed) = simulated::current().map(|host| host.sleep(limit)) {
-        return tokio::select! {
-            biased;
-            output = work => Ok(output),
-            () = elapsed => Err(Elapsed(())),
-        };
+pub fn timeout<F: Future>(
+    limit: Duration,
+    work: F,
+) -> impl Future<Output = Result<F::Output, Elapsed>> {
+    let timer = async move {
+        let start = Instant::now();
+        loop {
+            // Otherwise work that uses up the task's budget would keep the timer from firing.
+            unconstrained(sleep(limit.saturating_sub(start.elapsed()))).await;
+            if start.elapsed() >= limit {
+                return;
+            }
+        }
+    };
+    Timeout { work, timer }
+}
+
+pin_project! {
+    /// An `async fn` would store its work twice: as an argument, and pinned.
+    struct Timeout<F, T> {
+        #[pin]
+        work: F,
+        #[pin]
+        timer: T,
     }
-    // Work that is ready needs no timer, and therefore no runtime.
-    if let Poll::Ready(output) = futures_util::poll!(&mut work) {
-        return Ok(output);
-    }
-    loop {
-        let left = limit.saturating_sub(start.elapsed());
-        match tokio::time::timeout(left, &mut work).await {
-            Err(_) if start.elapsed() < limit => {}
-            outcome => return outcome.map_err(|_| Elapsed(())),
+}
+
+impl<F: Future, T: Future> Future for Timeout<F, T> {
+    type Output = Result<F::Output, Elapsed>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        match this.work.poll(context) {
+            // Work that is ready needs no timer, and therefore no runtime.
+            Poll::Ready(output) => Poll::Ready(Ok(output)),
+            Poll::Pending => this.timer.poll(context).map(|_| Err(Elapsed(()))),
         }
     }
 }

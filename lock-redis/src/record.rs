@@ -81,13 +81,14 @@
 //! time at which a client without `INFO` first saw its process; it is valid while the script `return 'TIME' --
 //! distlock` is cached.
 
-use std::{fmt::Write as _, io::Write as _, sync::Arc, time::Duration};
+use std::{fmt::Write as _, sync::Arc, time::Duration};
 
 use lock_core::{
     Asker, Busy, Claim, FencingToken, Holder, LockInfo, LockKey, Mode, OwnerId, StoreError, Ttl,
     Waiter,
 };
 use redis::{Cmd, Value};
+use uuid::Uuid;
 
 use crate::error::foreign_value;
 
@@ -166,6 +167,9 @@ pub(crate) fn tag(key: &LockKey) -> String {
 }
 
 fn escape(text: &str, into: &mut String) {
+    if !text.bytes().any(|byte| matches!(byte, b'%' | b'{' | b'}')) {
+        return into.push_str(text);
+    }
     for c in text.chars() {
         match c {
             '%' => into.push_str("%25"),
@@ -207,9 +211,13 @@ pub(crate) fn lock_of(prefix: &str, name: &[u8]) -> Option<(LockKey, Part)> {
 
 /// Returns `-OWNER\nHOLD\n`, the start of the claim key's value for a single hold without waiters.
 pub(crate) fn id(claim: &Claim) -> [u8; 67] {
-    let mut id = [0; 67];
-    // Cannot fail, because both IDs have a fixed length.
-    let _ = write!(&mut id[..], "-{}\n{}\n", claim.owner, claim.hold);
+    let mut id = [b'\n'; 67];
+    id[0] = b'-';
+    for (start, number) in [(1, claim.owner.as_u128()), (34, claim.hold.as_u128())] {
+        Uuid::from_u128(number)
+            .simple()
+            .encode_lower(&mut id[start..]);
+    }
     id
 }
 
@@ -222,7 +230,8 @@ pub(crate) fn asker(asker: &Asker, can_notify: bool) -> String {
         text.push('0');
     }
     // Writing to a string cannot fail.
-    let _ = write!(text, "{}\n{host}\n{label}", asker.pid());
+    let _ = write!(text, "{}", asker.pid());
+    text.extend(["\n", host, "\n", label]);
     text
 }
 

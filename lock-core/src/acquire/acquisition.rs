@@ -58,7 +58,7 @@ impl<'a> Acquisition<'a> {
     pub(crate) async fn acquire(
         &self,
         now: Moment,
-        permit: &mut Option<AdmissionPermit<'a>>,
+        permit: &mut Option<Box<AdmissionPermit<'a>>>,
     ) -> Result<LockGuard> {
         let acquiring = self.metrics.acquiring(&self.key);
         let acquired = pin!(self.acquire_unrecorded(now, permit));
@@ -73,7 +73,7 @@ impl<'a> Acquisition<'a> {
     async fn acquire_unrecorded(
         &self,
         now: Moment,
-        permit: &mut Option<AdmissionPermit<'a>>,
+        permit: &mut Option<Box<AdmissionPermit<'a>>>,
     ) -> Result<LockGuard> {
         match self.owner {
             None => self.admit_and_compete(now, permit, None).await,
@@ -118,7 +118,7 @@ impl<'a> Acquisition<'a> {
         &self,
         owner: OwnerId,
         mut now: Moment,
-        permit: &mut Option<AdmissionPermit<'a>>,
+        permit: &mut Option<Box<AdmissionPermit<'a>>>,
     ) -> Result<LockGuard> {
         let (inner, Deadlines { started, wait, .. }) = (self.inner, self.deadlines);
         let end = match wait {
@@ -130,11 +130,8 @@ impl<'a> Acquisition<'a> {
             let entry = inner
                 .reentry
                 .enter(owner, &self.key, self.mode, inner, now)?;
-            if !matches!(entry, Entry::First(_)) {
-                permit
-                    .take()
-                    .into_iter()
-                    .for_each(AdmissionPermit::release_unused);
+            if let Some(permit) = permit.take_if(|_| !matches!(entry, Entry::First(_))) {
+                permit.release_unused();
             }
             match entry {
                 Entry::Reentered(held) => {

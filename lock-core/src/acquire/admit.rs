@@ -7,11 +7,7 @@ use std::{future::poll_fn, pin::pin, sync::Arc};
 
 use crate::{
     Busy, Error, LockGuard, Moment, Result, StoreError, Wait,
-    acquire::{
-        acquisition::Acquisition,
-        pending::PendingRequest,
-        retry::{Event, Refusal, Retry},
-    },
+    acquire::{acquisition::Acquisition, pending::PendingRequest, retry::Refusal},
     admission::{
         AdmissionPermit, Call, InheritedPlace, Slot, Turn,
         place::{Place, RequestKind},
@@ -27,7 +23,7 @@ struct Applicant<'a, 'b> {
     /// When the call began to acquire this lock.
     begin: Moment,
     /// `None` for a call that does not wait.
-    permit: Option<AdmissionPermit<'a>>,
+    permit: Option<Box<AdmissionPermit<'a>>>,
     /// The deadline of the full attempt that a short wait is owed.
     owed_until: Option<Moment>,
     inherited: Option<Box<InheritedPlace>>,
@@ -37,18 +33,19 @@ struct Applicant<'a, 'b> {
 }
 
 impl<'a> Applicant<'a, '_> {
-    /// Waits for a place in the store's queue, and then for the limiter.
+    /// Waits for a place in the store's queue, and then for the limiter. Both waits are boxed, since a free lock needs
+    /// neither.
     async fn wait(&mut self, reentry_permit: Option<&ReentryPermit>) -> Result<()> {
         let call = self.call;
         if self
             .permit
-            .as_ref()
+            .as_deref()
             .is_some_and(AdmissionPermit::is_held_back)
         {
             if let Some(reentry_permit) = reentry_permit {
                 reentry_permit.set_waiting();
             }
-            match self.wait_for_place().await {
+            match Box::pin(self.wait_for_place()).await {
                 Some(Turn::Admitted) => {}
                 Some(Turn::TooMany) => {
                     self.activity = None;
@@ -74,8 +71,11 @@ impl<'a> Applicant<'a, '_> {
         };
         if self.slot.is_none() {
             let end = self.owed_until.unwrap_or(call.deadlines.wait_end());
-            let slot = pin!(limiter.enter(call.deadlines.started, &call.metrics));
-            self.slot = call.until(end, slot).await;
+            self.slot = Box::pin(async move {
+                let slot = pin!(limiter.enter(call.deadlines.started, &call.metrics));
+                call.until(end, slot).await
+            })
+            .await;
         }
         match &mut self.slot {
             Some(slot) => slot.measure(call.deadlines.first_limit(call.deadlines.started)),
@@ -146,14 +146,8 @@ impl<'a> Applicant<'a, '_> {
     async fn compete(&mut self, reentry_permit: Option<&ReentryPermit>) -> Result<LockGuard> {
         let activity = self.activity.take().ok_or(Error::Closed)?;
         let mut pending = self.request(activity);
-        let event = match &pending.place.turn {
-            Some((busy, _)) => Event::Refused(Ok(Busy::clone(busy))),
-            None if pending.has_begun() && self.owed_until.is_none() => Event::Due,
-            None => Event::Started,
-        };
-        let retry = Retry::new(self.call.deadlines, self.begin, self.owed_until);
         (self.call)
-            .compete(&mut pending, retry, event, reentry_permit)
+            .compete(&mut pending, self.begin, self.owed_until, reentry_permit)
             .await
     }
 }
@@ -169,23 +163,26 @@ impl<'a> Acquisition<'a> {
     pub(super) async fn admit_and_compete(
         &self,
         begin: Moment,
-        permit: &mut Option<AdmissionPermit<'a>>,
+        permit: &mut Option<Box<AdmissionPermit<'a>>>,
         reentry_permit: Option<&ReentryPermit>,
     ) -> Result<LockGuard> {
-        if permit.is_none() && self.deadlines.wait != Wait::No {
-            let is_holder = reentry_permit.is_some_and(|it| it.is_holder);
-            *permit = Some(self.arrive(is_holder, self.kind(), begin)?);
-        }
-        let poll_probe = permit.as_ref().map(AdmissionPermit::poll_probe);
         let mut applicant = Applicant {
             call: self,
             begin,
-            permit: permit.take(),
+            permit: match permit.take() {
+                Some(permit) => Some(permit),
+                None if self.deadlines.wait == Wait::No => None,
+                None => {
+                    let is_holder = reentry_permit.is_some_and(|it| it.is_holder);
+                    Some(self.arrive(is_holder, self.kind(), begin)?)
+                }
+            },
             owed_until: self.deadlines.owed_until(begin),
             inherited: None,
             slot: None,
             activity: Some(self.inner.lifecycle.begin()),
         };
+        let poll_probe = applicant.permit.as_deref().map(AdmissionPermit::poll_probe);
         let mut stages = pin!(async {
             applicant.wait(reentry_permit).await?;
             Box::pin(applicant.compete(reentry_permit)).await
@@ -228,7 +225,7 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Waits for admission ahead of the acquisition. Returns `None` if the wait ends without a refusal by the store.
-    pub(super) async fn wait_for_admission(&self) -> Result<Option<AdmissionPermit<'a>>> {
+    pub(super) async fn wait_for_admission(&self) -> Result<Option<Box<AdmissionPermit<'a>>>> {
         let mut permit = self.arrive(false, None, self.inner.clock.now())?;
         let turn = self
             .until(self.deadlines.wait_end(), pin!(permit.turn()))
@@ -268,7 +265,7 @@ impl<'a> Acquisition<'a> {
         is_holder: bool,
         kind: Option<RequestKind>,
         now: Moment,
-    ) -> Result<AdmissionPermit<'a>> {
+    ) -> Result<Box<AdmissionPermit<'a>>> {
         let call = Call {
             started: self.deadlines.started,
             mode: self.mode,
@@ -287,8 +284,8 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Builds the error for a call that exceeds `max_waiters`.
-    pub(super) fn reject(&self, permit: Option<AdmissionPermit<'_>>) -> Error {
-        let last = permit.as_ref().and_then(AdmissionPermit::last_refusal);
+    pub(super) fn reject(&self, permit: Option<Box<AdmissionPermit<'_>>>) -> Error {
+        let last = permit.as_deref().and_then(AdmissionPermit::last_refusal);
         if let Some(permit) = permit {
             permit.reject();
         }

@@ -9,10 +9,7 @@ use crate::{
         pending::PendingRequest,
         retry::{Action, Event, Retry, WaitTarget, extra_delay, safety_retry},
     },
-    admission::{
-        AdmissionPermit,
-        place::{PlaceFuture, Wakeup},
-    },
+    admission::place::{PlaceFuture, Wakeup},
     client::reentry::ReentryPermit,
 };
 
@@ -27,13 +24,20 @@ impl<'a> Acquisition<'a> {
     pub(super) async fn compete(
         &self,
         pending: &mut PendingRequest<'a>,
-        mut retry: Retry,
-        mut event: Event,
+        begin: Moment,
+        owed_until: Option<Moment>,
         reentry_permit: Option<&ReentryPermit>,
     ) -> Result<LockGuard> {
+        let mut retry = Retry::new(self.deadlines, begin, owed_until);
+        let first = match &pending.place.turn {
+            Some((busy, _)) => Event::Refused(Ok(Busy::clone(busy))),
+            None if pending.has_begun() && owed_until.is_none() => Event::Due,
+            None => Event::Started,
+        };
+        let (mut is_repeat, mut now) = (false, self.inner.clock.now());
+        let mut action = retry.step(first, now);
         loop {
-            let (is_repeat, now) = (matches!(event, Event::ShortLease), self.inner.clock.now());
-            event = match retry.step(event, now) {
+            let event = match action {
                 Action::Attempt(limit) => {
                     match self.attempt(pending, &retry, now, limit, is_repeat).await? {
                         Reply::Granted(guard) => return Ok(guard),
@@ -47,16 +51,24 @@ impl<'a> Acquisition<'a> {
                     Box::pin(self.wait(pending, until, retry.wait_end())).await
                 }
                 Action::GiveUp(limit) => {
-                    let last = retry
-                        .last_refusal
-                        .take()
-                        .or_else(|| pending.permit()?.last_refusal());
-                    let last = self.explain(last, retry.begin);
-                    pending.give_up(limit).await;
-                    return Err(self.refused(last));
+                    return Err(Box::pin(self.give_up(pending, &mut retry, limit)).await);
                 }
             };
+            (is_repeat, now) = (matches!(event, Event::ShortLease), self.inner.clock.now());
+            action = retry.step(event, now);
         }
+    }
+
+    async fn give_up(
+        &self,
+        pending: &mut PendingRequest<'_>,
+        retry: &mut Retry,
+        limit: Duration,
+    ) -> Error {
+        let last = (retry.last_refusal.take()).or_else(|| pending.permit()?.last_refusal());
+        let last = self.explain(last, retry.begin);
+        pending.give_up(limit).await;
+        self.refused(last)
     }
 
     async fn attempt(
@@ -124,10 +136,9 @@ impl<'a> Acquisition<'a> {
             return Err(error);
         }
         if self.is_deadlocked(pending.claim().owner, &busy).await {
-            pending
-                .take_permit()
-                .into_iter()
-                .for_each(AdmissionPermit::release_unused);
+            if let Some(permit) = pending.take_permit() {
+                permit.release_unused();
+            }
             pending
                 .give_up(self.deadlines.limit(self.inner.clock.now()))
                 .await;

@@ -1,4 +1,8 @@
-//! The builder for acquiring a lock.
+//! Acquiring locks: everything between an application's call and its guard. This file has the builder.
+//!
+//! Read `acquisition.rs` first. It follows one call, which waits for admission in `admit.rs` and then sends requests in
+//! `compete.rs`, as `retry.rs` decides. `pending.rs` cancels the request of a call that gives up. `all.rs` and `ordered.rs`
+//! acquire several locks, and `run.rs` runs work under a lock.
 
 use std::{num::NonZeroU32, pin::Pin, sync::Arc, time::Duration};
 
@@ -67,7 +71,7 @@ use crate::{
 #[must_use = "nothing is acquired before `.await`, `acquire`, `try_acquire` or `run`"]
 pub struct Acquire {
     client: LockClient,
-    key: Result<LockKey>,
+    key: Result<LockKey, Box<Error>>,
     permits: u32,
     /// The total number of permits, if the lock is shared.
     limit: Option<u32>,
@@ -77,7 +81,7 @@ pub struct Acquire {
 impl Acquire {
     pub(crate) fn new(client: LockClient, key: Result<LockKey>) -> Self {
         Self {
-            key,
+            key: key.map_err(Box::new),
             permits: 1,
             limit: None,
             options: AcquireOptions::of(&client.inner),
@@ -205,17 +209,27 @@ impl Acquire {
     /// This method is cancel safe. Dropping the future cancels the request in the background, and
     /// releases a grant that arrives late.
     pub async fn acquire(self) -> Result<LockGuard> {
-        let mode = self.mode()?;
-        let acquisition = self.options.start(&self.client.inner, self.key?, mode)?;
-        acquisition
-            .acquire(acquisition.deadlines.started, &mut None)
-            .await
+        self.unboxed().await
+    }
+
+    /// An `async fn` would store `self` twice.
+    #[allow(clippy::manual_async_fn)]
+    fn unboxed(self) -> impl Future<Output = Result<LockGuard>> + Send {
+        async move {
+            let mode = self.mode()?;
+            let acquisition =
+                self.options
+                    .start(&self.client.inner, self.key.map_err(|it| *it)?, mode)?;
+            acquisition
+                .acquire(acquisition.deadlines.started, &mut None)
+                .await
+        }
     }
 
     /// Validates the key and the mode, for a caller that acquires the lock repeatedly.
     pub(crate) fn into_parts(self) -> Result<(LockClient, LockKey, Mode, AcquireOptions)> {
         let mode = self.mode()?;
-        Ok((self.client, self.key?, mode, self.options))
+        Ok((self.client, self.key.map_err(|it| *it)?, mode, self.options))
     }
 
     fn mode(&self) -> Result<Mode> {
@@ -408,7 +422,7 @@ impl IntoFuture for Acquire {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.acquire())
+        Box::pin(self.unboxed())
     }
 }
 

@@ -83,7 +83,7 @@ impl<'a> Progress<'a> {
 
     /// Waits for admission to the first congested lock, then acquires the free locks before it. Otherwise every new
     /// call would acquire and release those. If one of them is busy, the call has to wait and gives up its place.
-    async fn wait_for_congested(&mut self) -> Result<Option<AdmissionPermit<'a>>> {
+    async fn wait_for_congested(&mut self) -> Result<Option<Box<AdmissionPermit<'a>>>> {
         let Some(index @ 1..) = self.first_congested() else {
             return Ok(None);
         };

@@ -28,7 +28,7 @@ pub(crate) struct PendingRequest<'a> {
     attempts: u32,
     pub(super) failures: FailureStreak<'a>,
     /// `None` for a call that does not wait.
-    permit: Option<AdmissionPermit<'a>>,
+    permit: Option<Box<AdmissionPermit<'a>>>,
     /// Dropped only after `drop` has passed the request to the watchdog.
     _activity: Activity<'a>,
 }
@@ -38,7 +38,7 @@ impl<'a> PendingRequest<'a> {
         inner: &'a Arc<Inner>,
         place: Place,
         mode: Mode,
-        permit: Option<AdmissionPermit<'a>>,
+        permit: Option<Box<AdmissionPermit<'a>>>,
         slot: Option<Slot>,
         activity: Activity<'a>,
     ) -> Self {
@@ -59,14 +59,14 @@ impl<'a> PendingRequest<'a> {
     }
 
     pub(crate) fn permit(&self) -> Option<&AdmissionPermit<'a>> {
-        self.permit.as_ref()
+        self.permit.as_deref()
     }
 
     pub(crate) fn permit_mut(&mut self) -> Option<&mut AdmissionPermit<'a>> {
-        self.permit.as_mut()
+        self.permit.as_deref_mut()
     }
 
-    pub(crate) fn take_permit(&mut self) -> Option<AdmissionPermit<'a>> {
+    pub(crate) fn take_permit(&mut self) -> Option<Box<AdmissionPermit<'a>>> {
         self.permit.take()
     }
 
@@ -100,7 +100,7 @@ impl<'a> PendingRequest<'a> {
         now: Moment,
         own_limit: Duration,
     ) -> Result<SharedAttempt, StoreError> {
-        let slot = self.take_slot(now);
+        let mut slot = self.take_slot(now);
         self.attempts += 1;
         if let Some(permit) = &mut self.permit {
             permit.sending();
@@ -130,7 +130,7 @@ impl<'a> PendingRequest<'a> {
             let (store, claim, mode) = (self.inner.store.clone(), claim.clone(), self.mode);
             PlaceFuture::Polled(Box::pin(async move {
                 let request = pin!(dispatch::acquire(&*store, &claim, mode));
-                match slot {
+                match &mut slot {
                     Some(slot) => slot.send(request).await,
                     None => request.await,
                 }
@@ -199,10 +199,8 @@ impl<'a> PendingRequest<'a> {
         self.place.turn = None;
         if self.place.state == State::Recorded && !self.place.attempt_in_flight && !limit.is_zero()
         {
-            // Boxed only here, since most calls that give up in overload have nothing to release.
             let release = dispatch::release(&*self.inner.store, &self.place.claim, self.mode);
-            let release = Box::pin(self.inner.send_within(limit, release, || ()));
-            if release.await.is_ok() {
+            if self.inner.send_within(limit, release, || ()).await.is_ok() {
                 self.place.state = State::NothingToCancel;
             }
         }

@@ -127,7 +127,7 @@ pub(crate) struct Slot {
     time_limit: Option<Duration>,
     /// When the call began, if it has waited for this slot.
     waited_since: Option<Moment>,
-    outcome: Option<Result<(), StoreError>>,
+    outcome: Option<Result<(), Box<StoreError>>>,
 }
 
 impl Slot {
@@ -154,7 +154,7 @@ impl Slot {
 
     /// Awaits the attempt's `request`, and records its outcome.
     pub(crate) async fn send<T>(
-        mut self,
+        &mut self,
         mut request: Pin<&mut impl Future<Output = Result<T, StoreError>>>,
     ) -> Result<T, StoreError> {
         let waker = Waker::from(self.attempt.clone());
@@ -166,7 +166,7 @@ impl Slot {
         .await;
         self.outcome = match &reply {
             Err(error) if error.is_timeout() => None,
-            Err(error) if !error.requires_new_hold() => Some(Err(error.clone())),
+            Err(error) if !error.requires_new_hold() => Some(Err(Box::new(error.clone()))),
             _ => Some(Ok(())),
         };
         reply
@@ -198,7 +198,7 @@ impl Drop for Slot {
             }
         }
         if let Some(outcome) = outcome {
-            state.finished(outcome, now);
+            state.finished(outcome.map_err(|error| *error), now);
         } else if let Some(started) = self.waited_since {
             // FIFO order has admitted the call too late.
             state.gave_up(started, now);

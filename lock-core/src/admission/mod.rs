@@ -3,7 +3,7 @@
 //! If every arrival joined the store's queue and withdrew again, traffic would follow arrivals, and FIFO would
 //! hand the lock to waiters that are about to give up. So a call that may wait needs one of its client's
 //! [places](place) in that queue, and is a *local waiter* until it has one. [`window`] lists the rules, and
-//! docs/guarantees.md states what users can rely on.
+//! docs/overload.md states what users can rely on.
 //!
 //! With many locks, the store can be saturated although no single lock is overloaded. So a call that has a place may
 //! also have to wait for the [`limiter`] before its first request.
@@ -16,6 +16,8 @@
 //!   acquires the free ones; see `acquire::ordered`.
 //!
 //! The watchdog frees the places of unpolled futures, so no call depends on another future of the application.
+//!
+//! Read [`window`] first for one lock, and [`limiter`] for the whole store.
 
 mod backlog;
 mod controller;
@@ -112,7 +114,7 @@ impl Admission {
         key: &LockKey,
         call: Call,
         now: Moment,
-    ) -> Result<AdmissionPermit<'_>, Box<Busy>> {
+    ) -> Result<Box<AdmissionPermit<'_>>, Box<Busy>> {
         let mut state = self.state.lock();
         state.last_call += 1;
         let id = (call.started, state.last_call);
@@ -136,7 +138,14 @@ impl Admission {
         // Dropping a permit locks the state, so unlock it before creating one.
         drop(state);
         let call = Call { is_holder, ..call };
-        Ok(AdmissionPermit::new(self, key.clone(), id, call, verdict?))
+        // Boxed, because it moves through the futures of the call's stages.
+        Ok(Box::new(AdmissionPermit::new(
+            self,
+            key.clone(),
+            id,
+            call,
+            verdict?,
+        )))
     }
 
     /// How many locks the client is acquiring.

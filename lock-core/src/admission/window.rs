@@ -23,7 +23,7 @@
 //!
 //! Each rule has a test in the simulator's `admission/rules.rs` that fails without it.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use super::{
     backlog::{Backlog, CallId},
@@ -61,8 +61,8 @@ const POLL_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Window {
-    /// The calls that have a place.
-    slots: BTreeMap<CallId, Arc<PollProbe>>,
+    /// The calls that have a place, sorted. Most arrive last and leave first.
+    slots: VecDeque<(CallId, Arc<PollProbe>)>,
     size: usize,
     overload: Overload,
     is_overloaded: bool,
@@ -77,7 +77,7 @@ pub(super) struct Window {
 impl Default for Window {
     fn default() -> Self {
         Self {
-            slots: BTreeMap::new(),
+            slots: VecDeque::new(),
             size: INITIAL_PLACES,
             overload: Overload::default(),
             is_overloaded: false,
@@ -167,12 +167,14 @@ impl Window {
     }
 
     pub(super) fn occupy(&mut self, call: CallId, poll_probe: Arc<PollProbe>) {
-        self.slots.insert(call, poll_probe);
+        let index = self.slots.partition_point(|(id, _)| *id < call);
+        self.slots.insert(index, (call, poll_probe));
     }
 
     /// Returns whether the call had a place.
     pub(super) fn vacate(&mut self, call: CallId) -> bool {
-        self.slots.remove(&call).is_some()
+        let index = self.slots.binary_search_by_key(&call, |(id, _)| *id);
+        index.is_ok_and(|index| self.slots.remove(index).is_some())
     }
 
     /// Records that a call has joined the store's queue, which now has `length` waiters.
@@ -230,13 +232,14 @@ impl Window {
 
     /// Frees the places of the futures that have ignored [`send_probes`](Self::send_probes).
     pub(super) fn vacate_unpolled(&mut self) {
-        self.slots.retain(|_, poll_probe| !poll_probe.is_unpolled());
+        self.slots
+            .retain(|(_, poll_probe)| !poll_probe.is_unpolled());
     }
 
     pub(super) fn send_probes(&mut self, now: Moment) {
         self.next_probe = now + POLL_PROBE_INTERVAL;
         self.slots
-            .values()
-            .for_each(|poll_probe| poll_probe.request());
+            .iter()
+            .for_each(|(_, poll_probe)| poll_probe.request());
     }
 }

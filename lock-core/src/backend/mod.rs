@@ -1,4 +1,8 @@
 //! Code that the stores of this workspace share. It may change with every release, so other stores must not use it.
+//!
+//! Each directory solves one problem: `connection/` keeps connections alive, `batching/` combines requests, `rows/` decides
+//! on a lock that is stored as a row, `settings/` reads URLs and `instruments/` counts events. Read `adapter.rs` first: it
+//! turns a store's three operations into the public trait.
 
 mod adapter;
 mod batching;

@@ -1,8 +1,6 @@
 //! The state that a client shares with its clones and guards.
 
-use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
-
-use futures_util::poll;
+use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use crate::{
     Asker, Claim, Clock, DistributedLock, Error, LockKey, Mode, Release, Result, StoreError,
@@ -139,13 +137,15 @@ impl Inner {
         request: impl Future<Output = Result<T, StoreError>>,
         sent: impl FnOnce(),
     ) -> Result<T, StoreError> {
-        let mut request = pin!(request);
-        // The memory store answers immediately, so avoid the cost of a timer.
-        if let Poll::Ready(answer) = poll!(&mut request) {
-            return answer;
-        }
-        sent();
-        match Box::pin(timeout(limit, request)).await {
+        let (mut request, mut sent) = (pin!(timeout(limit, request)), Some(sent));
+        let answer = poll_fn(|context| {
+            let answer = request.as_mut().poll(context);
+            if let Some(sent) = sent.take_if(|_| answer.is_pending()) {
+                sent();
+            }
+            answer
+        });
+        match answer.await {
             Ok(answer) => answer,
             Err(_) => Err(StoreError::timeout(format!(
                 "no answer in time; the operation timeout is {:?}",

@@ -1,4 +1,7 @@
-//! The client that applications use to acquire locks.
+//! The client that applications use to acquire locks. It adds waiting, reentrancy, renewal and shutdown to a store.
+//!
+//! Read `inner.rs` first: it has the state that clones and guards share, and sends their requests. `reentry.rs` lets the
+//! tasks of one owner share a lock, and `shutdown.rs` drains the client. The calls themselves are in `acquire/`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The test suite that every store must pass.
+//! The test suite that every store must pass. In the source, `operations/` tests a store alone, and `through_client/`
+//! with a client on top; read `operations/exclusion.rs` first.
 //!
 //! Each check, or *behavior*, is a public async function whose documentation states what it tests and which clause of
 //! the contract requires that. A store runs all of them with one line in a separate test file:

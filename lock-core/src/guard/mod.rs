@@ -1,4 +1,7 @@
-//! The guard of a lock.
+//! The guard of a lock: the application's handle on one hold, which reports its loss and releases it.
+//!
+//! Read this file first. The lease itself is in `watchdog/held.rs`, which all guards of a hold share. `upgrade.rs` changes
+//! the mode, `handoff.rs` passes a hold to another process, and `fence.rs` checks tickets.
 
 pub(crate) mod fence;
 pub(crate) mod handoff;

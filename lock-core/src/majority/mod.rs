@@ -1,4 +1,8 @@
-//! Locks that are kept in several independent stores.
+//! Locks that are kept in several independent stores, as in Redlock. Each store is a *voter*, and a lock is held while a
+//! majority of them grants it.
+//!
+//! Read `voters.rs` first, which asks them all, and then `acquire.rs`. `restore.rs` regains the vote of a store that has
+//! lost a lock.
 
 mod acquire;
 mod answers;

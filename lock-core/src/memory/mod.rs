@@ -1,4 +1,6 @@
 //! The in-memory store. It implements the whole contract, and is the reference model for the other stores.
+//!
+//! Read `lock.rs` first: it has the state of one lock, and the rules in their simplest form.
 
 mod lock;
 mod queue;

@@ -1,4 +1,7 @@
-//! Switching stores without two holders.
+//! Switching stores without two holders. Meanwhile, each lock is acquired in both the old store and the new one. A *move*
+//! also switches to the new store's tokens, and records that in the new store.
+//!
+//! Read `acquire.rs` first. `switch.rs` carries out a move, and `marker.rs` decides which store's tokens are valid.
 
 mod acquire;
 mod admin;

@@ -3,6 +3,8 @@
 //! Implement [`RecordStore`], and pass it to [`RecordLock::new`]. The result has FIFO order, reentrancy, read-write
 //! locks, semaphores and fencing tokens. Each operation reads the lock's record and writes it back, so it suits
 //! elections and jobs, not hot locks. The manual's page "Writing a store" has the costs, the limits and examples.
+//!
+//! In the source, read `rows.rs` first: it loads and writes the record of a lock.
 
 mod format;
 mod lock;

@@ -1,7 +1,8 @@
 //! The interface that stores implement.
 //!
 //! A store implements [`DistributedLock`] with the types in this module, along with some that
-//! applications also use, such as [`LockKey`] and [`StoreError`].
+//! applications also use, such as [`LockKey`] and [`StoreError`]. Read the trait first, and then [`Claim`], the request
+//! that its methods take.
 //!
 //! ```
 //! # use lock_core as distlock;

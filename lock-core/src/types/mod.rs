@@ -1,4 +1,6 @@
-//! The values that clients and stores exchange.
+//! The values that clients and stores exchange. Their constructors validate them, so no store has to.
+//!
+//! Each file has one type. Read `id.rs` first, for owners and holds, and then `mode.rs`, for who may share a lock.
 
 pub(crate) mod id;
 pub(crate) mod info;

@@ -32,29 +32,32 @@ impl Link {
     /// Sends a command, and waits until `acks` replicas have acknowledged it. Returns how many have.
     /// Fails as soon as another server becomes master.
     pub(crate) async fn send(
-        &mut self,
+        &self,
         command: &Cmd,
         acks: u32,
         server: &Server,
     ) -> Result<(Value, u32), RedisError> {
+        let mut connection = self.connection.clone();
         if self.master.is_none() && acks == 0 {
-            return Ok((self.connection.send_packed_command(command).await?, 0));
+            return Ok((connection.send_packed_command(command).await?, 0));
         }
-        let sent = Box::pin(async {
-            if acks == 0 {
-                return Ok((self.connection.send_packed_command(command).await?, 0));
+        // Boxed, so that the future of a request to a single server stays small.
+        Box::pin(async {
+            let sent = async {
+                if acks == 0 {
+                    return Ok((connection.send_packed_command(command).await?, 0));
+                }
+                let limit = server.operation_timeout() / 2;
+                self.acks.send(&mut connection, command, acks, limit).await
+            };
+            select! {
+                answer = sent => answer,
+                () = server.replaced(self.master.as_ref()) => {
+                    Err(std::io::Error::other("another server is master now").into())
+                }
             }
-            let limit = server.operation_timeout() / 2;
-            self.acks
-                .send(&mut self.connection, command, acks, limit)
-                .await
-        });
-        select! {
-            answer = sent => answer,
-            () = server.replaced(self.master.as_ref()) => {
-                Err(std::io::Error::other("another server is master now").into())
-            }
-        }
+        })
+        .await
     }
 
     /// Sends a command to a node to which the slot is being moved. The connection must not be shared, since ASKING

@@ -26,7 +26,7 @@ use lock_core::{
     },
 };
 use parking_lot::Mutex;
-use redis::{Cmd, Value};
+use redis::{Cmd, RedisError, Value};
 use tokio::{select, sync::watch, time::sleep};
 
 use crate::{
@@ -38,12 +38,15 @@ use crate::{
     error::{Failure, Refusal},
 };
 
+/// Adds a script's keys and arguments to a command.
+pub(crate) type Fill<'a> = &'a (dyn Fn(&mut Cmd) + Sync);
+
 /// A connection that is opened on first use, on the runtime that needs it, and replaced when it breaks,
 /// hangs or leads to the wrong server.
 #[derive(Debug)]
 pub(crate) struct Connection {
     server: Server,
-    current: Mutex<Option<NumberedLink>>,
+    current: Mutex<Option<Arc<NumberedLink>>>,
     connecting: tokio::sync::Mutex<Pacer<StoreError>>,
     attempts: Attempts<Link, StoreError>,
     /// The number of the latest connection.
@@ -53,7 +56,7 @@ pub(crate) struct Connection {
     closed: AtomicBool,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct NumberedLink {
     number: u64,
     link: Link,
@@ -67,6 +70,25 @@ pub(crate) struct Reply {
     /// Whether the command was sent before on a connection that broke, and so may have been applied
     /// twice.
     pub(crate) resent: bool,
+}
+
+impl Reply {
+    /// Takes a reply and the number of replicas that have acknowledged it, of which `acks` are required.
+    fn new((value, found): (Value, u32), acks: u32, resent: bool) -> Result<Self, RedisError> {
+        Ok(Self {
+            value: value.extract_error()?,
+            missing: (found < acks).then(|| too_few_acks(found, acks)),
+            resent,
+        })
+    }
+}
+
+/// The earlier tries of a command.
+#[derive(Debug, Default)]
+struct Tries {
+    failed: u32,
+    /// Whether one may have been applied.
+    resent: bool,
 }
 
 impl Connection {
@@ -131,53 +153,51 @@ impl Connection {
 
     /// Runs a script. `fill` adds its keys and arguments; it is called again if the server does not know
     /// the script.
-    pub(crate) async fn run(
-        &self,
-        script: &Lua,
-        fill: impl Fn(&mut Cmd),
-    ) -> Result<Reply, Failure> {
-        // Since Redis 7.0, a read-only user can run read-only scripts.
+    pub(crate) fn run<'a>(
+        &'a self,
+        script: &'a Lua,
+        fill: Fill<'a>,
+    ) -> impl Future<Output = Result<Reply, Failure>> {
         if script.only_reads && !self.lacks_eval_ro.load(Ordering::Relaxed) {
-            let read = self.run_with_commands(["EVALSHA_RO", "EVAL_RO"], script, &fill);
-            match Box::pin(read).await {
-                Err(error) if error.is(Refusal::NoCommand) => {}
-                // A proxy may report an unsupported command with a different error.
-                Err(Failure { error, .. }) if error.is_transient() && may_be_refusal(&error) => {}
-                answer => return answer,
-            }
+            self.run_read_only(script, fill).boxed().left_future()
+        } else {
+            self.run_with(&["EVALSHA", "EVAL"], script, fill)
+                .right_future()
         }
-        let answer = self
-            .run_with_commands(["EVALSHA", "EVAL"], script, fill)
-            .await;
-        if script.only_reads && answer.is_ok() {
-            self.lacks_eval_ro.store(true, Ordering::Relaxed);
-        }
-        answer
     }
 
-    async fn run_with_commands(
-        &self,
-        [by_hash, by_text]: [&str; 2],
-        script: &Lua,
-        fill: impl Fn(&mut Cmd),
-    ) -> Result<Reply, Failure> {
-        let command = |name: &str, body: &str| {
-            let mut command = Cmd::with_capacity(12, 512);
-            command.arg(name).arg(body);
-            fill(&mut command);
-            command
-        };
-
+    /// Since Redis 7.0, a read-only user can run read-only scripts.
+    async fn run_read_only(&self, script: &Lua, fill: Fill<'_>) -> Result<Reply, Failure> {
         match self
-            .send(&command(by_hash, &script.sha), Some(script))
+            .run_with(&["EVALSHA_RO", "EVAL_RO"], script, fill)
             .await
         {
-            Err(failure) if failure.is(Refusal::NoScript) => {
-                let command = command(by_text, &script.text);
-                Box::pin(self.send(&command, Some(script))).await
-            }
-            answer => answer,
+            Err(error) if error.is(Refusal::NoCommand) => {}
+            // A proxy may report an unsupported command with a different error.
+            Err(Failure { error, .. }) if error.is_transient() && may_be_refusal(&error) => {}
+            answer => return answer,
         }
+        let answer = self.run_with(&["EVALSHA", "EVAL"], script, fill).await?;
+        self.lacks_eval_ro.store(true, Ordering::Relaxed);
+        Ok(answer)
+    }
+
+    /// `names` are the commands that take the script's hash and its text.
+    async fn run_with(
+        &self,
+        names: &[&str; 2],
+        script: &Lua,
+        fill: Fill<'_>,
+    ) -> Result<Reply, Failure> {
+        let mut command = Cmd::with_capacity(12, 320);
+        fill(command.arg(names[0]).arg(&script.sha));
+        match self.send(&command, Some(script)).await {
+            Err(failure) if failure.is(Refusal::NoScript) => {}
+            answer => return answer,
+        }
+        command = redis::cmd(names[1]);
+        fill(command.arg(&script.text));
+        self.send(&command, Some(script)).await
     }
 
     /// Sends a command and awaits its reply for the operation timeout at most.
@@ -202,8 +222,7 @@ impl Connection {
         let Some(open) = due else {
             return Ok(());
         };
-        let check = timeout(self.server.operation_timeout(), self.check(&open, next));
-        check
+        timeout(self.server.operation_timeout(), self.check(&open, next))
             .boxed()
             .await
             .map_err(|_| self.server.no_answer())?
@@ -278,64 +297,78 @@ impl Connection {
         script: Option<&Lua>,
         used: &AtomicU64,
     ) -> Result<Reply, Failure> {
-        const TRIES: u32 = 4;
         let acks = script
             .filter(|it| it.grants)
             .map_or(0, |_| self.server.acks());
-        let mut resent = false;
-        for tries in 1.. {
-            let mut open = self.open(used).await.map_err(Failure::broken)?;
+        let mut tries = Tries::default();
+        loop {
+            let open = self.open(used).await.map_err(Failure::broken)?;
             // The server may have restarted since the previous connection.
             if script.is_some_and(|it| it.needs_vote) {
                 self.server.check_uptime()?;
             }
-            // Boxed, like `reopen`.
-            let sent = Box::pin(open.link.send(command, acks, &self.server));
-            let answer = sent.await;
-            if answer.is_ok() {
-                open.link.idle.answered();
-            }
-            let answer = answer.and_then(|(value, found)| Ok((value.extract_error()?, found)));
-            let error = match answer {
-                Ok((value, found)) => {
-                    return Ok(Reply {
-                        value,
-                        missing: (found < acks).then(|| too_few_acks(found, acks)),
-                        resent,
-                    });
+            let recovery = {
+                let answer = open.link.send(command, acks, &self.server).await;
+                if answer.is_ok() {
+                    open.link.idle.answered();
                 }
-                Err(error) => error,
-            };
-            let failure = Failure::from(error.clone());
-            if failure.is(Refusal::Ask)
-                && let Some(node) = self.server.ask_target(&error)
-            {
-                return ask(&node, command, acks).boxed().await;
-            }
-            let is_demoted = match failure.refusal {
-                Some(Refusal::Demoted) => true,
-                // A demoted cluster node also replies with MOVED.
-                Some(Refusal::Moved) if !self.server.is_node() => {
-                    let role = Box::pin(self.server.check_role(&mut open.link.connection));
-                    role.await.is_err()
+                match answer.and_then(|it| Reply::new(it, acks, tries.resent)) {
+                    Ok(reply) => return Ok(reply),
+                    // Boxed, like `reopen`.
+                    Err(error) => self
+                        .recover(error, &open, command, acks, &mut tries)
+                        .boxed(),
                 }
-                _ => false,
             };
-            if failure.broken || is_demoted {
-                self.discard(open.number);
+            if let Some(reply) = recovery.await? {
+                return Ok(reply);
             }
-            if !(error.is_io_error() || is_demoted) || tries == TRIES {
-                return Err(failure);
-            }
-            resent |= !is_demoted;
-            // Add jitter, because many commands may have been in flight on the broken connection.
-            sleep(jitter(Duration::from_millis(5) * tries)).await;
         }
-        unreachable!("the last try returns")
+    }
+
+    /// Handles the error of a command. Returns another node's reply, or `None` if the command should be sent again.
+    async fn recover(
+        &self,
+        error: RedisError,
+        open: &NumberedLink,
+        command: &Cmd,
+        acks: u32,
+        tries: &mut Tries,
+    ) -> Result<Option<Reply>, Failure> {
+        const MAX_TRIES: u32 = 4;
+        let failure = Failure::from(error.clone());
+        if failure.is(Refusal::Ask)
+            && let Some(node) = self.server.ask_target(&error)
+        {
+            // The slot is being moved to that node, which needs a separate connection.
+            let mut link = node.connect(false).await?;
+            let answer = link.ask(command, acks, &node).await?;
+            return Ok(Some(Reply::new(answer, acks, false)?));
+        }
+        let is_demoted = match failure.refusal {
+            Some(Refusal::Demoted) => true,
+            // A demoted cluster node also replies with MOVED.
+            Some(Refusal::Moved) if !self.server.is_node() => {
+                let mut connection = open.link.connection.clone();
+                self.server.check_role(&mut connection).await.is_err()
+            }
+            _ => false,
+        };
+        if failure.broken || is_demoted {
+            self.discard(open.number);
+        }
+        tries.failed += 1;
+        if !(error.is_io_error() || is_demoted) || tries.failed == MAX_TRIES {
+            return Err(failure);
+        }
+        tries.resent |= !is_demoted;
+        // Add jitter, because many commands may have been in flight on the broken connection.
+        sleep(jitter(Duration::from_millis(5) * tries.failed)).await;
+        Ok(None)
     }
 
     /// Returns a connection that can carry a command now, and stores its number in `used`.
-    async fn open(&self, used: &AtomicU64) -> Result<NumberedLink, StoreError> {
+    async fn open(&self, used: &AtomicU64) -> Result<Arc<NumberedLink>, StoreError> {
         loop {
             let open = match self.usable()? {
                 Some(open) => open,
@@ -356,7 +389,7 @@ impl Connection {
     }
 
     /// Returns a connection newer than number `suspect`, and opens one if necessary.
-    async fn reopen(&self, suspect: u64) -> Result<NumberedLink, StoreError> {
+    async fn reopen(&self, suspect: u64) -> Result<Arc<NumberedLink>, StoreError> {
         let started = Instant::now();
         let pacer = self.connecting.lock().await;
         if let Some(open) = self.usable()?.filter(|it| it.number > suspect) {
@@ -367,14 +400,14 @@ impl Connection {
         let link = pacer
             .run(started.elapsed(), self.attempts.connect(attempt))
             .await?;
-        let open = NumberedLink { number, link };
+        let open = Arc::new(NumberedLink { number, link });
         *self.current.lock() = Some(open.clone());
         self.opened.send_replace(number);
         // The handle may have been closed in the meantime.
         self.usable().map(|_| open)
     }
 
-    fn usable(&self) -> Result<Option<NumberedLink>, StoreError> {
+    fn usable(&self) -> Result<Option<Arc<NumberedLink>>, StoreError> {
         if self.is_closed() {
             *self.current.lock() = None;
             return Err(StoreError::closed());
@@ -395,17 +428,6 @@ impl Connection {
             *current = None;
         }
     }
-}
-
-/// Sends a command to the node to which its slot is being moved, over a separate connection.
-async fn ask(node: &Server, command: &Cmd, acks: u32) -> Result<Reply, Failure> {
-    let mut link = node.connect(false).await?;
-    let (value, found) = link.ask(command, acks, node).await?;
-    Ok(Reply {
-        value: value.extract_error()?,
-        missing: (found < acks).then(|| too_few_acks(found, acks)),
-        resent: false,
-    })
 }
 
 fn too_few_acks(found: u32, acks: u32) -> StoreError {

@@ -78,14 +78,14 @@ impl Commands {
         join_all(batches).await.into_iter().flatten().collect()
     }
 
-    async fn run_for<T>(
+    async fn run_for<T: Sync>(
         &self,
         script: &Lua,
         locks: &[T],
-        fill: impl Fn(&mut Cmd, &[T]),
+        fill: impl Fn(&mut Cmd, &[T]) + Sync,
     ) -> Result<Vec<Value>, Failure> {
-        let run = self.connection.run(script, |command| fill(command, locks));
-        let reply = run.await?;
+        let fill = |command: &mut Cmd| fill(command, locks);
+        let reply = self.connection.run(script, &fill).await?;
         match (reply.value, reply.missing) {
             (_, Some(missing)) => Err(missing.into()),
             (Value::Array(answers), _) if answers.len() == locks.len() => Ok(answers),
@@ -103,11 +103,12 @@ impl Commands {
         parts: &'a [Part],
         fill: impl Fn(&mut Cmd) + Send + Sync + 'a,
     ) -> BoxFuture<'a, Result<Reply, Failure>> {
-        Box::pin(self.connection.run(script, move |command| {
+        let fill = move |command: &mut Cmd| {
             command.arg(parts.len());
             add_keys(command, &self.format.prefix, key, parts);
             fill(command);
-        }))
+        };
+        Box::pin(async move { self.connection.run(script, &fill).await })
     }
 
     async fn send_as<B: Batch>(&self, mut batch: Vec<QueuedRequest<Self>>) {
@@ -116,9 +117,8 @@ impl Commands {
         }
         batch.sort_by(|a, b| B::order(&a.request, &b.request));
         let requests: Vec<&Request> = batch.iter().map(|queued| &queued.request).collect();
-        let sent = self.connection.run(B::script(&self.scripts), |command| {
-            B::fill(&self.format, command, &requests);
-        });
+        let fill = |command: &mut Cmd| B::fill(&self.format, command, &requests);
+        let sent = self.connection.run(B::script(&self.scripts), &fill);
         let answer = sent.await.map(|reply| {
             let answers = B::answers(reply.value, &requests);
             (answers, reply.missing, reply.resent)

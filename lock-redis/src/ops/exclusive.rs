@@ -36,7 +36,7 @@ impl Node {
         };
         let unbatched = || {
             let script = &batcher.scripts.acquire;
-            batcher.run(script, &claim.key, &Part::ALL, move |command| {
+            batcher.run(script, &claim.key, &Part::ALL, |command| {
                 command
                     .arg(&record::id(claim)[..])
                     .arg(ttl.as_millis())
@@ -76,12 +76,13 @@ impl Node {
         if open.is_none() {
             // The store has no subscription yet. Most locks are free, so this tries first without
             // queueing, and subscribes only if the lock is busy.
-            let (answer, _) = self.attempt(claim, mode, None, None).await?;
-            if matches!(answer, SharedAttempt::Admitted(_)) {
+            if let (granted @ SharedAttempt::Admitted(_), _) =
+                self.attempt(claim, mode, None, None).await?
+            {
                 self.waiters.forget(claim.hold);
-                return Ok(answer);
+                return Ok(granted);
             }
-            open = self.wakeup.listen().await;
+            open = Box::pin(self.wakeup.listen()).await;
         }
         let channel = open.map(|_| self.wakeup.channel());
         let channel = channel.as_deref().unwrap_or("-");

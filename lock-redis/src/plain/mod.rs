@@ -110,7 +110,7 @@ impl PlainLock {
         let fill = |command: &mut redis::Cmd| {
             command.arg(keys.len()).arg(&keys).arg(&args);
         };
-        Ok(self.connection.run(script, fill).await?)
+        Ok(self.connection.run(script, &fill).await?)
     }
 
     fn ttl(&self, claim: &Claim) -> Ttl {

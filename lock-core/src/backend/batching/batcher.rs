@@ -150,7 +150,8 @@ impl<T: Transport> Batcher<T> {
     {
         let (_in_flight, repeated) = match self.start_or_queue(request) {
             Ok(in_flight) => (in_flight, false),
-            Err(outcome) => match self.outcome(outcome, T::may_wait(request)).await {
+            // Boxed, so that the future of an unbatched request stays small.
+            Err(outcome) => match Box::pin(self.outcome(outcome, T::may_wait(request))).await {
                 Outcome::Answered(answer) => return answer,
                 Outcome::SendAlone { repeated } => (None, repeated),
             },

@@ -1,4 +1,7 @@
 //! Combines concurrent requests into one.
+//!
+//! Read `batcher.rs` first: it batches requests for any locks, but only under load. `key_batcher.rs` has one batch in flight
+//! for each key.
 
 mod batcher;
 mod key_batcher;

@@ -1,4 +1,7 @@
 //! The rules that the connections of all stores follow; see "Connections" in ARCHITECTURE.md.
+//!
+//! Read `idle.rs` first, which detects dead connections. `attempts.rs` and `pacer.rs` open new ones, and `renewals.rs`
+//! exempts renewals from timeouts.
 
 mod addresses;
 mod attempts;

@@ -1,4 +1,6 @@
 //! Registers instruments with every enabled version of `metrics`, and counts the events that stores have in common.
+//!
+//! Read this file first; `fanout.rs` only forwards to both versions.
 
 #[cfg(feature = "metrics-0_25")]
 mod fanout;

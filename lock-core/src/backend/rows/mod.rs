@@ -1,4 +1,7 @@
 //! The state of a lock as a store has read it, the decisions on that state, and writing them back.
+//!
+//! A store that cannot run distlock's rules on its server loads a lock's row, decides in the client, and writes the row
+//! back unless it has changed. Read `state.rs` first for the decisions, and then `engine.rs` for that loop.
 
 mod engine;
 mod grant;

@@ -65,13 +65,14 @@ pub trait Modes: Sync {
             if !mode.is_exclusive() {
                 return self.acquire_member(claim, mode).await;
             }
-            let attempt = self.acquire_exclusive(claim).await?;
-            match attempt {
+            let upgrade = match self.acquire_exclusive(claim).await? {
+                // Boxed, so that the future of the fast path stays small.
                 Attempt::Busy(busy) if may_be_upgrade(claim, &busy) => {
-                    self.upgrade_member(claim, busy).await
+                    Box::pin(self.upgrade_member(claim, busy))
                 }
-                attempt => Ok(attempt.into_shared(claim.owner)),
-            }
+                attempt => return Ok(attempt.into_shared(claim.owner)),
+            };
+            upgrade.await
         }
     }
 
@@ -109,7 +110,7 @@ pub trait Modes: Sync {
             if release != Release::NotHeld || claim.is_only_hold() {
                 return Ok(release);
             }
-            let holder = self.possible_holder(claim).await?;
+            let holder = Box::pin(self.possible_holder(claim)).await?;
             match holder {
                 Some(OwnerId::GROUP) => self.release_member(claim).await,
                 Some(_) => self.release_exclusive(claim).await,

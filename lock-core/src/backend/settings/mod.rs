@@ -1,4 +1,7 @@
 //! Reads and validates the URLs and settings of stores.
+//!
+//! Read `setting.rs` first: it defines a default and a range. `url.rs` splits URLs, and `config/` describes a store to the
+//! `distlock` crate.
 
 pub mod config;
 pub mod parameter;
