@@ -12,7 +12,7 @@ use crate::{
     },
 };
 use lock_core::{
-    Capabilities, Durability, Error, LockKey, Result, Sharing, StoreError, StoreErrorKind,
+    Capabilities, Claim, Durability, Error, LockKey, Result, Sharing, StoreError, StoreErrorKind,
     TokenSource,
     backend::{KeyBatcher, RowEngine},
 };
@@ -48,6 +48,8 @@ pub struct PostgresLock {
     pub(crate) groups: RowEngine<GroupRows>,
     /// The pending calls of [`notify_next`](Self::notify_next).
     pub(crate) notifications: KeyBatcher<LockKey, (), ()>,
+    /// The pending checks whether a canceled request is absent.
+    pub(crate) absences: KeyBatcher<(), Claim, bool>,
     pub(crate) sweeper: Option<Sweeper>,
     /// A table or column that shared locks need, if it has been dropped.
     lost: Option<String>,
@@ -112,6 +114,7 @@ impl PostgresLock {
             capabilities,
             polls,
             notifications: KeyBatcher::default(),
+            absences: KeyBatcher::default(),
             sweeper: builder
                 .sweep_interval
                 .map(|interval| Sweeper::new(interval, builder.keep_idle)),
@@ -130,6 +133,7 @@ impl PostgresLock {
             capabilities: self.capabilities.clone(),
             polls: self.polls,
             notifications: KeyBatcher::default(),
+            absences: KeyBatcher::default(),
             sweeper: None,
             lost: self.lost.clone(),
         }

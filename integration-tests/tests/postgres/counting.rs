@@ -143,3 +143,24 @@ async fn list_scans_only_its_prefix() {
     let blocks: i64 = fixture.server.value(read).await;
     assert!(blocks < 50, "{blocks} blocks");
 }
+
+/// Only `distlock_run` locks a row with `SELECT *`.
+#[tokio::test]
+async fn uncontended_known_key_bypasses_function() {
+    let server = PostgresServer::with(&[
+        "shared_preload_libraries=pg_stat_statements",
+        "pg_stat_statements.track=all",
+    ]);
+    server.sql("CREATE EXTENSION pg_stat_statements").await;
+    let fixture = Fixture::on(Arc::new(server));
+    let client = fixture.client().await;
+    let calls = "SELECT coalesce(sum(calls), 0)::bigint FROM pg_stat_statements WHERE query LIKE 'SELECT *, ctid AS spot%'";
+    let mut last = None;
+    for is_known in [false, true, true] {
+        reset(&fixture.server).await;
+        let guard = client.acquire("k").await.unwrap();
+        assert!(last.replace(guard.token()) < Some(guard.token()));
+        guard.release().await.unwrap();
+        assert_eq!(fixture.server.value::<i64>(calls).await == 0, is_known);
+    }
+}

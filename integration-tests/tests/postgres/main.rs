@@ -13,6 +13,7 @@ mod examine;
 mod expiry;
 mod faults;
 mod groups;
+mod latches;
 mod metrics;
 mod model;
 mod repair;

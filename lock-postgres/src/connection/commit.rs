@@ -7,13 +7,23 @@
 //!
 //! Nothing is deferred if the application sets `synchronous_commit`, or with synchronous standbys: there, a commit
 //! that blocks is how a client notices a former primary.
+//!
+//! A commit keeps its [latches](super::latch) until it is durable, so on a slow disk a popular lock would allow one
+//! statement per flush. A contended session therefore *splits* its durable commits:
+//! the statement commits asynchronously, and its replies wait for a [second statement](flush), which has no latch.
+//! Other sessions can then see a grant before it is durable, but its owner cannot.
 
 use std::time::Duration;
+
+use uuid::Uuid;
 
 use crate::connection::{latch, request::Request};
 
 /// The longest lease whose release may be lost. That is how long it would delay the next holder.
 const MAX_LEASE: Duration = Duration::from_secs(60);
+
+/// An expression that makes this transaction's commit asynchronous.
+pub(super) const DEFER: &str = "set_config('synchronous_commit', 'off', true)";
 
 /// Whether a request allows a deferred commit, as far as the client can tell.
 pub(super) fn may_defer(request: &Request) -> bool {
@@ -26,25 +36,46 @@ pub(super) fn may_defer(request: &Request) -> bool {
     }
 }
 
-/// The statement that sends a batch to `function`. It defers the commit if `$12` allows it and there is no grant, no
-/// synchronous standby and no release of a long lease.
-///
-/// The subquery has the statement's snapshot, so it sees the leases as they were before the function released them.
-/// <https://www.postgresql.org/docs/current/transaction-iso.html#XACT-READ-COMMITTED>
-pub(super) fn batch_statement(function: &str) -> String {
-    let process = latch::after_all("$4", "$1");
-    let max_lease = MAX_LEASE.as_secs();
+/// A condition: whether the server allows a deferred commit.
+pub(super) const HAS_NO_STANDBY: &str = "current_setting('synchronous_standby_names') = ''";
+
+/// A condition: whether losing the release of the lock `l` would leave a long lease.
+pub(super) fn is_long_lease() -> String {
     format!(
-        "SELECT run.*,
-            CASE WHEN $12 AND bool_and(answer <> 'granted') OVER ()
-                AND current_setting('synchronous_standby_names') = ''
-                AND NOT EXISTS (
-                    SELECT FROM unnest($3::text[], $4::text[], $5::uuid[]) request (operation, key, owner)
-                    WHERE request.operation = 'release' AND (
-                        SELECT l.owner = request.owner AND l.expires > clock_timestamp() + interval '{max_lease} s'
-                        FROM public.distlock_lock l
-                        WHERE l.key >= request.key AND l.key <= request.key ORDER BY l.key DESC LIMIT 1))
-            THEN set_config('synchronous_commit', 'off', true) END AS deferred
-        FROM {function}({process}, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) run"
+        "l.expires > clock_timestamp() + interval '{} s'",
+        MAX_LEASE.as_secs()
+    )
+}
+
+/// A condition: whether `owner` has a long lease of the lock `key`. It is NULL if the lock has no row.
+///
+/// The subquery has the statement's snapshot, so it sees the lease as it was before the function released it.
+/// <https://www.postgresql.org/docs/current/transaction-iso.html#XACT-READ-COMMITTED>
+pub(super) fn has_long_lease(key: &str, owner: &str) -> String {
+    format!(
+        "(SELECT l.owner = {owner} AND {} FROM public.distlock_lock l
+            WHERE l.key >= {key} AND l.key <= {key} ORDER BY l.key DESC LIMIT 1)",
+        is_long_lease()
+    )
+}
+
+/// The columns that [`Session::write`](super::Session::write) reads. The commit is deferred if the condition `defers`
+/// holds, and otherwise split if `splits` holds.
+pub(crate) fn columns(defers: &str, splits: &str) -> String {
+    format!(
+        "CASE WHEN {defers} THEN {DEFER} IS NULL WHEN {splits} THEN {DEFER} IS NOT NULL ELSE false END AS needs_flush,
+        {} AS waited",
+        latch::WAITED
+    )
+}
+
+/// A statement without result rows that makes the session's earlier commits durable.
+///
+/// A commit waits only if its transaction has an ID and has written WAL (`RecordTransactionCommit` in Postgres's
+/// source). So this writes a heartbeat that no other session uses, and that the sweeper deletes.
+pub(super) fn flush() -> String {
+    let id = Uuid::new_v4();
+    format!(
+        "SELECT FROM public.distlock_touch_v4('{id}', NULL) previous WHERE previous > 'infinity'"
     )
 }

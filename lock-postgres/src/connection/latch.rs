@@ -5,29 +5,60 @@
 //! distlock's own statements skipping could starve a request. They therefore wait for the latch, which Postgres grants
 //! in FIFO order (`src/backend/storage/lmgr/README` in its source). All statements take their latches in the order of
 //! the keys, so they do not deadlock.
+//!
+//! But all batches with one popular lock would then run in turn, and each would hold up its other requests. So a batch can
+//! *skip* the locks whose latch is taken, which then wait in a statement of their own. That costs a round trip, so a
+//! session that is not [near](NEAR) its server does it only while it is *contended*: after it has
+//! [waited long](is_long_wait). A contended session also [splits its commits](super::commit).
+
+use std::time::Duration;
 
 use crate::schema::LOCK_TIMEOUT;
 
-/// An expression that waits for the latch of `key`, and then has the value of `then`.
-pub(crate) fn after_one(key: &str, then: &str) -> String {
-    after(&format!("pg_advisory_xact_lock({})", id(key)), then)
+/// How long a session is contended after a long wait.
+pub(super) const CONTENDED_FOR: Duration = Duration::from_secs(5);
+
+/// A session is near its server if a statement has taken less than this.
+pub(super) const NEAR: Duration = Duration::from_millis(5);
+
+/// An expression: for how many seconds the statement has waited for latches, or NULL.
+pub(super) const WAITED: &str = "nullif(current_setting('distlock.waited', true), '')::float8";
+
+/// Whether a wait for latches was longer than skipping and splitting would have taken, if each adds `cost`.
+pub(super) fn is_long_wait(waited: Duration, cost: Duration) -> bool {
+    const MIN_WAIT: Duration = Duration::from_millis(20);
+    waited > MIN_WAIT.max(2 * cost)
 }
 
 /// Like [`after_one`], for a sorted array of keys. The empty key of a heartbeat has no latch.
 pub(super) fn after_all(keys: &str, then: &str) -> String {
-    let lock = format!("pg_advisory_xact_lock({})", id("key"));
-    let all = format!("(SELECT count({lock}) FROM unnest({keys}) key WHERE key <> '')");
-    after(&all, then)
+    let one = after_one("key", "true");
+    format!(
+        "CASE WHEN (SELECT count({one}) FROM unnest({keys}) key WHERE key <> '') IS NOT NULL THEN {then} END"
+    )
 }
 
+/// An expression that waits for the latch of `key`, and then has the value of `then`.
+///
 /// Only `statement_timeout` limits the wait, since `lock_timeout` would turn a long queue into errors. `CASE`
 /// fixes the order of evaluation. <https://www.postgresql.org/docs/current/sql-expressions.html#SYNTAX-EXPRESS-EVAL>
-fn after(wait: &str, then: &str) -> String {
+pub(crate) fn after_one(key: &str, then: &str) -> String {
     format!(
-        "CASE WHEN set_config('lock_timeout', '0', true) IS NULL THEN NULL
-            WHEN {wait} IS NULL THEN NULL
-            WHEN set_config('lock_timeout', '{LOCK_TIMEOUT}', true) IS NOT NULL THEN {then} END"
+        "CASE WHEN CASE WHEN {} THEN true
+            WHEN set_config('lock_timeout', '0', true) IS NULL THEN NULL
+            WHEN pg_advisory_xact_lock({}) IS NULL THEN NULL
+            WHEN set_config('lock_timeout', '{LOCK_TIMEOUT}', true) IS NULL THEN NULL
+            ELSE set_config('distlock.waited',
+                extract(epoch FROM clock_timestamp() - statement_timestamp())::text, true) IS NOT NULL END
+        THEN {then} END",
+        try_one(key),
+        id(key)
     )
+}
+
+/// A condition that takes the latch of `key` if it is free. It does not overtake a statement that waits.
+pub(super) fn try_one(key: &str) -> String {
+    format!("pg_try_advisory_xact_lock({})", id(key))
 }
 
 fn id(key: &str) -> String {

@@ -2,7 +2,7 @@
 
 use super::{Connector, DIRECT, POOLED, ServerFacts, Session, facts::Probe};
 use crate::{
-    connection::commit,
+    connection::{batch::Statements, commit},
     error::{sqlstate, store_error},
     schema::{self},
 };
@@ -150,11 +150,15 @@ impl Connector {
         if let Some(level) = self.setting("synchronous_commit") {
             facts.synchronous_commit = level.to_owned();
         }
-        let run = commit::batch_statement(schema::run(facts.version.unwrap_or(1)));
+        let version = facts.version.unwrap_or(1);
+        let may_split = schema::can_flush(version) && facts.synchronous_commit != "off";
         Ok(Session {
             connection,
             pooled,
-            run: self.names.sql(&run),
+            statements: Statements::new(&self.names, version, pooled),
+            flush: may_split.then(|| self.names.sql(&commit::flush())),
+            contended_at: None,
+            is_near: false,
             begin: if pooled {
                 self.begin(&facts, probe.server_version)
             } else {

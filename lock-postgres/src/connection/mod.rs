@@ -1,5 +1,6 @@
 //! Opens sessions on the primary.
 
+mod batch;
 pub(crate) mod commit;
 pub(crate) mod facts;
 pub(crate) mod latch;
@@ -9,6 +10,7 @@ mod query;
 pub(crate) mod reconnect;
 pub(crate) mod request;
 pub(crate) mod session;
+mod uncontended;
 mod warm_up;
 
 use std::{

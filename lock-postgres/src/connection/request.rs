@@ -50,6 +50,24 @@ impl Request {
         matches!(self, Self::Acquire(claim) if claim.queue)
     }
 
+    /// The function's name for the request.
+    pub(super) fn operation(&self) -> &'static str {
+        match self {
+            Self::Acquire(claim) if claim.queue => "queue",
+            Self::Acquire(_) => "try",
+            Self::Renew(_) => "renew",
+            Self::Release(_) | Self::Prune(_) => "release",
+            Self::ForceRelease(..) => "force",
+            Self::AskToRelease(..) => "ask",
+            Self::Heartbeat => "beat",
+        }
+    }
+
+    /// The TTL of the lease that the request asks for.
+    pub(super) fn ttl(&self, min_ttl: Ttl) -> Ttl {
+        self.claim().map_or(min_ttl, |claim| claim.ttl.max(min_ttl))
+    }
+
     /// The sort key. All processes lock rows in this order, and a heartbeat comes last.
     pub(crate) fn key(&self) -> (bool, &str) {
         match self {
@@ -85,18 +103,14 @@ impl<'a> Columns<'a> {
         let ttl = claim.map(|claim| claim.ttl.max(min_ttl).as_millis());
         let label = claim.and_then(|claim| claim.asker.label());
         // For an operator's requests, the function takes the token as the TTL, and the reason as the label.
-        let (operation, ttl, label) = match request {
-            Request::Acquire(claim) if claim.queue => ("queue", ttl, label),
-            Request::Acquire(_) => ("try", ttl, label),
-            Request::Renew(_) => ("renew", ttl, label),
-            Request::Release(_) | Request::Prune(_) => ("release", ttl, label),
-            Request::ForceRelease(_, token) => ("force", Some(token.as_u64()), None),
+        let (ttl, label) = match request {
+            Request::ForceRelease(_, token) => (Some(token.as_u64()), None),
             Request::AskToRelease(_, token, reason) => {
-                ("ask", Some(token.as_u64()), Some(reason.as_str()))
+                (Some(token.as_u64()), Some(reason.as_str()))
             }
-            Request::Heartbeat => ("beat", None, None),
+            _ => (ttl, label),
         };
-        self.operations.push(operation);
+        self.operations.push(request.operation());
         let (_, key) = request.key();
         // Requests are sorted by key, so duplicates are adjacent.
         let alone = self.keys.last().is_none_or(|last| *last != key);
@@ -138,6 +152,8 @@ pub(crate) enum Answer {
     Requested,
     /// Nothing was done, since another session has locked the row.
     Locked,
+    /// Nothing was done, since another statement has the lock's [latch](super::latch).
+    Skipped,
     /// The reply to a heartbeat: how many waiters of this process are in the queue.
     Alive {
         waiting: usize,
@@ -145,10 +161,17 @@ pub(crate) enum Answer {
 }
 
 impl Reply {
+    /// Creates a reply that wakes no waiter.
+    pub(super) fn new(answer: Answer) -> Self {
+        Self {
+            answer,
+            wake: Vec::new(),
+            repeated: false,
+        }
+    }
+
     pub(crate) fn read(row: &PgRow, request: &Request, min_ttl: Ttl) -> Result<Self, sqlx::Error> {
-        let ttl = request
-            .claim()
-            .map_or(min_ttl, |claim| claim.ttl.max(min_ttl));
+        let ttl = request.ttl(min_ttl);
         let holds =
             || Ok::<_, sqlx::Error>(row.try_get::<Option<i32>, _>("r_holds")?.unwrap_or(0) as u32);
         let answer = match row.try_get::<&str, _>("answer")? {

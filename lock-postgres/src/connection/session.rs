@@ -1,17 +1,16 @@
 //! Runs statements on a database session.
 
-use std::sync::Arc;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use async_trait::async_trait;
 use lock_core::{StoreError, backend::connection::NextRequest};
 use sqlx::{AssertSqlSafe, PgConnection, Row, postgres::PgRow};
 
-use super::{Connector, Query, ServerFacts};
+use super::{Query, ServerFacts, batch::Statements, latch};
 use crate::{
-    connection::{
-        commit,
-        request::{Columns, Reply, Request},
-    },
     error::{breaks_connection, store_error},
     schema::Names,
 };
@@ -20,7 +19,13 @@ use crate::{
 pub(crate) struct Session {
     pub(crate) connection: PgConnection,
     pub(super) pooled: bool,
-    pub(super) run: Arc<str>,
+    pub(super) statements: Statements,
+    /// The [statement](super::commit::flush) that completes a split commit, unless this session cannot split commits.
+    pub(super) flush: Option<Arc<str>>,
+    /// When a statement last waited long for a latch.
+    pub(super) contended_at: Option<Instant>,
+    /// See [`latch::NEAR`].
+    pub(super) is_near: bool,
     pub(crate) begin: Arc<str>,
     pub(crate) backend: Backend,
     pub(crate) facts: ServerFacts,
@@ -47,44 +52,65 @@ pub(crate) trait Statement: Send + Sync {
 }
 
 impl Session {
-    /// Sends a batch, and returns the replies in the order of the requests.
-    pub(crate) async fn send(
+    /// See [`latch`].
+    pub(super) fn is_contended(&self) -> bool {
+        self.contended_at
+            .is_some_and(|at| at.elapsed() < latch::CONTENDED_FOR)
+    }
+
+    /// Runs a statement that takes latches, and returns its rows once they may be reported. It must have the
+    /// [columns](super::commit::columns). `query` is told whether to split the commit.
+    pub(crate) async fn write<'a>(
         &mut self,
-        connector: &Connector,
-        requests: &[&Request],
-        may_notify: bool,
-    ) -> Result<Vec<Reply>, sqlx::Error> {
-        let mut columns = Columns::default();
-        for request in requests {
-            columns.push(request, connector.min_ttl);
+        query: impl FnOnce(bool) -> Query<'a>,
+    ) -> Result<Vec<PgRow>, sqlx::Error> {
+        let start = Instant::now();
+        // The statement may have been applied, so this must not look like its refusal. The request is sent again on a new
+        // session, as after a lost reply.
+        let unflushed = |error: sqlx::Error| match error {
+            error if breaks_connection(&error) => error,
+            error => sqlx::Error::Protocol(format!("cannot flush a commit: {error}")),
+        };
+        let rows = match self.flush.clone().filter(|_| self.is_contended()) {
+            None => self.rows(query(false)).await?,
+            // A pooler could send a second message to another server, after a failover.
+            Some(flush) if self.pooled => {
+                let (begin, sql) = (&self.begin, query(true).with_constants()?);
+                let both = format!("{begin}; {sql}; COMMIT; {begin}; {flush}; COMMIT");
+                self.script(both).await.map_err(unflushed)?
+            }
+            Some(flush) => {
+                let rows = self.rows(query(true)).await?;
+                let mut needs_flush = false;
+                for row in &rows {
+                    needs_flush |= row.try_get::<Option<bool>, _>("needs_flush")? == Some(true);
+                }
+                if needs_flush {
+                    self.rows(Query::new(flush)).await.map_err(unflushed)?;
+                }
+                rows
+            }
+        };
+        let total = start.elapsed();
+        self.is_near |= total < latch::NEAR;
+        // Behind a pooler, every split commit waits for the disk.
+        let is_cheap = self.is_near && !self.pooled;
+        let cost = |waited| {
+            if is_cheap {
+                Duration::ZERO
+            } else {
+                total.saturating_sub(waited)
+            }
+        };
+        for row in &rows {
+            // The server's clock may have been set back.
+            let waited = row.try_get::<Option<f64>, _>("waited")?;
+            let waited = waited.and_then(|it| Duration::try_from_secs_f64(it).ok());
+            if waited.is_some_and(|it| latch::is_long_wait(it, cost(it))) {
+                self.contended_at = Some(Instant::now());
+            }
         }
-        let may_defer =
-            connector.may_defer_commits && requests.iter().all(|it| commit::may_defer(it));
-        let query = Query::new(self.run.clone())
-            .bind(connector.process)
-            .bind(may_notify)
-            .bind(columns.operations)
-            .bind(columns.keys)
-            .bind(columns.owners)
-            .bind(columns.holds)
-            .bind(columns.ttls)
-            .bind(columns.labels)
-            .bind(columns.hosts)
-            .bind(columns.pids)
-            .bind(columns.alone)
-            .bind(may_defer);
-        let rows = self.rows(query).await?;
-        if rows.len() != requests.len() {
-            return Err(sqlx::Error::Protocol(format!(
-                "received {} replies to {} requests",
-                rows.len(),
-                requests.len()
-            )));
-        }
-        rows.iter()
-            .zip(requests)
-            .map(|(row, request)| Reply::read(row, request, connector.min_ttl))
-            .collect()
+        Ok(rows)
     }
 
     /// Runs a statement in its own transaction, and returns its rows.

@@ -1,11 +1,11 @@
 //! Exclusive holds: each operation is one request in a batch.
 
-use lock_core::{Attempt, Claim, OwnerId, Release, Renewal, Result, StoreError, backend::Modes};
+use lock_core::{Attempt, Claim, Release, Renewal, Result, StoreError, backend::Modes};
 
 use crate::{
     connection::request::{Answer, Request, unexpected_reply},
     handle::PostgresLock,
-    ops::task::Delay,
+    ops::{absence::are_absent, task::Delay},
 };
 
 impl PostgresLock {
@@ -59,14 +59,9 @@ impl PostgresLock {
         }
     }
 
-    /// Whether the request's owner neither holds the lock nor waits for it. The client repeats a cancellation in case
-    /// an attempt is applied late; unlike a release, this read does not compete for the row of the lock.
     async fn is_absent(&self, claim: &Claim) -> Result<bool, StoreError> {
-        let Some(info) = self.read_lock(&claim.key).await? else {
-            return Ok(true);
-        };
-        let holder = info.holder.map(|holder| holder.owner);
-        let mut owners = info.waiters.iter().map(|waiter| waiter.owner).chain(holder);
-        Ok(!owners.any(|owner| owner == claim.owner || owner == OwnerId::GROUP))
+        let task = self.task.clone();
+        let serve = move |claims| are_absent(task.clone(), claims);
+        self.absences.send((), claim.clone(), serve).await
     }
 }

@@ -25,7 +25,8 @@ use crate::record::Version;
 /// Waiters may have queued since the load, so a write to a changed row also notifies the first waiter (which notifies
 /// the next) and any waiter whose owner has joined.
 pub(super) const WRITE: &str = r#"
-    SELECT CASE WHEN done.is_other_group THEN 'changed' ELSE (done.result).answer END AS answer, (done.result).wake
+    SELECT CASE WHEN done.is_other_group THEN 'changed' ELSE (done.result).answer END AS answer, (done.result).wake,
+        COMMIT_COLUMNS
     FROM (
         SELECT w.n, new.is_merged AND new.token IS DISTINCT FROM w.old_token AS is_other_group,
             SHARE(w.process, $2, w.key, new.was, new.token, new.owner, new.holds, new.members, new.label, new.host,

@@ -1,5 +1,6 @@
 //! The operations on locks.
 
+mod absence;
 pub(crate) mod admin;
 pub(crate) mod batcher;
 pub(crate) mod exclusive;

@@ -15,7 +15,7 @@ use sqlx::{Row, postgres::PgRow};
 use uuid::Uuid;
 
 use crate::{
-    connection::{Query, Session, latch, session::Statement},
+    connection::{Query, Session, commit, latch, session::Statement},
     error::store_error,
     ops::{statements::expand, task::ConnectionTask},
     record,
@@ -38,7 +38,7 @@ struct Extend {
 
 /// The lock's row is locked before the clock is read. The extra millisecond makes up for rounding down.
 const EXTEND: &str = r#"
-    SELECT * FROM (
+    SELECT *, COMMIT_COLUMNS FROM (
         SELECT w.key, c.now, l.token, l.revocation, renewed.members, renewed.since,
             (SHARE(w.process, false, w.key, l.version, l.token, l.owner, l.holds, renewed.members, l.label, l.host,
                 l.pid, renewed.since, renewed.expires, l.revocation, '{}', '{}')).answer
@@ -132,10 +132,11 @@ async fn extend(
 #[async_trait]
 impl Statement for Extend {
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
-        let sql = EXTEND.replace("LATCHED", &latch::after_one("w.key", "$1"));
+        let sql = EXTEND
+            .replace("LATCHED", &latch::after_one("w.key", "$1"))
+            .replace("COMMIT_COLUMNS", &commit::columns("false", "$3"));
         let query = Query::new(expand(&sql, session, names));
-        session
-            .rows(query.bind(self.process).bind(self.locks.as_str()))
-            .await
+        let query = query.bind(self.process).bind(self.locks.as_str());
+        session.write(|splits| query.bind(splits)).await
     }
 }

@@ -12,7 +12,7 @@ use sqlx::postgres::PgRow;
 use uuid::Uuid;
 
 use crate::{
-    connection::{Query, Session, latch, session::Statement},
+    connection::{Query, Session, commit, latch, session::Statement},
     error::sqlstate,
     ops::{merge, shortcut},
     record::{uuid, uuids},
@@ -94,10 +94,16 @@ const LOAD: &str = "
     LEFT JOIN LATERAL (SELECT *, ctid::text || xmin::text AS version FROM public.distlock_lock
         WHERE key >= asked.key AND key <= asked.key ORDER BY key DESC LIMIT 1) l ON true";
 
+impl Load {
+    fn may_write(&self) -> bool {
+        self.reads.iter().any(|read| read.shortcut.is_some())
+    }
+}
+
 #[async_trait]
 impl Statement for Load {
     fn kind(&self) -> NextRequest {
-        if self.reads.iter().any(|read| read.shortcut.is_some()) {
+        if self.may_write() {
             NextRequest::Release
         } else {
             NextRequest::Other
@@ -115,11 +121,12 @@ impl Statement for Load {
         let shortcuts = shortcuts.map(|it| it.map_or_else(|| "{}".to_owned(), ToString::to_string));
         // Lock rows in key order, as `merge::WRITE` does.
         let sql = format!(
-            r#"SELECT * FROM (
+            r#"SELECT *, {} FROM (
                 SELECT loaded.*, {} AS is_written
                 FROM ({LOAD} OFFSET 0) loaded CROSS JOIN json_to_record(loaded.shortcut::json) s ({})
                 ORDER BY loaded.key COLLATE "C" OFFSET 0) done
             ORDER BY done.n"#,
+            commit::columns("false", "$7 AND done.is_written"),
             shortcut::WRITE.replace("LATCHED", &latch::after_one("loaded.key", "$6")),
             shortcut::FIELDS
         );
@@ -130,7 +137,11 @@ impl Statement for Load {
             .bind(owners.collect::<Vec<_>>())
             .bind(shortcuts.collect::<Vec<_>>())
             .bind(self.process);
-        session.rows(query).await
+        if self.may_write() {
+            session.write(|splits| query.bind(splits)).await
+        } else {
+            session.rows(query.bind(false)).await
+        }
     }
 }
 
@@ -150,14 +161,17 @@ impl Statement for WriteAll {
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
         let sql = merge::WRITE
             .replace("MERGED", merge::MERGED)
-            .replace("LATCHED", &latch::after_one("w.key", "$1"));
+            .replace("LATCHED", &latch::after_one("w.key", "$1"))
+            .replace("COMMIT_COLUMNS", &commit::columns("false", "$4"));
         let sql = expand(&sql, session, names);
-        let query = |may_notify: bool| {
-            let query = Query::new(sql.clone()).bind(self.process);
-            query.bind(may_notify).bind(self.writes.as_str())
+        let query = |may_notify: bool, splits: bool| {
+            let query = Query::new(sql.clone()).bind(self.process).bind(may_notify);
+            query.bind(self.writes.as_str()).bind(splits)
         };
-        match session.rows(query(true)).await {
-            Err(error) if cannot_notify(&error) => session.rows(query(false)).await,
+        match session.write(|splits| query(true, splits)).await {
+            Err(error) if cannot_notify(&error) => {
+                session.write(|splits| query(false, splits)).await
+            }
             sent => sent,
         }
     }

@@ -107,6 +107,7 @@ impl ConnectionTask {
                 request,
                 send_by,
                 locked_since: None,
+                skipped_since: None,
                 may_be_applied: false,
                 renewals: PendingRenewals::current(),
                 reply,

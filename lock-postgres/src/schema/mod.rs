@@ -103,6 +103,11 @@ pub(crate) fn waiter(version: i32) -> &'static str {
     }
 }
 
+/// Whether this schema version has the function that completes a [split commit](crate::connection::commit).
+pub(crate) fn can_flush(version: i32) -> bool {
+    version >= STEADY_COST
+}
+
 /// Whether this schema version supports shared locks.
 pub(crate) fn can_share(version: i32) -> bool {
     version >= SHARING

@@ -94,7 +94,7 @@ impl Waiters {
 
     /// Records that a release canceled the request or did not find it.
     pub(crate) fn note_withdrawn(&self, hold: HoldId) {
-        const REMEMBERED: usize = 64;
+        const REMEMBERED: usize = 4096;
         let mut withdrawn = self.withdrawn.lock();
         if withdrawn.len() == REMEMBERED {
             withdrawn.pop_front();

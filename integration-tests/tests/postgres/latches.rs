@@ -1,0 +1,188 @@
+//! In a contended session, a lock whose latch is taken delays no other, and a split commit is durable before its reply.
+
+use std::sync::Arc;
+
+use integration_tests::servers::{pgbouncer::PgBouncer, postgres::PostgresServer};
+use lock_core::{DistributedLock, Mode, SharedAttempt, SharedRenewal};
+use lock_postgres::PostgresLock;
+use rustix::process::{Pid, Signal, kill_process};
+use sqlx::{AssertSqlSafe, Connection, PgConnection};
+
+use crate::support::{
+    Fixture, acquire_once, claim_for, grant_of, key, queuing_for, refusal_of, secs, until,
+};
+
+/// Returns a session that has the latch of a lock until it is closed.
+async fn take_latch(fixture: &Fixture, name: &str) -> PgConnection {
+    let mut session = fixture.server.admin().await;
+    let sql = format!(
+        "SELECT pg_advisory_lock(hashtextextended('{} {name}', 0))",
+        fixture.table("lock")
+    );
+    sqlx::raw_sql(AssertSqlSafe(sql))
+        .execute(&mut session)
+        .await
+        .unwrap();
+    session
+}
+
+/// Lets the store's session wait for a latch until it is contended, which shows in the heartbeat that a flush writes.
+async fn make_contended(fixture: &Fixture, store: &PostgresLock) {
+    let has_waited = "SELECT EXISTS (SELECT FROM pg_locks WHERE waitstart < clock_timestamp() - interval '200 ms')";
+    let last_flush = format!(
+        "SELECT max(alive)::text FROM {} WHERE isfinite(alive)",
+        fixture.table("process")
+    );
+    until(secs(60), async || {
+        let before: Option<String> = fixture.server.value(&last_flush).await;
+        let latch = take_latch(fixture, "latched").await;
+        let unlatch = async {
+            until(secs(60), async || fixture.server.value(has_waited).await).await;
+            latch.close().await.unwrap();
+        };
+        let claim = claim_for("latched", 600_000);
+        tokio::join!(store.release(&claim), unlatch).0.unwrap();
+        acquire_once(store).await;
+        fixture.server.value::<Option<String>>(&last_flush).await != before
+    })
+    .await;
+}
+
+/// On a single-threaded runtime, the requests of a `join!` share a batch.
+#[tokio::test]
+async fn taken_latch_delays_only_its_own_requests_and_keeps_their_order() {
+    let fixture = Fixture::on(Arc::new(PostgresServer::start()));
+    let pooler = PgBouncer::start(&fixture.server);
+    for (name, url) in [("direct", fixture.server.url()), ("pooled", pooler.url())] {
+        let store = fixture.builder_at(&url).operation_timeout(secs(60));
+        let store = store.connect().await.unwrap();
+        make_contended(&fixture, &store).await;
+        let latch = take_latch(&fixture, name).await;
+        let busy = [(); 3].map(|()| queuing_for(name, 600_000));
+        let free = async {
+            let claim = claim_for(&format!("{name}/free"), 600_000);
+            grant_of(store.try_acquire(&claim).await.unwrap());
+            latch.close().await.unwrap();
+        };
+        let (first, second, third, ()) = tokio::join!(
+            biased;
+            store.try_acquire(&busy[0]),
+            store.try_acquire(&busy[1]),
+            store.try_acquire(&busy[2]),
+            free
+        );
+        grant_of(first.unwrap());
+        let positions = [second, third].map(|it| refusal_of(it.unwrap()).position);
+        assert_eq!(positions, [Some(1), Some(2)], "{name}");
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Write {
+    Exclusive,
+    Batch,
+    FirstReader,
+    SecondReader,
+    SharedRenewal,
+}
+
+impl Write {
+    const ALL: [Self; 5] = [
+        Self::Exclusive,
+        Self::Batch,
+        Self::FirstReader,
+        Self::SecondReader,
+        Self::SharedRenewal,
+    ];
+
+    /// Gives the lock `name` a lease of a day, with a split commit. Returns whether the store has confirmed it.
+    async fn run(
+        self,
+        fixture: &Fixture,
+        store: &PostgresLock,
+        name: &str,
+        before: impl FnOnce(),
+    ) -> bool {
+        let (short, mut long) = (claim_for(name, 600_000), claim_for(name, 86_400_000));
+        if matches!(self, Self::SecondReader | Self::SharedRenewal) {
+            let _ = store.try_acquire_shared(&short, Mode::READ).await.unwrap();
+        }
+        make_contended(fixture, store).await;
+        before();
+        match self {
+            Self::Exclusive => store.try_acquire(&long).await.map(grant_of).is_ok(),
+            Self::Batch => {
+                let other = claim_for(&format!("{name}/other"), 600_000);
+                let (attempt, _) =
+                    tokio::join!(store.try_acquire(&long), store.try_acquire(&other));
+                attempt.map(grant_of).is_ok()
+            }
+            Self::FirstReader | Self::SecondReader => {
+                let attempt = store.try_acquire_shared(&long, Mode::READ).await;
+                matches!(attempt, Ok(SharedAttempt::Admitted(_)))
+            }
+            Self::SharedRenewal => {
+                (long.owner, long.hold) = (short.owner, short.hold);
+                let renewed = store.renew_shared(&[(long, Mode::READ)]).await;
+                matches!(renewed[0], Ok(SharedRenewal::Renewed(_)))
+            }
+        }
+    }
+}
+
+/// With the WAL writer stopped, an asynchronous commit stays in shared memory, and a crash loses it. Each write needs its
+/// own crash, because a later flush would also save it.
+async fn assert_split_commits_survive_crash(is_pooled: bool) {
+    let mut fixture = Fixture::on(Arc::new(PostgresServer::with(&["wal_writer_delay=10s"])));
+    for write in Write::ALL {
+        let name = format!("{write:?}");
+        let pooler = is_pooled.then(|| PgBouncer::start(&fixture.server));
+        let url = pooler.as_ref().map_or(fixture.server.url(), PgBouncer::url);
+        let store = fixture.builder_at(&url).connect().await.unwrap();
+        let stop_wal_writer = || {
+            let pid = fixture
+                .server
+                .psql("SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'");
+            kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::STOP).unwrap();
+        };
+        assert!(write.run(&fixture, &store, &name, stop_wal_writer).await);
+        Arc::get_mut(&mut fixture.server).unwrap().launch();
+
+        let info = fixture.store().await.inspect(&key(&name)).await.unwrap();
+        let remaining = info.and_then(|it| it.holder).map(|it| it.remaining);
+        assert!(remaining > Some(secs(3600)), "{name}: {remaining:?}");
+    }
+}
+
+#[tokio::test]
+async fn split_commit_survives_crash() {
+    assert_split_commits_survive_crash(false).await;
+}
+
+#[tokio::test]
+async fn split_commit_survives_crash_behind_pooler() {
+    assert_split_commits_survive_crash(true).await;
+}
+
+/// No standby is connected, so nothing may be confirmed.
+#[tokio::test]
+async fn split_commit_waits_for_synchronous_standby() {
+    let fixture = Fixture::on(Arc::new(PostgresServer::start()));
+    let require_standby = |names| {
+        fixture.server.configure("synchronous_standby_names", names);
+        // The checkpointer enables the wait when it has read the setting (`SyncRepUpdateSyncStandbysDefined`).
+        fixture.server.psql("CHECKPOINT");
+    };
+    let pooler = PgBouncer::start(&fixture.server);
+    for (way, url) in [("direct", fixture.server.url()), ("pooled", pooler.url())] {
+        for write in [Write::Batch, Write::FirstReader] {
+            let store = fixture.builder_at(&url).operation_timeout(secs(3));
+            let (store, name) = (store.connect().await.unwrap(), format!("{way} {write:?}"));
+            let is_confirmed = write
+                .run(&fixture, &store, &name, || require_standby("*"))
+                .await;
+            assert!(!is_confirmed, "{name}");
+            require_standby("");
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Finds out whether a canceled request has left anything behind.
+//!
+//! The client repeats a cancellation in case an attempt is applied late. Unlike a release, this read does not compete for
+//! the lock's latch, and all concurrent ones share a statement.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use lock_core::{Claim, StoreError};
+use sqlx::{Row, postgres::PgRow};
+use uuid::Uuid;
+
+use crate::{
+    connection::{Query, Session, session::Statement},
+    error::store_error,
+    ops::task::ConnectionTask,
+    record::uuid,
+    schema::{self, Names},
+};
+
+/// Returns for each request whether it is neither in the queue nor possibly a holder.
+pub(super) async fn are_absent(
+    task: Arc<ConnectionTask>,
+    claims: Vec<Claim>,
+) -> Result<Vec<bool>, StoreError> {
+    let rows = task.send(Absence(claims)).await?.rows;
+    rows.iter()
+        .map(|row| row.try_get("is_absent").map_err(store_error))
+        .collect()
+}
+
+struct Absence(Vec<Claim>);
+
+#[async_trait]
+impl Statement for Absence {
+    async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
+        let waiter = schema::waiter(session.facts.version.unwrap_or_default());
+        let sql = format!(
+            "SELECT NOT EXISTS (SELECT FROM public.distlock_queue WHERE {} OFFSET 0)
+                AND (SELECT l.owner IN (asked.its_owner, 'ffffffff-ffff-ffff-ffff-ffffffffffff') FROM public.distlock_lock l
+                    WHERE l.key >= asked.its_key AND l.key <= asked.its_key ORDER BY l.key DESC LIMIT 1) IS NOT TRUE AS is_absent
+            FROM unnest($1::text[], $2::uuid[], $3::uuid[]) WITH ORDINALITY asked (its_key, its_hold, its_owner, n)
+            ORDER BY asked.n",
+            waiter.replace("$1", "asked.its_key").replace("$2", "asked.its_hold")
+        );
+        let claims = || self.0.iter();
+        let query = Query::new(names.sql(&sql))
+            .bind(Vec::from_iter(claims().map(|it| it.key.as_str())))
+            .bind(Vec::from_iter(claims().map(|it| uuid(it.hold))))
+            .bind(Vec::from_iter(
+                claims().map(|it| Uuid::from_u128(it.owner.as_u128())),
+            ));
+        session.rows(query).await
+    }
+}
