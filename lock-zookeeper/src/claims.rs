@@ -271,7 +271,7 @@ impl Claims {
         true
     }
 
-    /// Stops tracking `old`, so that a node in a longer session can replace it. `old` is still deleted when its lease
+    /// Stops tracking `old`, so that a node in another session can replace it. `old` is still deleted when its lease
     /// expires.
     pub(crate) fn replace(&self, old: &ClaimNode, runtime: &Handle) {
         let Some(old) = self.remove(old) else { return };

@@ -4,7 +4,7 @@ use std::net::TcpStream;
 
 use futures_util::{FutureExt, future::join_all};
 use integration_tests::{claims::*, proxy::Proxy, servers::zookeeper::ZooKeeper};
-use lock_core::{DistributedLock, Renewal};
+use lock_core::{DistributedLock, LockKey, Mode, Release, Renewal, SharedRenewal};
 use lock_zookeeper::ZooKeeperLock;
 use tokio::time::sleep;
 
@@ -120,4 +120,53 @@ async fn attempt_is_repeated_beside_a_silent_session() {
     assert!(matches!(renewal, Renewal::Renewed { .. }), "{renewal:?}");
     store.release(&held).await.unwrap();
     assert_eq!(holder(&operator, "l").await, None);
+}
+
+/// The driver gives the dead connection 8 s, and the request has 6 s.
+#[tokio::test]
+async fn release_is_repeated_beside_a_silent_session() {
+    let fixture = Fixture::of(1);
+    let proxy = proxy_to(&fixture).await;
+    let store = open(&fixture, &proxy.address().to_string(), 6000).await;
+    let held = with_ttl(claim("l"), 37_000);
+    granted(&store, &held).await;
+    proxy.forget_all();
+    assert_eq!(
+        store.release(&held).await.unwrap(),
+        Release::Released { holds: 0 }
+    );
+}
+
+/// The driver gives its attempt to reconnect 8 s, as on a member that hangs, and the renewals have 6 s.
+#[tokio::test]
+async fn renewal_leaves_a_session_that_cannot_reconnect() {
+    let fixture = Fixture::of(1);
+    let proxy = proxy_to(&fixture).await;
+    let store = open(&fixture, &proxy.address().to_string(), 6000).await;
+    let (writer, reader) = (with_ttl(claim("w"), 37_000), with_ttl(claim("r"), 37_000));
+    granted(&store, &writer).await;
+    let _ = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
+    let token = async |name| {
+        let info = store.inspect(&LockKey::new(name).unwrap()).await.unwrap();
+        info.unwrap().holder.unwrap().token
+    };
+    let tokens = async || [token("w").await, token("r").await];
+    let (before, opened) = (tokens().await, proxy.opened());
+    proxy.faults().blackhole(true);
+    proxy.reset_all();
+    eventually("the session reconnects", async || {
+        proxy.opened() > opened && proxy.open() > 0
+    })
+    .await;
+    proxy.forget_all();
+    proxy.faults().blackhole(false);
+
+    let readers = [(reader, Mode::READ)];
+    let (written, read) = tokio::join!(store.renew(&writer), store.renew_shared(&readers));
+    assert!(
+        matches!(written, Ok(Renewal::Renewed { .. })),
+        "{written:?}"
+    );
+    assert!(matches!(read[0], Ok(SharedRenewal::Renewed(_))), "{read:?}");
+    assert_eq!(tokens().await, before);
 }

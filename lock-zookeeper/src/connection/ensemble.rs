@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::{
     StreamExt,
-    future::{Either, OptionFuture, join, join_all, select, try_join_all},
+    future::{Either, OptionFuture, join, select, try_join_all},
     stream::FuturesUnordered,
 };
 use lock_core::{
@@ -243,9 +243,8 @@ impl Ensemble {
 
     /// The silence after which the driver leaves the member of a session, whether that is slow or has hung.
     ///
-    /// A reconnect to a member that hangs takes as long again. So a longer timeout would lose the locks of a default
-    /// session when the leader hangs, which its followers notice only after `syncLimit`, usually 10 s. The upper bound
-    /// limits how long calls fail on a dead connection.
+    /// A longer timeout would leave too little of the lease to recover from a hung leader, which its followers notice only
+    /// after `syncLimit`, usually 10 s. The upper bound limits how long calls fail on a dead connection.
     pub(super) fn connection_timeout(&self, session: Duration) -> Duration {
         let half = self.options.operation_timeout / 2;
         (session / 5).clamp(half, 5 * half)
@@ -370,7 +369,9 @@ impl Ensemble {
             let connected = TcpStream::connect(member).await;
             connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
         });
-        let refused = !join_all(probes).await.contains(&false);
+        // A member that hangs stops completing connections once its backlog is full.
+        let all = FuturesUnordered::from_iter(probes).all(|refused| async move { refused });
+        let refused = timeout(self.hedge_delay(), all).await.unwrap_or(false);
         *last = Some((started, refused));
         refused
     }

@@ -6,7 +6,10 @@ use std::{
 };
 
 use futures_util::future::{OptionFuture, try_join_all};
-use lock_core::{StoreError, backend::KeyBatcher};
+use lock_core::{
+    StoreError,
+    backend::{KeyBatcher, connection::SUSPECT_AFTER},
+};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::Semaphore, time::sleep};
 use zookeeper_client::{Acls, Client, SessionState};
@@ -216,7 +219,7 @@ impl Sessions {
                 let silent = {
                     let open = sessions.open.lock();
                     let mut fitting = open.iter().filter(fits);
-                    if fitting.clone().any(|it| !it.is_silent()) {
+                    if fitting.clone().any(|it| !it.heartbeat.is_late()) {
                         return Ok(calls);
                     }
                     fitting.next().map(|it| it.heartbeat.clone().ended())
@@ -255,16 +258,58 @@ impl Sessions {
         }
     }
 
-    /// Returns the session to use instead of `session`, if that is silent and another one of its length is not.
+    /// Returns the session to use instead of `session`, if that is unresponsive and another one of its length is not.
     pub(crate) fn bypass_of(&self, session: &Client) -> Option<Client> {
+        let length = self.length_if(session, |it| !it.is_responsive())?;
         let open = self.open.lock();
-        let is_it =
-            |it: &&Session| it.is_silent() && it.client.session_id() == session.session_id();
-        let length = open.iter().find(is_it)?.length;
         let other = open
             .iter()
             .find(|it| it.length == length && it.is_responsive());
         other.map(|it| it.client.clone())
+    }
+
+    /// Returns when `session` is slow or dead, and [another one](Self::bypass_of) works.
+    pub(crate) async fn bypassed(self: &Arc<Self>, session: &Client) {
+        self.bypassed_if(session, |it| it.heartbeat.is_late()).await;
+    }
+
+    /// Returns when `session` cannot reconnect although another one works. Its driver picks members at random, and loses a
+    /// whole [timeout](Ensemble::connection_timeout) to each attempt on one that hangs.
+    pub(crate) async fn stranded(self: &Arc<Self>, session: &Client) {
+        let is_stuck = |it: &Session| it.heartbeat.is_late() && !it.is_connected();
+        loop {
+            self.bypassed_if(session, is_stuck).await;
+            // After an election or a restart, the session usually needs only a moment longer.
+            sleep(SUSPECT_AFTER).await;
+            if self.length_if(session, is_stuck).is_some() && self.bypass_of(session).is_some() {
+                return;
+            }
+        }
+    }
+
+    async fn bypassed_if(self: &Arc<Self>, session: &Client, is_stuck: fn(&Session) -> bool) {
+        loop {
+            sleep(SUSPECT_AFTER / 4).await;
+            let Some(length) = self.length_if(session, is_stuck) else {
+                continue;
+            };
+            if self.bypass_of(session).is_none() && !self.ensemble.refuses_connections().await {
+                self.add(length, Some(0)).await.ok();
+            }
+            if self.bypass_of(session).is_some() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the length of `session`, if it meets the condition.
+    fn length_if(&self, session: &Client, condition: fn(&Session) -> bool) -> Option<Duration> {
+        let open = self.open.lock();
+        let is_it = |it: &&Session| it.client.session_id() == session.session_id();
+        open.iter()
+            .find(is_it)
+            .filter(|it| condition(it))
+            .map(|it| it.length)
     }
 
     /// Whether a session outlasts a lease, or already has the maximum timeout.

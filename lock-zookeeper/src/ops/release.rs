@@ -1,5 +1,7 @@
 //! Releasing a hold, or leaving the queue.
 
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
 use futures_util::future::join;
 use lock_core::{Claim, Release, Result, StoreError};
 use zookeeper_client::{Client, Error};
@@ -14,13 +16,30 @@ impl StoreState {
     pub(crate) async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         let lock = lock_path(&self.root, &claim.key);
         let id = claim_path(&lock, claim);
-        let was_held = self.claims.settled(&id).await.map(|node| node.is_held);
-        let mut tries = 0;
-        let released = retry_on_disconnect(|| {
-            tries += 1;
-            self.release_once(claim)
-        });
-        match (released.await?, was_held) {
+        let node = self.claims.settled(&id).await;
+        let (was_held, tries) = (node.as_ref().map(|node| node.is_held), AtomicU32::new(0));
+        let release = || {
+            retry_on_disconnect(|| {
+                tries.fetch_add(1, Relaxed);
+                self.release_once(claim)
+            })
+        };
+        // The driver gives a dead connection more time than this request has.
+        let on_other_session = async {
+            let session = &node.as_ref()?.session;
+            if self.sessions.bypass_of(session).is_some() {
+                return None;
+            }
+            self.sessions.bypassed(session).await;
+            Some(Box::pin(release()).await)
+        };
+        let released = tokio::select! {
+            biased;
+            released = release() => released,
+            Some(released) = on_other_session => released,
+        };
+        let tries = tries.into_inner();
+        match (released?, was_held) {
             // An earlier request, whose answer was lost, has deleted the node.
             (Release::NotHeld, Some(true)) if tries > 1 => {
                 let session = self.sessions.synced().await?;

@@ -84,7 +84,15 @@ impl StoreState {
                 claim_node
                     .session
                     .set_data(&claim_node.path, &bytes, Some(claim_node.version));
-            match written.await {
+            let written = tokio::select! {
+                biased;
+                written = written => written,
+                () = self.sessions.stranded(&claim_node.session) => {
+                    self.claims.replace(&claim_node, self.sessions.runtime());
+                    continue;
+                }
+            };
+            match written {
                 Ok(stat) => {
                     let revocation = data.revocation.clone();
                     return Ok(if self.claims.hold(&claim_node, data, stat.version) {
@@ -118,7 +126,7 @@ impl StoreState {
     }
 
     /// Renews a hold by moving it to a new node. This is needed if its node belongs to another process, or to a session
-    /// that is shorter than the new lease.
+    /// that is shorter than the new lease or cannot reconnect.
     pub(crate) async fn move_to_session(
         self: &Arc<Self>,
         claim: &Claim,

@@ -2,7 +2,10 @@
 
 use std::{collections::HashMap, num::NonZeroU32, sync::Arc};
 
-use futures_util::future::{OptionFuture, join, join_all};
+use futures_util::{
+    FutureExt,
+    future::{OptionFuture, join_all, pending},
+};
 use lock_core::{
     Claim, GroupInfo, LockKey, Membership, Mode, OwnerId, Renewal, Result, SharedRenewal,
     StoreError,
@@ -37,7 +40,13 @@ impl StoreState {
             let read = before
                 .as_ref()
                 .map(|it| self.read_queue(&it.session, &lock));
-            let (renewal, queue) = join(self.renew(claim, mode), OptionFuture::from(read)).await;
+            let read = OptionFuture::from(read).shared();
+            // The read does not end if the renewal has to leave that session.
+            let renewal = tokio::select! {
+                biased;
+                renewal = self.renew(claim, mode) => renewal,
+                never = read.clone().then(|_| pending()) => never,
+            };
             let (ttl, revocation) = match renewal? {
                 Renewal::Renewed { ttl, revocation } => (ttl, revocation),
                 Renewal::Gone { taken_over } => return Ok(SharedRenewal::Gone { taken_over }),
@@ -45,10 +54,12 @@ impl StoreState {
             let Some(own) = self.claims.get(&id) else {
                 continue;
             };
-            let queue = match queue {
-                Some(queue) if before.is_some_and(|it| it.is_held && it.path == own.path) => queue?,
-                // The hold has moved to another node.
-                _ => self.read_queue(&own.session, &lock).await?,
+            let has_moved = before
+                .as_ref()
+                .is_none_or(|it| !it.is_held || it.path != own.path);
+            let queue = match if has_moved { None } else { read.await } {
+                Some(queue) => queue?,
+                None => self.read_queue(&own.session, &lock).await?,
             };
             if !downgrade(&own.session, &lock, &queue, claim, mode).await? {
                 continue;
