@@ -2,7 +2,7 @@
 
 use lock_bench::{Kind, Metric::*, Scenario, Scenario::*};
 
-use crate::{Figure, POLLED, Run, STORES, label, with_range};
+use crate::{Figure, Run, STORES, label, with_range};
 
 /// The first `labels` columns are text, and the others numbers.
 fn table(labels: usize, head: &[&str], rows: &[Vec<String>]) -> String {
@@ -89,23 +89,23 @@ pub(crate) fn many_items(run: &Run) -> String {
 /// etcd's grants and Redis's longest wait do.
 #[rustfmt::skip]
 const HEADLINES: [(&str, Kind, Figure); 8] = [
-    ("Redis: free cycles/s", Kind::Redis, (Latency, 16, PairsPerSecond)),
-    ("Redis: grants/s", Kind::Redis, (Latency, SHORT_HOLDS, TurnsPerSecond)),
+    ("Redis: uncontended locks/s", Kind::Redis, (Latency, 16, PairsPerSecond)),
+    ("Redis: contended locks/s", Kind::Redis, (Latency, SHORT_HOLDS, TurnsPerSecond)),
     ("Redis: smallest share, %", Kind::Redis, (Latency, SHORT_HOLDS, SmallestShare)),
-    ("Postgres: free cycles/s", Kind::Postgres, (Latency, 16, PairsPerSecond)),
-    ("Postgres: grants/s", Kind::Postgres, (Latency, SHORT_HOLDS, TurnsPerSecond)),
-    ("Postgres: smallest share, %", Kind::Postgres, (Latency, SHORT_HOLDS, SmallestShare)),
-    ("etcd: free cycles/s", Kind::Etcd, (Latency, 16, PairsPerSecond)),
-    ("etcd: smallest share, %", Kind::Etcd, (Latency, SHORT_HOLDS, SmallestShare)),
+    ("Postgres: uncontended locks/s", Kind::Postgres, (Latency, 16, PairsPerSecond)),
+    ("Postgres: contended locks/s", Kind::Postgres, (Latency, SHORT_HOLDS, TurnsPerSecond)),
+    ("MySQL: uncontended locks/s", Kind::MySql, (Latency, 16, PairsPerSecond)),
+    ("MySQL: contended locks/s", Kind::MySql, (Latency, SHORT_HOLDS, TurnsPerSecond)),
+    ("etcd: uncontended locks/s", Kind::Etcd, (Latency, 16, PairsPerSecond)),
 ];
 
-/// Builds the README's table, which compares each result with the best library that has its own way of waiting.
+/// Builds the README's table, which compares each result with the best other library.
 pub(crate) fn headlines(run: &Run) -> String {
     let rows = HEADLINES.map(|(title, store, figure)| {
         let (scenario, _, metric) = figure;
         let mut others = Vec::new();
         for name in run.contenders(store, scenario) {
-            if !["floor", POLLED].contains(&name) && !name.starts_with("distlock") {
+            if name != "floor" && !name.starts_with("distlock") {
                 others.extend(run.get(store, name, figure));
             }
         }
@@ -115,7 +115,7 @@ pub(crate) fn headlines(run: &Run) -> String {
             _ => others.last(),
         };
         let best = match best {
-            Some(best) => format!("{}: {}", best.contender, with_range(Some(best))),
+            Some(best) => format!("{}: {}", label(&best.contender), with_range(Some(best))),
             None => with_range(None),
         };
         let ours = with_range(run.get(store, "distlock", figure));
