@@ -144,7 +144,7 @@ fn abandonment_begins_a_limit_without_a_gradient() {
         Buyers::start(&client, 4);
         sleep(SECOND).await;
         server.set_faults(|_| {
-            let is_late = now().as_millis() / 100 % 2 == 0;
+            let is_late = (now().as_millis() / 100).is_multiple_of(2);
             Some(if is_late {
                 Fault::ReplyLost
             } else {
