@@ -63,7 +63,7 @@ pub(super) async fn rounds(shared: &Shared) {
             let in_flight = WithdrawalInFlight(shared, Some(withdrawal));
             others.push(withdraw(in_flight, &handles, &withdrawing).boxed());
         }
-        if round.finished && others.is_empty() {
+        if round.finished && renewals.is_empty() && others.is_empty() {
             break;
         }
         // Every branch leads to a new round. The first three come before the timers, which may always be ready.
@@ -95,7 +95,6 @@ pub(super) async fn rounds(shared: &Shared) {
             () = shared.clock.sleep_until(round.next) => {}
         }
     }
-    drop(renewals);
     handles.close().await;
 }
 

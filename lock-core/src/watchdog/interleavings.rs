@@ -305,7 +305,10 @@ impl DistributedLock for MockStore {
             state.renewing = true;
             state.is_taken_over
         };
-        yield_now().await;
+        // A single yield would be over the next time that the watchdog runs.
+        for _ in 0..3 {
+            yield_now().await;
+        }
         {
             let mut holds = self.holds.lock();
             let state = holds.get_mut(&claim.hold).expect("a hold");
