@@ -49,6 +49,10 @@ impl Handle {
         self.opened.clone().await
     }
 
+    fn is_connected(&self) -> bool {
+        self.has_answered.load(Relaxed)
+    }
+
     fn has_failed_to_open(&self) -> bool {
         self.opened.peek().is_some_and(Result::is_err)
     }
@@ -158,12 +162,31 @@ impl<'a> Handles<'a> {
         F: Future<Output = Result<T, StoreError>>,
     {
         let route = self.for_other_request();
-        tokio::select! {
+        let route = tokio::select! {
             biased;
-            answer = self.send_on(&route, &send) => return answer,
-            () = self.main_is_faster_than(&route.handle) => {}
-        }
-        self.send_on(&self.for_other_request(), send).await
+            answer = self.send_on(&route, &send) => match answer {
+                Err(error) if self.is_refused(&route.handle, &error) => Route {
+                    handle: self.fallback.clone(),
+                    ..route
+                },
+                answer => return answer,
+            },
+            () = self.main_is_faster_than(&route.handle) => self.for_other_request(),
+        };
+        self.send_on(&route, send).await
+    }
+
+    /// Whether `handle` has failed to connect although the main one is connected, as at a server's connection limit.
+    fn is_refused(&self, handle: &Arc<Handle>, error: &StoreError) -> bool {
+        error.is_transient()
+            && !error.is_timeout()
+            && !Arc::ptr_eq(handle, &self.fallback)
+            && self.is_main_ahead_of(handle)
+    }
+
+    fn is_main_ahead_of(&self, handle: &Handle) -> bool {
+        let main = &self.state.lock().main;
+        !handle.is_connected() && main.as_deref().is_some_and(Handle::is_connected)
     }
 
     fn for_other_request(&self) -> Route {
@@ -182,10 +205,9 @@ impl<'a> Handles<'a> {
     /// Returns when the main handle has become free while `handle` may still be connecting. A process that drops its
     /// guards one by one and exits has no time for that.
     async fn main_is_faster_than(&self, handle: &Arc<Handle>) {
-        let is_connected = |it: &Arc<Handle>| it.has_answered.load(Relaxed);
-        while !is_connected(handle) {
+        while !handle.is_connected() {
             self.main_released.notified().await;
-            if !is_connected(handle) && self.state.lock().main.as_ref().is_some_and(is_connected) {
+            if self.is_main_ahead_of(handle) {
                 return;
             }
         }

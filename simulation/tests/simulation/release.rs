@@ -242,3 +242,17 @@ fn dead_dedicated_handle_is_replaced_only_once() {
         assert_eq!(faulty.faults.dedicated.calls(), 2);
     });
 }
+
+/// The renewals of one lock have the watchdog's only connection, and the server refuses another.
+#[test]
+fn dropped_guard_is_released_at_once_at_connection_limit() {
+    run(async || {
+        let (_, faulty, client) = setup();
+        let _renewed = client.acquire("leader").await.unwrap();
+        sleep(15 * SECOND).await;
+        faulty.faults.dedicated.set(Fault::Refuse);
+        for _ in 0..3 {
+            drop(client.try_acquire("k").await.unwrap());
+        }
+    });
+}
