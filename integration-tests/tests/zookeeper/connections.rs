@@ -4,7 +4,7 @@ use std::net::TcpStream;
 
 use futures_util::{FutureExt, future::join_all};
 use integration_tests::{claims::*, proxy::Proxy, servers::zookeeper::ZooKeeper};
-use lock_core::{DistributedLock, LockKey, Mode, Release, Renewal, SharedRenewal};
+use lock_core::{Claim, DistributedLock, LockKey, Mode, Release, Renewal, SharedRenewal};
 use lock_zookeeper::ZooKeeperLock;
 use tokio::time::sleep;
 
@@ -137,6 +137,21 @@ async fn release_is_repeated_beside_a_silent_session() {
     );
 }
 
+/// The driver gives the dead connection 8 s, and the requests have 6 s.
+#[tokio::test]
+async fn manual_renewal_leaves_a_silent_session() {
+    let fixture = Fixture::of(1);
+    let proxy = proxy_to(&fixture).await;
+    let store = open(&fixture, &proxy.address().to_string(), 6000).await;
+    let (writer, reader) = (with_ttl(claim("w"), 37_000), with_ttl(claim("r"), 37_000));
+    let token = granted(&store, &writer).await.token;
+    let _ = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
+    proxy.forget_all();
+    assert_renewed(&store, &writer, reader).await;
+    let info = store.inspect(&writer.key).await.unwrap().unwrap();
+    assert_eq!(info.holder.unwrap().token, token);
+}
+
 /// The driver gives its attempt to reconnect 8 s, as on a member that hangs, and the renewals have 6 s.
 #[tokio::test]
 async fn renewal_leaves_a_session_that_cannot_reconnect() {
@@ -161,12 +176,16 @@ async fn renewal_leaves_a_session_that_cannot_reconnect() {
     proxy.forget_all();
     proxy.faults().blackhole(false);
 
+    assert_renewed(&store, &writer, reader).await;
+    assert_eq!(tokens().await, before);
+}
+
+async fn assert_renewed(store: &ZooKeeperLock, writer: &Claim, reader: Claim) {
     let readers = [(reader, Mode::READ)];
-    let (written, read) = tokio::join!(store.renew(&writer), store.renew_shared(&readers));
+    let (written, read) = tokio::join!(store.renew(writer), store.renew_shared(&readers));
     assert!(
         matches!(written, Ok(Renewal::Renewed { .. })),
         "{written:?}"
     );
     assert!(matches!(read[0], Ok(SharedRenewal::Renewed(_))), "{read:?}");
-    assert_eq!(tokens().await, before);
 }

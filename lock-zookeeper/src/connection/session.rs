@@ -8,7 +8,10 @@ use std::{
 use futures_util::future::{OptionFuture, try_join_all};
 use lock_core::{
     StoreError,
-    backend::{KeyBatcher, connection::SUSPECT_AFTER},
+    backend::{
+        KeyBatcher,
+        connection::{SUSPECT_AFTER, is_renewal},
+    },
 };
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::Semaphore, time::sleep};
@@ -275,7 +278,12 @@ impl Sessions {
 
     /// Returns when `session` cannot reconnect although another one works. Its driver picks members at random, and loses a
     /// whole [timeout](Ensemble::connection_timeout) to each attempt on one that hangs.
+    ///
+    /// A call of the application has less time than the driver gives a silent connection, so it leaves that too.
     pub(crate) async fn stranded(self: &Arc<Self>, session: &Client) {
+        if !is_renewal() {
+            return self.bypassed(session).await;
+        }
         let is_stuck = |it: &Session| it.heartbeat.is_late() && !it.is_connected();
         loop {
             self.bypassed_if(session, is_stuck).await;
