@@ -1,4 +1,4 @@
-//! The client, its guards and its owners, on the store in memory.
+//! The client, its guards, its clock and the test store.
 
 use std::{
     sync::Arc,
@@ -6,13 +6,13 @@ use std::{
 };
 
 use distlock::{
-    Acquire, Capabilities, Clock, DistributedLock, Error, FencingToken, Handoff, HoldId,
-    LockClient, LockClientBuilder, LockGuard, LockInfo, LockKey, LockPage, LostReason, ManualClock,
-    MemoryLock, Moment, Outcome, Owner, OwnerId, Page, Result, RunError, ShutdownReport,
-    SystemClock, Ticket, Wait,
+    Acquire, AcquireAll, Capabilities, Clock, DistributedLock, Error, FencingToken, Finding,
+    GuardSet, LockClient, LockClientBuilder, LockGuard, LockInfo, LockKey, LockPage, LostReason,
+    ManualClock, MemoryLock, Moment, Outcome, Owner, OwnerId, Page, Result, RunError,
+    ShutdownReport, StoreError, SystemClock, Ticket, Wait, blocking::Block, testing::TestStore,
 };
 
-const SECOND: Duration = Duration::from_secs(1);
+use crate::{SECOND, client};
 
 #[tokio::test]
 async fn locks_are_taken_and_given_back() {
@@ -49,7 +49,7 @@ async fn locks_are_taken_and_given_back() {
 
 #[tokio::test]
 async fn an_acquisition_is_described() {
-    let client = LockClient::new(Arc::new(MemoryLock::new()));
+    let client = client();
     let key = LockKey::new("k").unwrap();
     let acquire: Acquire = client
         .lock(&key)
@@ -80,6 +80,50 @@ async fn an_acquisition_is_described() {
 }
 
 #[tokio::test]
+async fn an_acquisition_can_be_awaited() {
+    let client = client();
+    let guard: Result<LockGuard> = tokio::spawn(client.lock("k").into_future()).await.unwrap();
+    let guard = guard.unwrap();
+    let held: usize = client.held_count();
+    assert_eq!(held, 1);
+    let busy = client.lock("k").wait(Duration::ZERO).await;
+    assert!(matches!(busy, Err(Error::Busy { .. })), "{busy:?}");
+    let late = client.lock("k").wait(Duration::from_millis(10)).await;
+    assert!(matches!(late, Err(Error::Timeout { .. })), "{late:?}");
+
+    assert!(client.request_release("k", "deploy").await.unwrap());
+    guard.renew(30 * SECOND).await.unwrap();
+    let reason: &str = guard.release_request().await;
+    assert_eq!(reason, "deploy");
+}
+
+#[tokio::test]
+async fn several_locks_have_one_guard() {
+    let client = client();
+    let all: AcquireAll = client.lock_all(["b", "a"]).read("prices").ttl(20 * SECOND);
+    let acquire = all.wait(SECOND).wait(Wait::Forever).acquire();
+    let set: GuardSet = tokio::spawn(acquire).await.unwrap().unwrap();
+    let guard: Option<&LockGuard> = set.get("a");
+    assert_eq!(guard.unwrap().ttl(), 20 * SECOND);
+    assert_eq!((set.iter().count(), set.is_held()), (3, true));
+    let overlapping = client.lock_all(vec![String::from("c"), String::from("a")]);
+    let busy: Result<GuardSet> = overlapping.try_acquire().await;
+    assert!(matches!(busy, Err(Error::Busy { .. })), "{busy:?}");
+    let released: Result<()> = tokio::spawn(set.release()).await.unwrap();
+    released.unwrap();
+
+    let work = async |set: &GuardSet| set.is_held();
+    let done: Result<bool, RunError<bool>> = client.lock_all(["a", "b"]).run(work).await;
+    assert!(done.unwrap());
+
+    let set = client.lock_all(["a", "b"]).acquire().await.unwrap();
+    client.force_release("b", None).await.unwrap();
+    assert!(set.get("b").unwrap().renew(30 * SECOND).await.is_err());
+    let (key, _): (&LockKey, LostReason) = set.lost().await;
+    assert_eq!(key.to_string(), "b");
+}
+
+#[tokio::test]
 async fn a_client_has_options() {
     let builder: LockClientBuilder = LockClient::builder(Arc::new(MemoryLock::new()));
     let client: Result<LockClient> = builder
@@ -90,17 +134,21 @@ async fn a_client_has_options() {
         .renew_every(5 * SECOND)
         .operation_timeout(SECOND)
         .max_holds(3)
+        .strict_fifo(true)
+        .max_waiters(1_u32)
         .label("shop")
         .metrics_by_key(true)
         .clock(Arc::new(SystemClock))
         .build();
-    let guard = client.unwrap().acquire("k").await.unwrap();
-    assert_eq!(guard.ttl(), 20 * SECOND);
+    let client = client.unwrap();
+    assert_eq!(client.acquire("k").await.unwrap().ttl(), 20 * SECOND);
+    let findings: Result<Vec<Finding>> = client.examine().await;
+    findings.unwrap();
 }
 
 #[tokio::test]
 async fn operators_look_and_act() {
-    let client = LockClient::new(Arc::new(MemoryLock::new()));
+    let client = client();
     let _: (Capabilities, &Arc<dyn DistributedLock>) = (client.capabilities(), client.store());
     let guard = client.acquire("k").await.unwrap();
     let info: Result<Option<LockInfo>> = client.inspect("k").await;
@@ -116,30 +164,6 @@ async fn operators_look_and_act() {
     assert!(guard.renew(30 * SECOND).await.is_err());
     guard.expiring().await;
     let _: LostReason = guard.lost().await;
-}
-
-#[tokio::test]
-async fn a_lock_is_handed_over() {
-    let store = MemoryLock::new();
-    let client = LockClient::new(Arc::new(store.handle()));
-    let guard = client.acquire("k").await.unwrap();
-    let handoff: Result<Handoff> = guard.detach();
-    let text = serde_json::to_string(&handoff.unwrap()).unwrap();
-    let handoff: Handoff = serde_json::from_str(&text).unwrap();
-    let _: (&LockKey, FencingToken) = (handoff.key(), handoff.token());
-    let other = LockClient::new(Arc::new(store.handle()));
-    let guard: Result<LockGuard> = other.attach(&handoff, Some(60 * SECOND)).await;
-    guard.unwrap().release().await.unwrap();
-
-    // As a process of 0.1 has written it.
-    let (owner, hold) = (OwnerId::from_u128(1), HoldId::from_u128(2));
-    let written = format!(
-        r#"{{"claim":{{"key":"k","owner":"{owner}","hold":"{hold}","ttl":30000,"queue":false,
-            "asker":{{"label":null,"host":"h","pid":1}}}},"token":7}}"#
-    );
-    let handoff: Handoff = serde_json::from_str(&written).unwrap();
-    assert_eq!(handoff.token().as_u64(), 7);
-    assert!(other.attach(&handoff, None).await.is_err());
 }
 
 #[tokio::test]
@@ -191,4 +215,41 @@ async fn calls_are_spawned() {
         Ok::<(), Error>(())
     });
     task.await.unwrap().unwrap();
+}
+
+#[test]
+fn calls_block_without_a_runtime() {
+    let client: LockClient = distlock::connect("memory:").block().unwrap();
+    let guard: LockGuard = client.lock("k").wait(SECOND).block().unwrap();
+    Block::block(guard.release()).unwrap();
+    let held = client.with_lock("k", async |guard| guard.is_held()).block();
+    assert!(held.unwrap());
+}
+
+#[tokio::test]
+async fn the_test_store_controls_time_and_faults() {
+    let (store, _) = (TestStore::new(), TestStore::default());
+    let client = store.client_with(|builder| builder.label("test"));
+    let guard = client.acquire("k").await.unwrap();
+    store.advance(60 * SECOND).await;
+    assert!(guard.is_held());
+    store.lose("k").await;
+    assert!(!guard.is_held());
+    store.set_reachable(false);
+    assert!(store.client().inspect("k").await.is_err());
+    MemoryLock::new().set_reachable(true);
+}
+
+#[tokio::test]
+async fn a_partitioned_client_knows_why_it_lost_its_lock() {
+    let store = TestStore::new();
+    let (client, rival) = (store.client(), store.client());
+    let guard = client.acquire("k").await.unwrap();
+    assert!(guard.renewal_error().is_none());
+    store.set_client_reachable(&client, false);
+    store.advance(60 * SECOND).await;
+    assert_eq!(guard.lost().await, LostReason::Unreachable);
+    let error: Option<StoreError> = guard.renewal_error();
+    assert!(error.unwrap().is_transient());
+    let _next = rival.try_acquire("k").await.unwrap();
 }

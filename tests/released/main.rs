@@ -1,22 +1,38 @@
-//! Programs written against the releases: commit 6172af1, in `second/` commit 67e6226, in `third/` commit 949bdaf,
-//! in `fourth/` commit f3bfe24, in `fifth.rs` commit 8e64373, in `sixth/` commit f64f179, and in `seventh.rs` commit
-//! 9b3b2e17. They use all that the crate offered then, as it was used then.
+//! Programs written against the releases, commits 6172af1 to 9b3b2e17. What does not compile or pass any more breaks
+//! somebody's program, so a check here is never changed.
 //!
-//! What does not compile or pass any more breaks somebody's program. So nothing is changed here;
-//! what is new is tested elsewhere. The contract for stores of one's own is in
-//! `lock-core/tests/released.rs`, the command line in `lock-cli/tests/released.rs`.
+//! `.ci/api` runs cargo-semver-checks, which covers whether fields and variants exist or are added, auto traits and
+//! derived standard traits. It does not see types, other traits, re-exports, hidden items or behavior, so those are here.
+//! This program's required features are the released ones. External stores are in `lock-core/tests/released`, and the
+//! command line is in `lock-cli/tests/released`.
 
 #![allow(clippy::unwrap_used)]
 #![allow(deprecated, reason = "former names go on working")]
 
 mod client;
-mod fifth;
-mod fourth;
-mod second;
+mod errors;
+mod exports;
+mod handoff;
+mod records;
 mod settings;
-mod seventh;
-mod sixth;
+mod sharing;
 mod stores;
-mod third;
+mod switching;
 mod types;
 mod urls;
+mod work;
+
+use std::{sync::Arc, time::Duration};
+
+use distlock::{LockClient, MemoryLock};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn client() -> LockClient {
+    LockClient::new(Arc::new(MemoryLock::new()))
+}
+
+/// Requires that a future can be spawned.
+fn is_sent<T: Send>(future: T) -> T {
+    future
+}

@@ -3,142 +3,152 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use distlock::{
-    DistributedLock, EtcdConfig, LockClient, LockConfig, LockConfigLoader, MemoryLock,
-    PoolerConfig, PostgresConfig, RedisConfig, Result, SchemaConfig, SqliteConfig, StoreUrl,
-    SynchronousCommitConfig, TlsConfig, Wait,
+    Both, DistributedLock, EtcdConfig, LockClient, LockConfig, LockConfigLoader, MemoryLock,
+    PoolerConfig, PostgresConfig, RedisConfig, Result, SchemaConfig, SettingInForce, SqliteConfig,
+    StoreSettings, StoreUrl, SynchronousCommitConfig, TlsConfig, Wait, ZooKeeperConfig,
+    postgres::{Pooler, SchemaMode, SynchronousCommit},
 };
 use serde_json::{Value, json};
 
-/// Every setting with a value that is not its default: those of all stores, then each store's.
-const SETTINGS: [(&str, &[(&str, &str)]); 5] = [
-    (
-        "memory:",
-        &[
-            ("ttl", "20s"),
-            ("wait", "forever"),
-            ("max_hold", "10m"),
-            ("renewal", "5s"),
-            ("operation_timeout", "4s"),
-            ("max_holds", "7"),
-            ("label", "shop"),
-            ("metrics_by_key", "true"),
-        ],
-    ),
-    (
-        "rediss://h",
-        &[
-            ("prefix", "shop"),
-            ("tls.ca", "ca.pem"),
-            ("tls.certificate", "own.pem"),
-            ("tls.key", "key.pem"),
-            ("redis.operation_timeout", "2s"),
-            ("redis.claim_window", "1s"),
-            ("redis.token_retention", "1h"),
-        ],
-    ),
-    (
-        "postgres://u@h/d",
-        &[
-            ("postgres.schema", "locks"),
-            ("postgres.schema_mode", "check"),
-            ("postgres.listen_url", "postgres://u@server/d"),
-            ("postgres.listen", "true"),
-            ("postgres.pooler", "transaction"),
-            ("postgres.synchronous_commit", "remote_apply"),
-            ("postgres.request_timeout", "2s"),
-            ("postgres.batch_limit", "10"),
-            ("postgres.sweep_interval", "never"),
-            ("postgres.keep_idle", "1m"),
-            ("postgres.poll_interval", "20ms"),
-        ],
-    ),
-    (
-        "etcd://h",
-        &[("etcd.operation_timeout", "2s"), ("etcd.lease_pool", "10")],
-    ),
-    (
-        "sqlite:locks.db",
-        &[
-            ("sqlite.busy_timeout", "2s"),
-            ("sqlite.poll_interval", "20ms"),
-            ("sqlite.claim_window", "1s"),
-            ("sqlite.forget_after", "1h"),
-        ],
-    ),
-];
+use crate::SECOND;
 
-/// The same settings as fields.
-fn fields() -> [LockConfig; 5] {
-    let seconds = Duration::from_secs;
-    let configs = SETTINGS.map(|(url, _)| LockConfig::new(url));
-    let [mut common, mut redis, mut postgres, mut etcd, mut sqlite] = configs;
+#[test]
+fn common_settings_are_read() {
+    let mut config = LockConfig::new("memory:");
+    config.url = StoreUrl::from("memory:");
+    config.ttl = 20 * SECOND;
+    config.wait = Wait::Forever;
+    config.max_hold = Some(600 * SECOND);
+    config.renewal = Some(5 * SECOND);
+    config.operation_timeout = 4 * SECOND;
+    config.max_holds = 7_u32;
+    config.label = Some(String::from("shop"));
+    config.metrics_by_key = true;
+    let settings = "ttl=20s wait=forever max_hold=10m renewal=5s operation_timeout=4s max_holds=7 label=shop \
+        metrics_by_key=true";
+    assert_read_from_every_source(settings, &config);
+}
 
-    common.url = StoreUrl::from("memory:");
-    common.ttl = seconds(20);
-    common.wait = Wait::Forever;
-    common.max_hold = Some(seconds(600));
-    common.renewal = Some(seconds(5));
-    common.operation_timeout = seconds(4);
-    common.max_holds = 7_u32;
-    common.label = Some(String::from("shop"));
-    common.metrics_by_key = true;
+#[test]
+fn settings_of_redlock_admission_and_a_move_are_read() {
+    let (mut config, mut section) = (LockConfig::new("redlock://a,b,c"), RedisConfig::default());
+    section.max_ttl = 90 * SECOND;
+    config.redis = Some(section);
+    config.also = Some(StoreUrl::new("etcd://h"));
+    config.also_prefix = Some(String::from("shop"));
+    config.move_name = Some(String::from("to-redlock"));
+    config.token_offset = 7_u64;
+    config.max_waiters = Some(9_u32);
+    config.strict_fifo = true;
+    let settings = "also=etcd://h also_prefix=shop move=to-redlock token_offset=7 max_waiters=9 strict_fifo=true \
+        redis.max_ttl=90s";
+    assert_read_from_every_source(settings, &config);
+}
 
+#[test]
+fn redis_settings_are_read() {
+    let (mut config, mut section) = (LockConfig::new("rediss://h"), RedisConfig::default());
     let mut tls = TlsConfig::default();
     tls.ca = Some(PathBuf::from("ca.pem"));
     tls.certificate = Some(PathBuf::from("own.pem"));
     tls.key = Some(PathBuf::from("key.pem"));
-    let mut section = RedisConfig::default();
-    section.operation_timeout = seconds(2);
-    section.claim_window = seconds(1);
-    section.token_retention = seconds(3600);
-    redis.prefix = Some(String::from("shop"));
-    redis.tls = Some(tls);
-    redis.redis = Some(section);
+    section.operation_timeout = 2 * SECOND;
+    section.claim_window = SECOND;
+    section.token_retention = 3600 * SECOND;
+    config.prefix = Some(String::from("shop"));
+    (config.tls, config.redis) = (Some(tls), Some(section));
+    let settings = "prefix=shop tls.ca=ca.pem tls.certificate=own.pem tls.key=key.pem redis.operation_timeout=2s \
+        redis.claim_window=1s redis.token_retention=1h";
+    assert_read_from_every_source(settings, &config);
 
-    let mut section = PostgresConfig::default();
+    let mut config = LockConfig::new("redis+sentinel://a,b,c/main");
+    config.redis.insert(RedisConfig::default()).acks = 1_u32;
+    assert_read_from_every_source("redis.acks=1", &config);
+}
+
+#[test]
+fn postgres_settings_are_read() {
+    let mut config = LockConfig::new("postgres://u@h/d");
+    let section = config.postgres.insert(PostgresConfig::default());
     section.schema = String::from("locks");
     section.schema_mode = SchemaConfig::Check;
     section.listen_url = Some(StoreUrl::new("postgres://u@server/d"));
     section.listen = true;
     section.pooler = PoolerConfig::Transaction;
     section.synchronous_commit = SynchronousCommitConfig::RemoteApply;
-    section.request_timeout = seconds(2);
+    section.request_timeout = 2 * SECOND;
     section.batch_limit = 10_u32;
     section.sweep_interval = None;
-    section.keep_idle = seconds(60);
+    section.keep_idle = 60 * SECOND;
     section.poll_interval = Duration::from_millis(20);
-    postgres.postgres = Some(section);
+    let settings = "postgres.schema=locks postgres.schema_mode=check postgres.listen_url=postgres://u@server/d \
+        postgres.listen=true postgres.pooler=transaction postgres.synchronous_commit=remote_apply \
+        postgres.request_timeout=2s postgres.batch_limit=10 postgres.sweep_interval=never postgres.keep_idle=1m \
+        postgres.poll_interval=20ms";
+    assert_read_from_every_source(settings, &config);
+}
 
-    let mut section = EtcdConfig::default();
-    section.operation_timeout = seconds(2);
-    section.lease_pool = 10_u32;
-    etcd.etcd = Some(section);
+#[cfg(feature = "mysql")]
+#[test]
+fn mysql_settings_are_read() {
+    use distlock::{MySqlConfig, mysql::SchemaMode};
 
-    let mut section = SqliteConfig::default();
-    section.busy_timeout = seconds(2);
+    let mut config = LockConfig::new("mysql://me@h/shop");
+    let section = config.mysql.insert(MySqlConfig::default());
+    assert_eq!(section.schema_mode, SchemaMode::Ensure);
+    section.schema = Some(String::from("locks"));
+    section.schema_mode = SchemaMode::Check;
+    section.operation_timeout = 2 * SECOND;
     section.poll_interval = Duration::from_millis(20);
-    section.claim_window = seconds(1);
-    section.forget_after = seconds(3600);
-    sqlite.sqlite = Some(section);
-
-    [common, redis, postgres, etcd, sqlite]
+    section.sweep_interval = None;
+    section.keep_idle = 60 * SECOND;
+    let settings = "mysql.schema=locks mysql.schema_mode=check mysql.operation_timeout=2s mysql.poll_interval=20ms \
+        mysql.sweep_interval=never mysql.keep_idle=1m";
+    assert_read_from_every_source(settings, &config);
 }
 
 #[test]
-fn every_setting_is_read_from_every_format_and_from_variables() {
-    for ((url, settings), fields) in SETTINGS.iter().zip(fields()) {
-        assert_read_from_every_source(url, settings, &fields);
-    }
+fn etcd_settings_are_read() {
+    let mut config = LockConfig::new("etcd://h");
+    let section = config.etcd.insert(EtcdConfig::default());
+    (section.operation_timeout, section.lease_pool) = (2 * SECOND, 10_u32);
+    assert_read_from_every_source("etcd.operation_timeout=2s etcd.lease_pool=10", &config);
 }
 
-/// Asserts that `settings` yield `fields` in every file format and as variables.
-pub(crate) fn assert_read_from_every_source(
-    url: &str,
-    settings: &[(&str, &str)],
-    fields: &LockConfig,
-) {
-    let folder = tempfile::tempdir().unwrap();
-    let text = tree(url, settings).to_string();
+#[test]
+fn zookeeper_settings_are_read() {
+    let mut config = LockConfig::new("zk://a,b,c/apps");
+    config.prefix = Some(String::from("shop"));
+    let section = config.zookeeper.insert(ZooKeeperConfig::default());
+    section.operation_timeout = 2 * SECOND;
+    assert_read_from_every_source("prefix=shop zookeeper.operation_timeout=2s", &config);
+}
+
+#[test]
+fn sqlite_settings_are_read() {
+    let mut config = LockConfig::new("sqlite:locks.db");
+    let section = config.sqlite.insert(SqliteConfig::default());
+    section.busy_timeout = 2 * SECOND;
+    section.poll_interval = Duration::from_millis(20);
+    section.claim_window = SECOND;
+    section.forget_after = 3600 * SECOND;
+    let settings = "sqlite.busy_timeout=2s sqlite.poll_interval=20ms sqlite.claim_window=1s sqlite.forget_after=1h";
+    assert_read_from_every_source(settings, &config);
+}
+
+/// Asserts that the `KEY=VALUE` pairs in `settings` yield `fields`, in every file format and as variables.
+fn assert_read_from_every_source(settings: &str, fields: &LockConfig) {
+    let (mut tree, mut toml, mut variables) = (json!({}), String::new(), Vec::new());
+    let settings = settings.split(' ').map(|it| it.split_once('=').unwrap());
+    for (key, value) in settings.chain([("url", fields.url.expose())]) {
+        // A number, `true`, or text in quotes.
+        let written: Value = value.parse().unwrap_or_else(|_| json!(value));
+        toml += &format!("{key} = {written}\n");
+        *key.split('.').fold(&mut tree, |tree, part| &mut tree[part]) = written;
+        let name = key.to_uppercase().replace('.', "__");
+        variables.push((format!("SHOP_{name}"), value.to_owned()));
+    }
+    let (folder, text) = (tempfile::tempdir().unwrap(), tree.to_string());
     let of_json: LockConfig = serde_json::from_str(&text).unwrap();
     assert_eq!(&of_json, fields, "{text}");
 
@@ -151,41 +161,12 @@ pub(crate) fn assert_read_from_every_source(
     }
 
     let path = folder.path().join("locks.toml");
-    std::fs::write(&path, toml(url, settings)).unwrap();
+    std::fs::write(&path, toml).unwrap();
     let loader: LockConfigLoader = LockConfig::loader().optional_file(path);
     assert_eq!(&loader.load().unwrap(), fields);
 
-    let mut variables = vec![("SHOP_URL".to_owned(), url.to_owned())];
-    variables.extend(settings.iter().map(|(key, value)| {
-        let name = key.to_uppercase().replace('.', "__");
-        (format!("SHOP_{name}"), (*value).to_owned())
-    }));
     let read = LockConfig::loader().variables("SHOP", variables).load();
     assert_eq!(&read.unwrap(), fields);
-}
-
-/// As one writes it in JSON and in TOML: a number, `true`, or text in quotes.
-fn written(value: &str) -> Value {
-    value.parse().unwrap_or_else(|_| json!(value))
-}
-
-fn tree(url: &str, settings: &[(&str, &str)]) -> Value {
-    let mut tree = json!({ "url": url });
-    for (key, value) in settings {
-        match key.split_once('.') {
-            Some((section, key)) => tree[section][key] = written(value),
-            None => tree[key] = written(value),
-        }
-    }
-    tree
-}
-
-fn toml(url: &str, settings: &[(&str, &str)]) -> String {
-    let settings = settings.iter().copied();
-    let lines = [("url", url)].into_iter().chain(settings);
-    lines
-        .map(|(key, value)| format!("{key} = {}\n", written(value)))
-        .collect()
 }
 
 #[test]
@@ -213,6 +194,19 @@ fn words_of_settings_have_a_type() {
     }
 }
 
+#[test]
+fn postgres_settings_convert_to_builder_options() {
+    assert!(matches!(SchemaConfig::Check.into(), SchemaMode::Check));
+    assert!(matches!(
+        PoolerConfig::Transaction.into(),
+        Pooler::Transaction
+    ));
+    assert!(matches!(
+        SynchronousCommitConfig::Off.into(),
+        SynchronousCommit::Off
+    ));
+}
+
 /// They decide how long a lock of a crashed process stays taken, and which keys and tables are
 /// used.
 #[test]
@@ -223,7 +217,12 @@ fn defaults_stay() {
     assert_eq!((config.prefix, config.label), (None, None));
     assert_eq!((config.max_hold, config.renewal), (None, None));
     assert_eq!((config.max_holds, config.metrics_by_key), (1000, false));
-    assert_eq!(config.tls, None);
+    assert_eq!((config.tls, config.wait), (None, Wait::AtMost(35 * SECOND)));
+    assert_eq!((config.token_offset, config.max_waiters), (0, None));
+    assert!(!config.strict_fifo);
+    let redis = RedisConfig::default();
+    assert_eq!((redis.acks, redis.max_ttl), (0, 60 * SECOND));
+    assert_eq!(ZooKeeperConfig::default().operation_timeout, 3 * SECOND);
     let postgres = PostgresConfig::default();
     assert_eq!(
         (&*postgres.schema, postgres.schema_mode),
@@ -241,8 +240,54 @@ async fn settings_make_a_client() {
     let store: Arc<dyn DistributedLock> = Arc::new(MemoryLock::new());
     let client: Result<LockClient> = config.client(store);
     client.unwrap();
+    let both: Result<Option<Both>> = config.open_both().await;
+    assert!(both.unwrap().is_none());
     let _: fn() -> Result<LockConfig> = LockConfig::from_env;
     let _: fn(&'static str) -> Result<LockConfig> = LockConfig::load;
     let _: LockConfigLoader = LockConfig::loader().environment("SHOP").clone();
     assert_eq!(config.url.to_string(), "memory:…");
+}
+
+#[test]
+fn tools_load_the_settings_of_the_store() {
+    let loader = LockConfig::loader()
+        .variables("SHOP", [("SHOP_REDIS__ACKS", "1")])
+        .set("url", String::from("etcd://h"), "--store");
+    let loaded: Result<StoreSettings> = loader.load_store();
+    let loaded = loaded.unwrap();
+    let (config, ignored): (LockConfig, Vec<String>) = (loaded.config, loaded.passed_over);
+    assert_eq!((config.url.expose(), ignored.len()), ("etcd://h", 1));
+    let in_force: Vec<SettingInForce> = loaded.in_force;
+    let url = in_force.into_iter().find(|it| it.key == "url").unwrap();
+    let (_, value, origin): (&'static str, String, Option<String>) =
+        (url.key, url.value, url.origin);
+    assert!(value.starts_with("etcd://h") && origin.unwrap().contains("--store"));
+}
+
+#[test]
+fn the_timeout_of_a_store_may_exceed_that_of_the_client() {
+    for (url, key) in [
+        ("redis://h", "redis.operation_timeout"),
+        ("postgres://h/d", "postgres.request_timeout"),
+        ("etcd://h", "etcd.operation_timeout"),
+        ("zk://h", "zookeeper.operation_timeout"),
+    ] {
+        let loader = LockConfig::loader().set("url", url, "the test");
+        let loader = loader.set("operation_timeout", "1s", "the test");
+        loader.set(key, "10s", "the test").load().expect(key);
+    }
+}
+
+#[test]
+fn postgres_operation_timeout_sets_request_timeout() {
+    let loader = LockConfig::loader().set("url", "postgres://h/d", "the test");
+    let loader = loader.set("postgres.operation_timeout", "7s", "the test");
+    let section = loader.load().unwrap().postgres.unwrap();
+    assert_eq!(section.request_timeout, Duration::from_secs(7));
+}
+
+#[test]
+fn load_accepts_an_unknown_scheme_and_check_refuses_it() {
+    let loader = LockConfig::loader().set("url", "nats://h", "the test");
+    assert!(loader.load().unwrap().check().is_err());
 }

@@ -1,32 +1,31 @@
-//! The stores and what only one of them has.
-//!
-//! What needs a server is compiled here and run by the tests of its store.
+//! The stores, their options and their combinations. What needs a server is only compiled here.
 
 use std::{
     fmt::Debug,
-    panic::{RefUnwindSafe, UnwindSafe},
-    path::Path,
-    path::PathBuf,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::AtomicU32, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
 use distlock::{
-    DistributedLock, Error, FencingToken, LockGuard, LockKey, Result, StoreError, Ticket,
+    Attempt, Claim, DistributedLock, Error, FencingToken, LockClient, LockGuard, LockKey, Majority,
+    MemoryLock, Result, SharedAttempt, StoreError, Ticket,
+    store::{Decorated, Decorator, async_trait},
 };
 
-const SECOND: Duration = Duration::from_secs(1);
+use crate::{SECOND, is_sent};
 
-pub(crate) fn is_store<T: DistributedLock>() {}
-pub(crate) fn is_builder<T: Clone + Debug + Send + Sync + 'static>() {}
-fn is_unwind_safe<T: UnwindSafe + RefUnwindSafe>() {}
-fn is_shared<T: Debug + Send + Sync + 'static>() {}
-pub(crate) fn is_sent<T: Send>(future: T) -> T {
-    future
+fn is_store<T: DistributedLock>() {}
+fn is_builder<T: Clone + Debug + Send + Sync + 'static>() {}
+fn is_printed<T: Debug>() {}
+
+async fn login() -> Result<(String, String), StoreError> {
+    Ok(("me".to_owned(), "secret".to_owned()))
 }
 
 mod redis {
     use distlock::redis::{
-        RedisLock, RedisLockBuilder, ScriptFence,
+        PlainLock, RedisLock, RedisLockBuilder, ScriptFence,
         redis::{Client, ClientTlsConfig, TlsCertificates, aio::MultiplexedConnection},
     };
 
@@ -36,8 +35,9 @@ mod redis {
     fn redis_has_its_options() {
         is_store::<RedisLock>();
         is_builder::<RedisLockBuilder>();
-        is_unwind_safe::<RedisLockBuilder>();
-        is_shared::<ScriptFence>();
+        is_store::<PlainLock>();
+        is_printed::<ScriptFence>();
+        let _: fn(&RedisLock, &str) -> Result<PlainLock> = PlainLock::new;
         let _: fn(Client) -> RedisLockBuilder = RedisLock::builder_with;
         let builder: Result<RedisLockBuilder> = RedisLock::builder("redis://h/2");
         let _: RedisLockBuilder = builder
@@ -54,7 +54,13 @@ mod redis {
         let builder = RedisLock::builder("rediss://h").unwrap();
         let builder: Result<RedisLockBuilder> = builder.tls(certificates);
         drop(builder.unwrap());
+        let builder = RedisLock::builder("redlock://a,b,c").unwrap();
+        drop(open(builder.acks(1_u32).max_ttl(SECOND).credentials(login)));
         let _ = (connect, fence);
+    }
+
+    async fn open(builder: RedisLockBuilder) -> Result<Arc<dyn DistributedLock>> {
+        is_sent(builder.open()).await
     }
 
     async fn connect(builder: RedisLockBuilder) -> Result<[RedisLock; 2]> {
@@ -102,6 +108,9 @@ mod postgres {
             .schema(String::from("locks"))
             .table_prefix("billing")
             .table_prefix(String::from("billing"))
+            .prefix("shop")
+            .prefix(String::from("shop"))
+            .operation_timeout(SECOND)
             .without_listen()
             .schema_mode(SchemaMode::Check)
             .pooler(Pooler::Transaction)
@@ -175,6 +184,7 @@ mod etcd {
             .prefix("billing")
             .prefix(String::from("billing"))
             .operation_timeout(SECOND)
+            .credentials(login)
             .lease_pool(10);
         let builder = EtcdLock::builder("etcds://h").unwrap();
         let builder: Result<EtcdLockBuilder> = builder.tls(TlsOptions::new());
@@ -225,17 +235,107 @@ mod sqlite {
         let third: Result<SqliteLock, StoreError> = is_sent(SqliteLock::open(path.clone())).await;
         assert!(other.is_ok() && third.is_ok());
         let _: SqliteLockBuilder = SqliteLockBuilder::new(path);
-        let _: Result<SqliteLockBuilder, StoreError> = SqliteLockBuilder::from_url(&url);
+        let builder: Result<_, StoreError> = SqliteLockBuilder::from_url("sqlite:///locks.db");
+        assert_eq!(builder.unwrap().path(), Path::new("/locks.db"));
         let _: fn() -> Result<SqliteLockBuilder, StoreError> = SqliteLockBuilder::in_state_folder;
     }
 }
 
+#[test]
+fn zookeeper_has_its_options() {
+    use distlock::zookeeper::{ZooKeeperLock, ZooKeeperLockBuilder};
+
+    async fn connect(builder: ZooKeeperLockBuilder, pem: String) -> Result<[ZooKeeperLock; 2]> {
+        let builder = builder.ca_certificate(&pem)?.identity(&*pem, pem.clone())?;
+        Ok([
+            is_sent(builder.connect()).await?,
+            is_sent(ZooKeeperLock::connect("zk://h")).await?,
+        ])
+    }
+    is_store::<ZooKeeperLock>();
+    is_builder::<ZooKeeperLockBuilder>();
+    let builder: Result<ZooKeeperLockBuilder> = ZooKeeperLock::builder("zk://h");
+    let builder = builder
+        .unwrap()
+        .prefix("shop")
+        .prefix(String::from("shop"))
+        .credentials(login)
+        .operation_timeout(SECOND);
+    assert!(builder.ca_certificate("").is_err(), "the URL has no TLS");
+    let _ = connect;
+}
+
+#[cfg(feature = "mysql")]
+#[test]
+fn mysql_has_its_options() {
+    use distlock::mysql::{MySqlLock, MySqlLockBuilder, SchemaMode};
+    use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
+
+    async fn connect(pool: &MySqlPool) -> Result<[MySqlLock; 2]> {
+        Ok([
+            is_sent(MySqlLock::builder_for(pool).connect()).await?,
+            is_sent(MySqlLock::connect("mysql://h/shop")).await?,
+        ])
+    }
+    is_store::<MySqlLock>();
+    is_builder::<MySqlLockBuilder>();
+    let second = Duration::from_secs(1);
+    let builder: Result<MySqlLockBuilder> = MySqlLock::builder("mariadb://me@h/shop");
+    let _: MySqlLockBuilder = builder
+        .unwrap()
+        .schema("locks")
+        .prefix(String::from("shop"))
+        .schema_mode(SchemaMode::Check)
+        .operation_timeout(second)
+        .poll_interval(second)
+        .sweep_interval(second)
+        .sweep_interval(None)
+        .keep_idle(60 * second);
+    let _: MySqlLockBuilder = MySqlLock::builder_with(MySqlConnectOptions::new());
+    let _ = connect;
+}
+
 #[tokio::test]
 async fn a_url_becomes_a_store_and_a_client() {
-    let store: Result<std::sync::Arc<dyn DistributedLock>> =
-        is_sent(distlock::open("memory:")).await;
-    let client: Result<distlock::LockClient> = is_sent(distlock::connect("memory:")).await;
+    let store: Result<Arc<dyn DistributedLock>> = is_sent(distlock::open("memory:")).await;
+    let client: Result<LockClient> = is_sent(distlock::connect("memory:")).await;
     assert!(store.is_ok() && client.is_ok());
     let error: Error = distlock::open("").await.unwrap_err();
     assert!(matches!(error, Error::InvalidConfig { .. }));
+}
+
+#[tokio::test]
+async fn a_majority_of_stores_is_a_store() {
+    let stores = [(); 3].map(|()| Arc::new(MemoryLock::new()) as Arc<dyn DistributedLock>);
+    let majority: Result<Majority> = Majority::new(stores);
+    let client = LockClient::new(Arc::new(majority.unwrap()));
+    let guard = client.acquire("k").await.unwrap();
+    assert!(client.try_acquire("k").await.is_err());
+    guard.release().await.unwrap();
+}
+
+#[derive(Debug, Default)]
+struct Counting(AtomicU32);
+
+#[async_trait]
+impl Decorator for Counting {
+    async fn try_acquire(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Attempt, StoreError> {
+        self.0.fetch_add(claim.is_only_hold().into(), SeqCst);
+        let attempt = store.try_acquire(claim).await?;
+        let _: SharedAttempt = attempt.clone().into_shared(claim.owner);
+        Ok(attempt)
+    }
+}
+
+#[tokio::test]
+async fn a_decorator_overrides_one_operation() {
+    let store = Arc::new(MemoryLock::new());
+    let store: Arc<Decorated<Counting>> = Arc::new(Decorated::new(store, Counting::default()));
+    let guard = LockClient::new(store.clone()).acquire("k").await.unwrap();
+    guard.release().await.unwrap();
+    assert_eq!(store.decorator().0.load(SeqCst), 1);
 }

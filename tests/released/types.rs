@@ -1,28 +1,24 @@
 //! The values that calls take and return.
-//!
-//! Structs are written and taken apart in full, and enums matched without `_`, where 0.1 allowed
-//! it: another field or variant would break such a program.
 
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
-    error::Error as StdError,
     fmt::{Debug, Display},
     hash::Hash,
-    ops::{Add, Sub},
-    str::FromStr,
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use distlock::{
-    Asker, Attempt, Busy, Capabilities, Claim, Durability, Error, Fairness, FenceGate, Fenced,
-    FencingToken, Finding, Grant, Handoff, HoldId, Holder, InvalidId, InvalidKey, InvalidTtl,
-    LockInfo, LockKey, LockPage, LostReason, ManualClock, Moment, Outcome, Owner, OwnerId, Page,
-    Passage, Release, Renewal, RunError, Severity, ShutdownReport, StoreError, StoreErrorKind,
-    SystemClock, Ticket, TokenSource, Ttl, Wait, Waiter,
+    Acquire, AcquireAll, Asker, Attempt, Busy, Capabilities, Claim, DistributedLock, Durability,
+    Fairness, FenceGate, Fenced, FencingToken, Finding, Grant, GroupInfo, GroupWaiter, GuardSet,
+    Handoff, HoldId, Holder, InvalidId, InvalidTtl, LockClient, LockGuard, LockInfo, LockKey,
+    LockPage, LostReason, Majority, ManualClock, Member, MemoryLock, Mode, Moment, Observer,
+    Outcome, Owner, OwnerId, Page, Passage, Release, Renewal, Result, Severity, Sharing,
+    ShutdownReport, SystemClock, Ticket, TokenSource, Ttl, Wait, Waiter, testing::TestStore,
 };
 use serde::{Serialize, de::DeserializeOwned};
+
+use crate::SECOND;
 
 fn key() -> LockKey {
     LockKey::new("orders/42").unwrap()
@@ -32,306 +28,77 @@ fn token() -> FencingToken {
     FencingToken::new(7).unwrap()
 }
 
-fn asker() -> Arc<Asker> {
-    Arc::new(Asker::new(Some("shop".to_owned()), "host".to_owned(), 1).unwrap())
-}
-
-fn busy() -> Busy {
-    let holder = Holder {
-        owner: OwnerId::from_u128(1),
-        asker: asker(),
-        token: token(),
-        holds: 1,
-        held_for: Duration::from_secs(2),
-        remaining: Duration::from_secs(28),
-        revocation: Some(Arc::from("a new version")),
-    };
-    Busy {
-        holder: Some(holder),
-        remaining: Duration::from_secs(28),
-        position: Some(1),
-        queued: 1,
-    }
-}
-
+/// Building a value fixes the types of its fields.
 #[test]
-fn structs_are_built_and_taken_apart_in_full() {
-    let Busy {
-        holder,
-        remaining: _,
+fn structs_and_enums_are_built_in_full() {
+    let (owner, token, ttl) = (OwnerId::from_u128(1), token(), Ttl::MAX);
+    let asker = Arc::new(Asker::new(Some("shop".to_owned()), "host".to_owned(), 1).unwrap());
+    let revocation = Some(Arc::<str>::from("a new version"));
+    let holder = Some(Holder {
+        owner,
+        asker: asker.clone(),
+        token,
+        holds: 1_u32,
+        held_for: SECOND,
+        remaining: SECOND,
+        revocation: revocation.clone(),
+    });
+    let busy = Busy {
+        holder: holder.clone(),
+        remaining: SECOND,
         position: Some(1),
         queued: 1,
-    } = busy()
-    else {
-        panic!("another one");
     };
-    let Holder {
-        owner,
-        asker,
-        token,
-        holds,
-        held_for,
-        remaining,
-        revocation,
-    } = holder.clone().unwrap();
-    let _: (OwnerId, FencingToken, u32) = (owner, token, holds);
-    let _: (Duration, Duration, Option<Arc<str>>) = (held_for, remaining, revocation);
-
-    let claim = Claim {
+    let _ = Claim {
         key: key(),
         owner,
         hold: HoldId::from_u128(2),
-        ttl: Ttl::from_millis(30_000).unwrap(),
-        queue: true,
-        asker: Arc::clone(&asker),
-    };
-    let Claim {
-        key,
-        owner,
-        hold,
         ttl,
-        queue,
-        asker,
-    } = claim;
-    let _: (HoldId, bool) = (hold, queue);
-
-    let grant = Grant { token, ttl, holds };
-    let Grant { token, ttl, holds } = grant;
-    assert_eq!((ttl.as_millis(), holds), (30_000, 1));
-
-    let waiter = Waiter {
+        queue: true,
+        asker: asker.clone(),
+    };
+    let waiters = vec![Waiter {
         owner,
         asker,
-        waiting_for: Duration::from_secs(1),
-    };
-    let info = LockInfo {
-        key,
+        waiting_for: SECOND,
+    }];
+    let locks = vec![LockInfo {
+        key: key(),
         holder,
-        waiters: vec![waiter],
-    };
-    let LockInfo {
-        key,
-        holder: _,
         waiters,
-    } = info.clone();
-    for waiter in waiters {
-        let Waiter {
-            owner,
-            asker,
-            waiting_for,
-        } = waiter;
-        let _: (OwnerId, Arc<Asker>, Duration) = (owner, asker, waiting_for);
-    }
-    let page = LockPage {
-        locks: vec![info],
-        next: Some("cursor".to_owned()),
-    };
-    let LockPage { locks, next } = page;
-    let page = Page {
-        limit: locks.len(),
-        cursor: next,
-    };
-    let Page { limit, cursor } = page;
-    assert_eq!((limit, cursor.as_deref()), (1, Some("cursor")));
+    }];
+    let (limit, next) = (locks.len(), Some(String::from("cursor")));
+    let cursor = LockPage { locks, next }.next;
+    assert_ne!(Page { limit, cursor }, Page::default());
     assert_eq!((Page::default().limit, Page::default().cursor), (100, None));
 
-    let ticket = Ticket { key, token, owner };
-    let Ticket { key, token, owner } = ticket;
+    let holds = 1_u32;
+    let _ = [
+        Attempt::Granted(Grant { token, ttl, holds }),
+        Attempt::Busy(busy.clone()),
+    ];
+    let _ = [
+        Renewal::Renewed { ttl, revocation },
+        Renewal::Gone { taken_over: true },
+    ];
+    let _ = [
+        Release::Released { holds },
+        Release::Withdrawn,
+        Release::NotHeld,
+    ];
+    let _ = [Outcome::Done(5), Outcome::Skipped(Box::new(busy))];
     assert_eq!(
-        (key.as_str(), token.as_u64(), owner.as_u128()),
-        ("orders/42", 7, 1)
+        [SECOND, Duration::ZERO].map(Wait::from),
+        [Wait::AtMost(SECOND), Wait::No]
     );
 }
 
-#[test]
-fn enums_are_matched_in_full() {
-    let ttl = Ttl::MAX;
-    let (token, holds) = (token(), 1);
-    for attempt in [
-        Attempt::Granted(Grant { token, ttl, holds }),
-        Attempt::Busy(busy()),
-    ] {
-        match attempt {
-            Attempt::Granted(Grant { .. }) | Attempt::Busy(Busy { .. }) => {}
-        }
-    }
-    let revocation = None;
-    for renewal in [
-        Renewal::Renewed { ttl, revocation },
-        Renewal::Gone { taken_over: true },
-    ] {
-        match renewal {
-            Renewal::Renewed { ttl: _, revocation } => assert_eq!(revocation, None::<Arc<str>>),
-            Renewal::Gone { taken_over } => assert!(taken_over),
-        }
-    }
-    for release in [
-        Release::Released { holds: 0 },
-        Release::Withdrawn,
-        Release::NotHeld,
-    ] {
-        match release {
-            Release::Released { holds } => assert_eq!(holds, 0_u32),
-            Release::Withdrawn | Release::NotHeld => {}
-        }
-    }
-    for wait in [
-        Wait::No,
-        Wait::AtMost(Duration::from_secs(1)),
-        Wait::Forever,
-    ] {
-        match wait {
-            Wait::AtMost(limit) => assert_eq!(Wait::from(limit), wait),
-            Wait::No => assert_eq!(Wait::from(Duration::ZERO), wait),
-            Wait::Forever => {}
-        }
-    }
-    for outcome in [Outcome::Done(5), Outcome::Skipped(Box::new(busy()))] {
-        match outcome {
-            Outcome::Done(result) => assert_eq!(result, 5),
-            Outcome::Skipped(busy) => drop::<Box<Busy>>(busy),
-        }
-    }
-}
-
-/// Their variants can get more, but those that there are keep their fields.
-#[test]
-fn errors_are_built_and_matched() {
-    let invalid = "".parse::<LockKey>().unwrap_err();
-    let ticket = Ticket {
-        key: key(),
-        token: token(),
-        owner: OwnerId::from_u128(1),
-    };
-    let fenced = Fenced::new(&ticket, token());
-    let Fenced {
-        key: _,
-        token: refused,
-        newest,
-        ..
-    } = fenced.clone();
-    assert_eq!(refused, newest);
-    let errors = [
-        Error::InvalidKey(invalid),
-        Error::InvalidConfig {
-            what: "a setting".to_owned(),
-        },
-        Error::Busy {
-            key: key(),
-            busy: Box::new(busy()),
-        },
-        Error::Timeout {
-            key: key(),
-            waited: Duration::from_secs(1),
-            busy: Some(Box::new(busy())),
-        },
-        Error::Lost {
-            key: key(),
-            reason: LostReason::Expired,
-        },
-        Error::Fenced(fenced),
-        Error::TooManyHolds {
-            key: key(),
-            limit: 1000,
-        },
-        Error::Store {
-            operation: "acquire",
-            key: Some(key()),
-            source: StoreError::transient("no answer"),
-        },
-        Error::Closed,
-    ];
-    let mut retryable = 0;
-    for error in errors {
-        retryable += u32::from(error.is_retryable());
-        assert_eq!(
-            error.store_error().is_some(),
-            matches!(&error, Error::Store { .. })
-        );
-        match error {
-            Error::InvalidKey(why) => assert_eq!(why, InvalidKey::Empty),
-            Error::InvalidConfig { what } => drop::<String>(what),
-            Error::Busy { key: _, busy } => drop::<Box<Busy>>(busy),
-            Error::Timeout {
-                key: _,
-                waited,
-                busy,
-            } => drop::<(Duration, Option<Box<Busy>>)>((waited, busy)),
-            Error::Lost { key, reason } => {
-                let lost = RunError::Lost {
-                    key,
-                    reason,
-                    finished: Some(5),
-                };
-                assert!(matches!(Error::from(lost), Error::Lost { .. }));
-            }
-            Error::Fenced(why) => drop::<Fenced>(why),
-            Error::TooManyHolds { key: _, limit } => assert_eq!(limit, 1000_u32),
-            Error::Store {
-                operation,
-                key,
-                source,
-            } => drop::<(&'static str, Option<LockKey>, StoreError)>((operation, key, source)),
-            Error::Closed => match RunError::<()>::NotAcquired(Error::Closed) {
-                RunError::NotAcquired(why) => drop::<Error>(why),
-                RunError::Lost {
-                    key: _,
-                    reason: _,
-                    finished,
-                } => assert_eq!(finished, None::<()>),
-                _ => unreachable!(),
-            },
-            other => panic!("{other} is new"),
-        }
-    }
-    assert_eq!(retryable, 3, "busy, too late, no answer");
-
-    let _: [Error; 4] = [
-        InvalidKey::Empty.into(),
-        InvalidTtl.into(),
-        Fenced::new(&ticket, token()).into(),
-        RunError::<u8>::NotAcquired(Error::Closed).into(),
-    ];
-    let _: fn(Infallible) -> Error = Error::from;
-    let _: fn(Infallible) -> InvalidKey = InvalidKey::from;
-    for why in [
-        InvalidKey::TooLong { len: 256 },
-        InvalidKey::ControlCharacter { at: 0 },
-    ] {
-        assert_ne!(why, InvalidKey::Empty);
-    }
-    let _: [LostReason; 6] = [
-        LostReason::Expired,
-        LostReason::TakenOver,
-        LostReason::ForceReleased,
-        LostReason::Unreachable,
-        LostReason::MaxHold,
-        LostReason::Closed,
-    ];
-}
-
-#[test]
-fn errors_of_a_store_have_a_kind() {
-    let kinds = [
-        (StoreError::transient("t"), StoreErrorKind::Transient),
-        (
-            StoreError::permanent(String::from("p")),
-            StoreErrorKind::Permanent,
-        ),
-        (StoreError::closed(), StoreErrorKind::Closed),
-        (
-            StoreError::new(StoreErrorKind::NotSupported, "n").with_source("because"),
-            StoreErrorKind::NotSupported,
-        ),
-    ];
-    for (error, kind) in kinds {
-        assert_eq!(error.kind(), kind);
-        assert_eq!(error.is_transient(), kind == StoreErrorKind::Transient);
-        assert_eq!(
-            error.source().is_some(),
-            kind == StoreErrorKind::NotSupported
-        );
-    }
+#[tokio::test]
+async fn claim_new_makes_a_request_that_does_not_queue() {
+    let claim = Claim::new(key(), OwnerId::random(), Ttl::from_millis(30_000).unwrap());
+    assert!(!claim.queue);
+    let attempt = MemoryLock::new().try_acquire(&claim).await.unwrap();
+    assert!(matches!(attempt, Attempt::Granted(_)));
 }
 
 #[test]
@@ -351,7 +118,7 @@ fn names_numbers_and_ids_convert() {
         (keys[0].as_ref() as &str, String::from(keys[1].clone())),
         ("orders/42", text)
     );
-    assert_eq!(LockKey::MAX_LEN, 255);
+    assert_eq!((key().as_str(), LockKey::MAX_LEN), ("orders/42", 255));
 
     const TOKEN: Option<FencingToken> = FencingToken::new(7);
     let token: FencingToken = "7".parse().unwrap();
@@ -369,6 +136,7 @@ fn names_numbers_and_ids_convert() {
     );
 
     let (owner, hold) = (OwnerId::random(), HoldId::random());
+    assert_eq!(OwnerId::from_u128(1).as_u128(), 1);
     assert_eq!(OwnerId::from_u128(owner.as_u128()), owner);
     assert_eq!(HoldId::from_u128(hold.as_u128()), hold);
     assert_eq!(OwnerId::try_from(String::from(owner)), Ok(owner));
@@ -428,6 +196,22 @@ fn a_store_is_described() {
     assert_eq!(worst.severity, Severity::Failure);
 }
 
+#[test]
+fn capabilities_describe_sharing_and_warnings() {
+    let mut capabilities = Capabilities::new("mine", TokenSource::Revision, Durability::Disk);
+    let defaults = (
+        capabilities.sharing,
+        capabilities.max_ttl,
+        capabilities.in_order,
+    );
+    assert_eq!(defaults, (Sharing::None, Ttl::MAX, false));
+    capabilities.warn([Finding::warning("clock", "it drifts", "leases end early")]);
+    let findings: Vec<Finding> = capabilities.findings();
+    let _: Finding = Finding::failover(SECOND, "a setting");
+    let _: [Option<&'static str>; 2] = [capabilities.also, capabilities.max_ttl_setting];
+    assert_eq!((findings.len(), findings[0].subject), (1, "clock"));
+}
+
 #[tokio::test]
 async fn a_resource_lets_the_newest_token_pass() {
     let ticket = |token| Ticket {
@@ -445,63 +229,27 @@ async fn a_resource_lets_the_newest_token_pass() {
     assert!(gate.pass(&ticket(6)).await.is_ok());
 }
 
-/// What a program asks of a type without a call: it copies it, prints it, keeps it in a map, sends
-/// it to another thread.
+/// cargo-semver-checks notices only the loss of an auto trait or a derived standard one.
 #[test]
 fn types_keep_their_traits() {
-    fn travels<T: Debug + Send + Sync + Unpin + 'static>() {}
-    fn is_value<T: Clone + Eq + Debug + Send + Sync + Unpin + 'static>() {}
-    fn is_name<T: Copy + Eq + Hash + Ord + Debug + Display + Serialize + DeserializeOwned>() {}
+    fn is_name<T: Eq + Hash + Ord + Debug + Display + Serialize + DeserializeOwned>() {}
     fn is_stored<T: Serialize + DeserializeOwned>() {}
     fn is_shown<T: Serialize>() {}
-    fn is_copied<T: Copy + Eq>() {}
-    fn is_hashed<T: Hash>() {}
+    fn is_printed<T: Debug>() {}
     fn has_default<T: Default>() {}
-    fn is_error<T: StdError + Send + Sync + 'static>() {}
-    fn is_read<T: FromStr>() {}
 
     is_name::<FencingToken>();
     is_name::<HoldId>();
     is_name::<OwnerId>();
     is_name::<Ttl>();
-    is_value::<LockKey>();
     is_stored::<BTreeMap<LockKey, LostReason>>();
-    is_hashed::<(LockKey, LostReason, Moment, Ticket)>();
-    is_read::<LockKey>();
-
-    is_value::<(Attempt, Busy, Grant, Holder, Release, Renewal)>();
-    is_value::<(Capabilities, Fairness, TokenSource, Durability)>();
-    is_value::<(Asker, Claim, Finding, Severity, Handoff)>();
-    is_value::<(LockInfo, LockPage, Page, Waiter, Ticket, Fenced)>();
-    is_value::<(Outcome<u8>, Wait, Moment, LostReason, StoreErrorKind)>();
-    is_value::<(InvalidId, InvalidKey, InvalidTtl)>();
-    is_copied::<(Grant, Release, Wait, Moment, Severity, LostReason)>();
-    is_copied::<(InvalidKey, InvalidTtl, Fairness, TokenSource, Durability)>();
-    is_copied::<StoreErrorKind>();
     is_stored::<(Asker, Claim, Handoff, Busy, Holder, LockInfo, LockPage)>();
-    is_stored::<(Waiter, Ticket)>();
-    is_shown::<(
-        Capabilities,
-        Finding,
-        Severity,
-        Fairness,
-        TokenSource,
-        Durability,
-    )>();
-    has_default::<(Busy, Page, LockPage, Moment, FenceGate, ShutdownReport)>();
-    has_default::<(ManualClock, SystemClock, distlock::MemoryLock)>();
-    travels::<(Owner, Passage, StoreError, ShutdownReport, FenceGate)>();
-    travels::<(ManualClock, SystemClock, distlock::MemoryLock)>();
-    travels::<(distlock::LockClient, distlock::LockGuard, distlock::Acquire)>();
-
-    is_error::<Error>();
-    is_error::<RunError<u8>>();
-    is_error::<StoreError>();
-    is_error::<Fenced>();
-    is_error::<InvalidId>();
-    is_error::<InvalidKey>();
-    is_error::<InvalidTtl>();
-
-    fn is_time<T: Add<Duration, Output = T> + Sub<Duration, Output = T>>() {}
-    is_time::<Moment>();
+    is_stored::<(Waiter, Ticket, GroupInfo, GroupWaiter, Member, Mode)>();
+    is_shown::<(Capabilities, Finding, Severity, Sharing)>();
+    is_shown::<(Fairness, TokenSource, Durability)>();
+    is_printed::<(Owner, Passage, ShutdownReport, FenceGate, Observer)>();
+    is_printed::<(ManualClock, SystemClock, MemoryLock, Majority, TestStore)>();
+    is_printed::<(LockClient, LockGuard, GuardSet, Acquire, AcquireAll)>();
+    has_default::<(ShutdownReport, ManualClock, SystemClock, MemoryLock)>();
+    has_default::<Sharing>();
 }

@@ -1,10 +1,6 @@
-//! What version 0.1.4, commit f64f179, added to the fifth release.
-
-mod records;
+//! The paths of items that the root of the crate and a module both export.
 
 use std::any::TypeId;
-
-use distlock::LockConfig;
 
 #[test]
 fn modules_export_the_same_types_as_the_root() {
@@ -19,7 +15,7 @@ fn modules_export_the_same_types_as_the_root() {
         error_types: Busy, InvalidId, InvalidKey, InvalidTtl, LostReason, StoreError, StoreErrorKind;
         fencing: Fenced, FencingToken, Ticket;
         inspection: Asker, Finding, GroupInfo, GroupWaiter, Holder, LockInfo, LockPage, Member, Page, Severity, Waiter;
-        store: Capabilities, Durability, Fairness, Majority, MemoryLock, Sharing, TokenSource, Ttl;
+        store: Attempt, Capabilities, Claim, Durability, Fairness, Majority, MemoryLock, Sharing, TokenSource, Ttl;
         switching: Both, SwitchError, TokenOffset;
     }
     #[expect(unused_imports, reason = "the paths must exist")]
@@ -31,10 +27,4 @@ fn modules_export_the_same_types_as_the_root() {
         },
         lock_core::{StoreUrl, TlsConfig},
     };
-}
-
-#[test]
-fn load_accepts_an_unknown_scheme_and_check_refuses_it() {
-    let loader = LockConfig::loader().set("url", "nats://h", "the test");
-    assert!(loader.load().unwrap().check().is_err());
 }

@@ -1,33 +1,70 @@
-//! The values of shared locks, and their serialized forms.
+//! Read-write locks and semaphores, with their values and serialized forms.
 
-use std::{fmt::Debug, hash::Hash, num::NonZeroU32, sync::Arc, time::Duration};
+use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
 use distlock::{
-    AcquireAll, Asker, Attempt, Busy, Capabilities, Durability, Error, FencingToken, Finding,
-    GroupInfo, GroupWaiter, GuardSet, LockKey, Majority, Member, Membership, Mode, OwnerId,
-    SharedAttempt, SharedRenewal, Sharing, TokenSource, Ttl, Waiter, admitted,
+    Acquire, Asker, Attempt, Busy, Error, FencingToken, GroupInfo, GroupWaiter, LockKey, Member,
+    Membership, Mode, OwnerId, Result, SharedAttempt, SharedRenewal, Sharing, Ttl, Waiter,
+    admitted,
 };
-use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 
-const SECOND: Duration = Duration::from_secs(1);
+use crate::{SECOND, client};
+
+async fn is_busy(acquire: Acquire) -> bool {
+    matches!(acquire.try_acquire().await, Err(Error::Busy { .. }))
+}
+
+/// In a task, so that the futures must be `Send`.
+#[tokio::test]
+async fn a_reader_is_upgraded_and_downgraded() {
+    let client = client();
+    let task = tokio::spawn(async move {
+        let mut guard = client.read("k").await?;
+        let other = client.lock("k").shared().await?;
+        assert_eq!((guard.mode(), guard.token()), (Mode::READ, other.token()));
+        assert!(is_busy(client.write("k")).await);
+        let refused: Result<()> = guard.try_upgrade().await;
+        assert!(matches!(refused, Err(Error::Busy { .. })), "{refused:?}");
+
+        other.release().await?;
+        let upgraded: Result<()> = guard.upgrade().await;
+        upgraded?;
+        assert_eq!(guard.mode(), Mode::Exclusive);
+        assert!(is_busy(client.read(String::from("k"))).await);
+        let downgraded: Result<()> = guard.downgrade().await;
+        downgraded?;
+        client.read("k").try_acquire().await?.release().await
+    });
+    task.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_semaphore_has_a_limit_that_operators_replace() {
+    let client = client();
+    let task = tokio::spawn(async move {
+        let first = client.semaphore("k", 3_u32).permits(2_u32).await?;
+        let two_more = || client.lock("k").limit(3_u32).permits(2);
+        assert!(is_busy(two_more()).await);
+        let set: Result<()> = client.set_limit("k", Some(4_u32)).await;
+        set?;
+        let _second = two_more().try_acquire().await?;
+
+        let group: GroupInfo = client.inspect_group("k").await?;
+        assert_eq!((group.members.len(), group.limit), (2, NonZeroU32::new(4)));
+        let holder = client.inspect("k").await?.unwrap().holder.unwrap();
+        assert_eq!(holder.owner, OwnerId::GROUP);
+        let removed: Result<bool> = client.remove_member("k", first.owner()).await;
+        assert!(removed?);
+        client.set_limit("k", None).await?;
+        assert!(is_busy(two_more()).await);
+        Ok::<(), Error>(())
+    });
+    task.await.unwrap().unwrap();
+}
 
 fn number(value: u32) -> NonZeroU32 {
     NonZeroU32::new(value).unwrap()
-}
-
-#[test]
-fn types_keep_their_traits() {
-    fn is_sync<T: Debug + Send + Sync + Unpin + 'static>() {}
-    fn is_value<T: Clone + Debug + Eq + Send + Sync + 'static>() {}
-    fn is_data<T: Clone + Debug + Eq + Serialize + DeserializeOwned>() {}
-    fn is_word<T: Copy + Debug + Default + Eq + Serialize>() {}
-    fn is_key<T: Hash + DeserializeOwned>() {}
-    is_sync::<(AcquireAll, GuardSet, Majority)>();
-    is_value::<(Membership, SharedAttempt, SharedRenewal)>();
-    is_data::<(GroupInfo, GroupWaiter, Member)>();
-    is_word::<(Mode, Sharing)>();
-    is_key::<Mode>();
 }
 
 #[test]
@@ -115,18 +152,4 @@ fn answers_for_shared_locks_convert() {
     );
     let key = LockKey::new("stock").unwrap();
     assert!(Error::Deadlock { key }.to_string().contains("stock"));
-}
-
-#[test]
-fn capabilities_describe_sharing_and_warnings() {
-    let mut capabilities = Capabilities::new("mine", TokenSource::Revision, Durability::Disk);
-    let defaults = (
-        capabilities.sharing,
-        capabilities.max_ttl,
-        capabilities.in_order,
-    );
-    assert_eq!(defaults, (Sharing::None, Ttl::MAX, false));
-    capabilities.warn([Finding::warning("clock", "it drifts", "leases end early")]);
-    let findings: Vec<Finding> = capabilities.findings();
-    assert_eq!((findings.len(), findings[0].subject), (1, "clock"));
 }

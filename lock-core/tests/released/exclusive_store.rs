@@ -1,13 +1,4 @@
-//! A store of one's own, written against version 0.1: it has only what the trait asked for then.
-
-#![allow(clippy::unwrap_used)]
-
-#[path = "released/group_record.rs"]
-mod group_record;
-#[path = "released/second.rs"]
-mod second;
-#[path = "released/sixth.rs"]
-mod sixth;
+//! An external store with only the methods that commit 6172af1 required.
 
 use std::sync::Arc;
 
@@ -16,7 +7,7 @@ use lock_core::{
     Attempt, Busy, Capabilities, Claim, DistributedLock, Durability, FencingToken, Finding,
     LockClient, LockInfo, LockKey, LockPage, MemoryLock, Page, Release, Renewal, StoreError,
     TokenSource,
-    conformance::{ALL, BEHAVIOURS, Behaviour, PATIENCE, Subject, run},
+    conformance::{ALL, BEHAVIOURS, Behaviour, PATIENCE, Subject, holds, run, tokens},
 };
 
 /// The eleven methods that have no default.
@@ -113,4 +104,12 @@ async fn a_store_with_eleven_methods_serves_a_client() {
     let answers: Vec<Result<Renewal, StoreError>> = client.store().renew_all(&[]).await;
     assert!(answers.is_empty());
     guard.release().await.unwrap();
+}
+
+#[test]
+fn an_external_store_passes_the_conformance_checks_for_races_and_tokens() {
+    let store = || Mine(MemoryLock::new());
+    run(holds::a_release_spares_a_concurrent_hold(&store()));
+    run(holds::a_renewal_does_not_undo_a_concurrent_release(&store()));
+    run(tokens::tokens_increase_across_keys(&store()));
 }

@@ -1,5 +1,4 @@
-//! A custom store written against the second release, commit 67e6226: it has shared locks, and can be
-//! part of a [`Majority`].
+//! An external store as of commit 67e6226: it has shared locks, and can be part of a [`Majority`].
 
 use std::{num::NonZeroU32, sync::Arc};
 
