@@ -11,7 +11,7 @@
 //! | --- | --- |
 //! | `contender`, `ours`, `baseline` | what is measured: other libraries, distlock, the baseline |
 //! | `probe` | queries a store's version and request count |
-//! | `scenario` | the workloads |
+//! | `scenario`, `sale` | the workloads |
 //! | `relay` | adds a delay to each round trip |
 //! | `awake` | keeps idle processors awake |
 //! | `clock`, `statistics` | times, medians and percentiles |
@@ -31,6 +31,8 @@ mod probe;
 mod record;
 mod relay;
 mod report;
+#[doc(hidden)]
+pub mod sale;
 mod scenario;
 mod serve;
 mod statistics;

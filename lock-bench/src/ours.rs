@@ -121,11 +121,16 @@ fn open(store: Arc<dyn DistributedLock>, target: &Target) -> Result<Arc<dyn Lock
         .ttl(target.ttl)
         .wait(Wait::Forever)
         .build()?;
-    Ok(Arc::new(Adapter {
+    Ok(adapt(client, &target.prefix))
+}
+
+/// Offers the locks of `client` below `prefix`.
+pub fn adapt(client: LockClient, prefix: &str) -> Arc<dyn Locks> {
+    Arc::new(Adapter {
         owner: client.owner(),
         client: Mutex::new(Some(client)),
-        prefix: target.prefix.clone(),
-    }))
+        prefix: prefix.to_owned(),
+    })
 }
 
 struct Adapter {

@@ -1,6 +1,5 @@
 //! Runs the scenarios, and collects their results.
 
-mod catalog;
 mod contend;
 mod cycles;
 mod death;

@@ -1,18 +1,19 @@
-//! The items of a sale. `integration-tests` includes this file, so that the release check has the same workload.
+//! The items of a sale.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// The number of items in a sale of many items.
-pub(super) const MANY_ITEMS: usize = 1_000;
+pub const MANY_ITEMS: usize = 1_000;
 
 /// Items with one lock each, whose popularity follows Zipf's law with exponent 1.
-pub(super) struct Catalog {
+pub struct Catalog {
     prefix: String,
     cumulative_weights: Vec<f64>,
 }
 
 impl Catalog {
-    pub(super) fn new(prefix: &str, items: usize) -> Self {
+    /// Names the items `PREFIX/0`, `PREFIX/1` and so on.
+    pub fn new(prefix: &str, items: usize) -> Self {
         let sums = (1..=items).scan(0.0, |sum, rank| {
             *sum += 1.0 / rank as f64;
             Some(*sum)
@@ -24,7 +25,7 @@ impl Catalog {
     }
 
     /// Returns the key of a pseudorandom item. A buyer chooses the same item in every run.
-    pub(super) fn choose(&self, buyer: u64) -> String {
+    pub fn choose(&self, buyer: u64) -> String {
         let mut hasher = DefaultHasher::new();
         buyer.hash(&mut hasher);
         let sums = &self.cumulative_weights;
@@ -33,7 +34,7 @@ impl Catalog {
     }
 
     /// Returns the key of an item; item 0 is the most popular.
-    pub(super) fn key(&self, item: usize) -> String {
+    pub fn key(&self, item: usize) -> String {
         format!("{}/{item}", self.prefix)
     }
 }
