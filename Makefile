@@ -106,7 +106,7 @@ doc: ## the documentation of the crates, in target/doc
 PEERS = --release --manifest-path integration-tests/peers/Cargo.toml
 COMMIT = $(shell git describe --always --dirty --exclude '*')
 # The scenarios of the manual.
-PUBLISHED = --seconds 1 --only pairs --only latency --only rush --only rush_many
+PUBLISHED = --seconds 1 --only pairs --only readers --only semaphore --only latency --only rush --only rush_many
 
 bench: ## stores and other libraries side by side: target/bench/report.html and the manual; BENCH='--kind redis --only pairs' selects
 	.ci/packages peers

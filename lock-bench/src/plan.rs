@@ -91,7 +91,7 @@ impl Scenario {
 
     /// Whether other libraries are measured too.
     pub(crate) fn has_peers(self) -> bool {
-        !matches!(self, Self::Readers | Self::Semaphore | Self::LockAll)
+        self != Self::LockAll
     }
 
     /// Whether the scenario needs so little CPU time that it can run on all stores concurrently.

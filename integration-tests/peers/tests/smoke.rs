@@ -129,6 +129,12 @@ fn expected_metrics(store: &str, contender: &str) -> Vec<(&'static str, &'static
             metrics.push(("latency", "added_delay"));
         }
     }
+    if contender == "rds_lock" || contender.starts_with("distributed-lock") {
+        metrics.push(("readers", "pair_latency"));
+    }
+    if contender == "distributed-lock-redis" {
+        metrics.push(("semaphore", "pairs_per_second"));
+    }
     if is_ours || is_baseline {
         metrics.extend([("readers", "pair_latency"), ("lock_all", "pair_latency")]);
         if store != "redlock" {

@@ -328,6 +328,7 @@ impl PlotSpec {
                         name: name.to_owned(),
                         color: colors.color(name),
                         points: over_tasks(report, store, name, *scenario, *metric),
+                        ranges: Vec::new(),
                     });
                     lines_plot(
                         table::store(store),
@@ -342,6 +343,7 @@ impl PlotSpec {
                     name: table::store(store).to_owned(),
                     color: plot::store_color(store),
                     points: over_tasks(report, store, "distlock", *scenario, *metric),
+                    ranges: Vec::new(),
                 });
                 let plot = lines_plot("distlock", (x_label, &[]), y_label, lines.collect());
                 plot.into_iter().collect()
@@ -361,6 +363,7 @@ impl PlotSpec {
                             .iter()
                             .map(|(share, time)| (1.0 / (1.0 - share), *time))
                             .collect(),
+                        ranges: Vec::new(),
                     });
                     let size = table::size(*scenario, *tasks);
                     let title = format!("{}, {size}", table::store(store));

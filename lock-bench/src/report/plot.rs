@@ -21,6 +21,8 @@ pub(super) struct Line {
     pub(super) name: String,
     pub(super) color: &'static str,
     pub(super) points: Vec<(f64, f64)>,
+    /// Error bars: an x value with its lowest and highest y value.
+    pub(super) ranges: Vec<(f64, f64, f64)>,
 }
 
 /// A dot plot with one row per value.
@@ -270,6 +272,9 @@ impl LinePlot {
             @for line in &self.lines {
                 polyline points=(path(line)) fill="none" stroke=(line.color)
                     stroke-width=(if line.name == "distlock" { 3 } else { 2 }) {}
+                @for (at, low, high) in &line.ranges {
+                    path d={ "M" (x(*at)) " " (y(*low)) "V" (y(*high)) } stroke=(line.color) stroke-width="2" {}
+                }
                 @for (x_value, y_value) in &line.points {
                     circle cx=(x(*x_value)) cy=(y(*y_value)) r="3.5" fill=(line.color) {}
                 }

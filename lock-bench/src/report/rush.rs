@@ -49,7 +49,7 @@ pub(super) fn inline(report: &Report) -> Markup {
 
 /// The title and all panels, with their width and height.
 fn panels(report: &Report) -> (Markup, f64, f64) {
-    let y_axis = LinearAxis::up_to(sales(report).map(|one| one.median).fold(0.0, f64::max));
+    let y_axis = LinearAxis::up_to(sales(report).map(|one| one.high).fold(0.0, f64::max));
     let stores = report.stores().into_iter();
     let panels: Vec<_> = stores
         .filter_map(|store| Panel::of(report, store))
@@ -92,13 +92,14 @@ impl Panel {
         let colors = Colors::of(report, store);
         let of =
             |name| sales(report).filter(move |one| one.store == store && one.contender == name);
-        let lines = colors.names().map(|name| Line {
-            name: name.to_owned(),
-            color: colors.color(name),
-            points: of(name)
-                .filter(|one| one.tasks != CALM)
-                .map(|one| (one.tasks as f64, one.median))
-                .collect(),
+        let lines = colors.names().map(|name| {
+            let rushes = || of(name).filter(|one| one.tasks != CALM);
+            Line {
+                name: name.to_owned(),
+                color: colors.color(name),
+                points: Vec::from_iter(rushes().map(|one| (one.tasks as f64, one.median))),
+                ranges: Vec::from_iter(rushes().map(|one| (one.tasks as f64, one.low, one.high))),
+            }
         });
         let plot = LinePlot {
             title: table::store(store).to_owned(),

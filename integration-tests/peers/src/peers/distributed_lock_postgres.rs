@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 use distributed_lock_core::{
     LockError,
-    traits::{DistributedLock, LockHandle, LockProvider},
+    traits::{
+        DistributedLock, DistributedReaderWriterLock, LockHandle, LockProvider,
+        ReaderWriterLockProvider,
+    },
 };
 use distributed_lock_postgres::PostgresLockProvider;
 use lock_bench::{Contender, Error, Features, Held, Locks, Result, Target};
@@ -100,6 +103,18 @@ impl Locks for Adapter {
             Err(LockError::Timeout(_)) => Ok(None),
             Err(error) => Err(failed(error)),
         }
+    }
+
+    async fn acquire_shared(&self, key: &str, permits: Option<u32>) -> Result<Box<dyn Held>> {
+        if permits.is_some() {
+            return Err(Error::failed("contender", "semaphores are not supported"));
+        }
+        let name = format!("{}:{key}", self.prefix);
+        let lock = self.provider.create_reader_writer_lock(&name);
+        Ok(Box::new(Guard {
+            handle: lock.acquire_read(None).await.map_err(failed)?,
+            _connection: None,
+        }))
     }
 
     async fn close(&self) {

@@ -5,9 +5,12 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 use distributed_lock_core::{
     LockError,
-    traits::{DistributedLock, LockHandle, LockProvider},
+    traits::{
+        DistributedLock, DistributedReaderWriterLock, DistributedSemaphore, LockHandle,
+        LockProvider, ReaderWriterLockProvider, SemaphoreProvider,
+    },
 };
-use distributed_lock_redis::{RedisLockHandle, RedisLockProvider};
+use distributed_lock_redis::RedisLockProvider;
 use fred::prelude::{ClientLike, ConnectionConfig, RedisClient, RedisConfig, RedisError};
 use lock_bench::{Contender, Error, Features, Held, Locks, Result, Scenario, Target};
 
@@ -84,19 +87,37 @@ struct Adapter {
 impl Locks for Adapter {
     async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
         let lock = self.provider.create_lock(&format!("{}:{key}", self.prefix));
-        loop {
-            if let Some(handle) = lock.try_acquire().await.map_err(failed)? {
-                return Ok(Box::new(Guard(handle)));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+        poll(|| lock.try_acquire()).await
+    }
+
+    async fn acquire_shared(&self, key: &str, permits: Option<u32>) -> Result<Box<dyn Held>> {
+        let name = format!("{}:{key}", self.prefix);
+        if let Some(permits) = permits {
+            let semaphore = self.provider.create_semaphore(&name, permits);
+            return poll(|| semaphore.try_acquire()).await;
         }
+        let lock = self.provider.create_reader_writer_lock(&name);
+        poll(|| lock.try_acquire_read()).await
     }
 }
 
-struct Guard(RedisLockHandle);
+async fn poll<H, F>(attempt: impl Fn() -> F) -> Result<Box<dyn Held>>
+where
+    H: LockHandle + 'static,
+    F: Future<Output = Result<Option<H>, LockError>>,
+{
+    loop {
+        if let Some(handle) = attempt().await.map_err(failed)? {
+            return Ok(Box::new(Guard(handle)));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+struct Guard<H>(H);
 
 #[async_trait]
-impl Held for Guard {
+impl<H: LockHandle> Held for Guard<H> {
     async fn release(self: Box<Self>) -> Result<()> {
         self.0.release().await.map_err(failed)
     }

@@ -4,7 +4,7 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use lock_bench::{Contender, Error, Features, Held, Locks, Result, Target};
-use rds_lock::Locker;
+use rds_lock::{Locker, Mode};
 use redis_old::{AsyncConnectionConfig, aio::MultiplexedConnection, io::tcp::TcpSettings};
 
 pub(crate) struct RdsLock;
@@ -59,8 +59,9 @@ struct Adapter {
 
 impl Adapter {
     /// `timeout` is in milliseconds; -1 waits forever.
-    async fn lock(&self, key: &str, timeout: i64) -> Result<Option<Box<dyn Held>>> {
+    async fn lock(&self, key: &str, mode: Mode, timeout: i64) -> Result<Option<Box<dyn Held>>> {
         let locker = Locker::new(self.connection.clone())
+            .mode(&mode)
             .to(self.ttl)
             .ext_int(self.ttl / 3)
             .rty_to(timeout);
@@ -71,18 +72,28 @@ impl Adapter {
             Err(error) => Err(failed(error)),
         }
     }
+
+    async fn wait_for(&self, key: &str, mode: Mode) -> Result<Box<dyn Held>> {
+        let held = self.lock(key, mode, -1).await?;
+        held.ok_or_else(|| failed("the acquisition timed out"))
+    }
 }
 
 #[async_trait]
 impl Locks for Adapter {
     async fn acquire(&self, key: &str) -> Result<Box<dyn Held>> {
-        self.lock(key, -1)
-            .await?
-            .ok_or_else(|| failed("the acquisition timed out"))
+        self.wait_for(key, Mode::W).await
     }
 
     async fn acquire_within(&self, key: &str, wait: Duration) -> Result<Option<Box<dyn Held>>> {
-        self.lock(key, wait.as_millis() as i64).await
+        self.lock(key, Mode::W, wait.as_millis() as i64).await
+    }
+
+    async fn acquire_shared(&self, key: &str, permits: Option<u32>) -> Result<Box<dyn Held>> {
+        match permits {
+            None => self.wait_for(key, Mode::R).await,
+            Some(_) => Err(failed("semaphores are not supported")),
+        }
     }
 }
 

@@ -1,12 +1,11 @@
 //! Writes the figures of one full benchmark run into the manual and the README. `make bench` calls it from the root
 //! of the repository, with the commit as its argument.
 
-mod plot;
 mod tables;
 
 use std::{env, error::Error, fs};
 
-use lock_bench::{Kind, Metric, Record, Scenario};
+use lock_bench::{Kind, Metric, Record, Report, Scenario};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -120,17 +119,29 @@ fn main() -> Result<()> {
 
     let blocks = [
         ("contended", tables::contended(&run)),
-        ("free", tables::free(&run, Scenario::Latency)),
+        ("free", tables::free(&run)),
         ("sale", tables::sale(&run)),
         ("many-items", tables::many_items(&run)),
-        ("loopback", tables::free(&run, Scenario::Pairs)),
+        ("shared", tables::shared(&run)),
         ("setup", format!("Commit {commit}. {setup}")),
     ];
     update("docs/benchmarks.md", &blocks)?;
     let headlines = format!("{}\nCommit {commit} on {machine}.", tables::headlines(&run));
     update("README.md", &[("headlines", headlines)])?;
-    fs::write("docs/images/latency.svg", plot::latency(&run))?;
+    fs::write("docs/images/sale.svg", sale_chart(run))?;
     Ok(())
+}
+
+/// Plots the sale of one item over four clients, on the stores where other libraries take part.
+fn sale_chart(Run(mut records): Run) -> String {
+    records.retain(|it| {
+        matches!(it.store, Kind::Redis | Kind::Postgres) && it.contender != "distlock-many-clients"
+    });
+    let report = Report {
+        records,
+        ..Report::default()
+    };
+    report.rush_svg()
 }
 
 #[cfg(test)]

@@ -15,9 +15,8 @@ fn table(labels: usize, head: &[&str], rows: &[Vec<String>]) -> String {
     )
 }
 
-/// Builds a table with a row for each contender that ran the first column's scenario.
-fn comparison(run: &Run, columns: &[(&str, Figure)]) -> String {
-    let (_, (scenario, ..)) = columns[0];
+/// Builds a table with a row for each contender that ran `scenario`.
+fn comparison(run: &Run, scenario: Scenario, columns: &[(&str, Figure)]) -> String {
     let mut rows = Vec::new();
     for (store, name) in STORES {
         for contender in run.contenders(store, scenario) {
@@ -52,17 +51,29 @@ pub(crate) fn contended(run: &Run) -> String {
             "5 ms holds: grants/s",
             (Latency, LONG_HOLDS, TurnsPerSecond),
         ),
-        ("Longest wait, ms", (Latency, LONG_HOLDS, LongestWait)),
     ];
-    comparison(run, &columns)
+    comparison(run, Latency, &columns)
 }
 
-pub(crate) fn free(run: &Run, scenario: Scenario) -> String {
+pub(crate) fn free(run: &Run) -> String {
     let columns = [
-        ("Cycle, µs", (scenario, 1, PairLatency)),
-        ("Cycles/s", (scenario, 16, PairsPerSecond)),
+        ("Cycle, µs", (Latency, 1, PairLatency)),
+        ("Cycles/s", (Latency, 16, PairsPerSecond)),
+        ("Loopback: cycle, µs", (Pairs, 1, PairLatency)),
+        ("Cycles/s", (Pairs, 16, PairsPerSecond)),
     ];
-    comparison(run, &columns)
+    comparison(run, Pairs, &columns)
+}
+
+/// The baseline has no shared locks, and runs the same cycles as in `Pairs`.
+pub(crate) fn shared(run: &Run) -> String {
+    let columns = [
+        ("Read cycle, µs", (Readers, 1, PairLatency)),
+        ("Reads/s", (Readers, 64, PairsPerSecond)),
+        ("Permits/s", (Semaphore, 64, PairsPerSecond)),
+    ];
+    let records = run.0.iter().filter(|it| it.contender != "floor");
+    comparison(&Run(records.cloned().collect()), Readers, &columns)
 }
 
 pub(crate) fn sale(run: &Run) -> String {
@@ -72,7 +83,7 @@ pub(crate) fn sale(run: &Run) -> String {
         ("10,000 buyers/s", (Rush, 10_000, SalesPerSecond)),
         ("Errors at 10,000, %", (Rush, 10_000, FailedBuyers)),
     ];
-    comparison(run, &columns)
+    comparison(run, Rush, &columns)
 }
 
 pub(crate) fn many_items(run: &Run) -> String {
@@ -82,7 +93,7 @@ pub(crate) fn many_items(run: &Run) -> String {
         ("40,000 buyers/s", (RushMany, 40_000, SalesPerSecond)),
         ("Errors at 40,000, %", (RushMany, 40_000, FailedBuyers)),
     ];
-    comparison(run, &columns)
+    comparison(run, RushMany, &columns)
 }
 
 /// A figure is left out if its ratio to the best alternative differs by more than a quarter between two runs, as
