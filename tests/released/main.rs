@@ -1,5 +1,5 @@
 //! Programs written against the releases, commits 6172af1 to 9b3b2e17. What does not compile or pass any more breaks
-//! somebody's program, so a check here is never changed.
+//! a user's program, so a check here is never changed.
 //!
 //! `.ci/api` runs cargo-semver-checks, which covers whether fields and variants exist or are added, auto traits and
 //! derived standard traits. It does not see types, other traits, re-exports, hidden items or behavior, so those are here.

@@ -25,7 +25,7 @@ const EXCLUSIVE: &[(&str, i32)] = &[
     ("--json --exit-code-base 100 run free -- true", 0),
     ("run --json free --exit-code-base=100 -- true", 0),
     ("run free --wait 0s -- true", 0),
-    // Somebody else has it, or nobody can.
+    // The lock is busy or lost, or the store is unusable.
     ("run held --no-wait -- true", 200),
     ("run held --wait 0s -- true", 200),
     ("try held", 200),
