@@ -275,6 +275,8 @@ impl ProcessTree {
             };
             if is_member && !groups.contains(&leader.pid) {
                 groups.push(leader.pid);
+                // If its parent exits before the scan, it must not stay stopped.
+                self.known.insert(leader.identity());
                 let _ = Pid::from_raw(leader.pid).map(|id| kill_process_group(id, Signal::STOP));
             }
         }

@@ -17,6 +17,7 @@ use std::{
         unix::process::{CommandExt, parent_id},
     },
     process::{Command, Stdio},
+    thread,
     time::Duration,
 };
 
@@ -54,6 +55,8 @@ pub(crate) fn main() -> i32 {
 fn supervise() -> io::Result<i32> {
     // Signals to the group are not meant for the supervisor.
     SigSet::all().thread_block()?;
+    // If `distlock run` has exited before this, the write fails.
+    let parent = parent_id();
     rustix::io::write(io::stdout(), READY)?;
     // Reporting signals must not block the supervisor.
     rustix::io::ioctl_fionbio(io::stdout(), true)?;
@@ -112,6 +115,11 @@ fn supervise() -> io::Result<i32> {
         if quits {
             return Ok(exit_code);
         }
+    }
+    // A dying process closes its pipes before it orphans its children's groups, and an orphaned group with a stopped
+    // member gets SIGHUP and SIGCONT (`_exit(2)`). That would break the ancestry of a job that is being frozen.
+    while parent_id() == parent && SystemClock.now() < end {
+        thread::sleep(Duration::from_millis(1));
     }
     let main_group = getpid();
     tree.freeze(leave_group().is_ok().then_some(main_group));

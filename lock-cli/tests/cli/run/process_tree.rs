@@ -1,7 +1,14 @@
 //! Jobs with several process groups. GNU `timeout` moves itself into a new one.
 
-use std::{fs, process::Command};
+use std::{
+    fs,
+    io::Write,
+    os::unix::process::CommandExt,
+    process::{Command, Stdio},
+    time::Duration,
+};
 
+use distlock::{Clock, SystemClock};
 use rustix::process::{Pid, Signal, geteuid, getsid, kill_process};
 
 use crate::support::{ChildProcess, Fixture, code, is_alive, read, state, until};
@@ -59,6 +66,23 @@ fn supervisor_kills_all_process_groups() {
     let (run, pids) = start_steps(&fixture, "k");
     run.signal(Signal::KILL);
     until("the job to exit", || have_exited(&pids));
+}
+
+/// This process stands for a dying `distlock run`. Its exit would send SIGHUP to the groups that are stopped by then.
+#[test]
+fn supervisor_waits_for_its_parents_exit_until_the_deadline() {
+    let mut supervisor = Command::new(DISTLOCK);
+    supervisor.arg("__keeper").process_group(0);
+    supervisor.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut supervisor = ChildProcess(supervisor.spawn().unwrap());
+    let mut step = Command::new("sleep");
+    let mut step = ChildProcess::start(step.arg("100").process_group(supervisor.0.id() as i32));
+    let deadline = SystemClock.now() + Duration::from_secs(1);
+    let message = [&b"d"[..], &deadline.as_nanos().to_ne_bytes()].concat();
+    let control_pipe = supervisor.0.stdin.take();
+    control_pipe.unwrap().write_all(&message).unwrap();
+    step.ended();
+    assert!(SystemClock.now() >= deadline);
 }
 
 #[test]
