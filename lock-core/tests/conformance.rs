@@ -8,8 +8,8 @@ use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 use async_trait::async_trait;
 use common::{Fault, Faulty, MS};
 use lock_core::{
-    Both, DistributedLock, Majority, MemoryLock, TokenOffset,
-    conformance::{BEHAVIOURS, Subject, cancel::drop_acquires, run},
+    Both, DistributedLock, Majority, ManualClock, MemoryLock, TokenOffset,
+    conformance::{BEHAVIOURS, Subject, cancel::drop_acquires, run, sharing},
 };
 
 struct MemorySubject(MemoryLock);
@@ -39,6 +39,16 @@ mod majority {
     use super::{MajoritySubject, MemoryLock};
 
     lock_core::conformance_tests!(MajoritySubject([(); 3].map(|()| MemoryLock::new())));
+}
+
+/// The last store's clock stands still, so it keeps the hold that has expired in the others.
+#[test]
+fn hold_that_only_a_minority_has_is_not_counted() {
+    let stopped = MemoryLock::with_clock(Arc::new(ManualClock::new()));
+    let subject = MajoritySubject([MemoryLock::new(), MemoryLock::new(), stopped]);
+    run(sharing::an_abandoned_write_hold_of_a_reader_expires(
+        &subject,
+    ));
 }
 
 /// A new and an old store during a migration. Grants carry the old store's tokens, which are far ahead.

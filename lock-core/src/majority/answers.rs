@@ -70,10 +70,18 @@ pub(super) fn agreed(grants: &[Membership], majority: usize) -> Option<Membershi
     let holds = with(agreed.token).map(|grant| grant.holds);
     Some(Membership {
         ttl: ttls.min()?,
-        holds: holds.max()?,
+        holds: hold_count(holds, majority)?,
         revocation: with(agreed.token).find_map(|grant| grant.revocation.clone()),
         ..agreed.clone()
     })
+}
+
+/// Combines the stores' hold counts. A minority may have missed a hold, or kept one that has ended. Every majority sees
+/// a valid hold, so the one with the smallest counts decides.
+pub(super) fn hold_count(counts: impl Iterator<Item = u32>, majority: usize) -> Option<u32> {
+    let mut counts = Vec::from_iter(counts);
+    counts.sort_unstable();
+    counts.into_iter().take(majority).max()
 }
 
 pub(super) fn no_agreement() -> StoreError {

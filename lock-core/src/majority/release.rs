@@ -2,7 +2,7 @@
 
 use super::{
     Majority,
-    answers::Answers,
+    answers::{Answers, hold_count},
     first::FIRST_ANSWER_TIMEOUT,
     voters::{STRAGGLER_TIMEOUT, Voter},
 };
@@ -30,7 +30,7 @@ impl Majority {
         });
         let unknown = answers.given().filter(|it| **it == Release::NotHeld);
         let held = !answers.leaves_no_majority(unknown.count());
-        let holds = holds.max();
+        let holds = hold_count(holds, answers.majority);
         for (voter, answer) in self.voters.iter().zip(&answers.by_store) {
             let awaits_attempt =
                 holds.is_some() && voter.has_missed_attempt_within(claim.ttl.as_duration());
