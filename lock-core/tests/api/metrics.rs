@@ -181,7 +181,8 @@ async fn failures_and_losses_are_counted_exactly() {
     let store = Faulty::new(&memory);
     let faults = store.faults.clone();
     let other = LockClient::new(Arc::new(memory.handle()));
-    let (client, snapshotter) = client(store.store(), |options| options);
+    let clock = ManualClock::new();
+    let (client, snapshotter) = client(store.store(), |it| it.clock(Arc::new(clock.clone())));
     let minute = Duration::from_secs(60);
 
     faults.acquire.set_for(1, Fault::Forbid);
@@ -206,24 +207,27 @@ async fn failures_and_losses_are_counted_exactly() {
     let theirs = other.acquire("c").await.unwrap();
     assert!(guard.renew(minute).await.is_err());
     assert_eq!(guard.lost().await, LostReason::TakenOver);
-    let short = client
-        .lock("d")
-        .max_hold(1500 * MS)
-        .acquire()
-        .await
-        .unwrap();
-    assert_eq!(short.lost().await, LostReason::MaxHold);
-    let manual = client.lock("e").ttl(1500 * MS).manual_renewal();
-    let manual = manual.acquire().await.unwrap();
-    assert_eq!(manual.lost().await, LostReason::Expired);
-    let renewals_before = faults.renew.calls();
-    faults.renew.set(Fault::Refuse);
-    let cut_off = client.lock("f").ttl(2000 * MS).acquire().await.unwrap();
-    assert_eq!(cut_off.lost().await, LostReason::Unreachable);
 
-    // No request is in flight now. The shutdown releases only the lock whose lease has outlasted its `max_hold`.
+    faults.renew.set(Fault::Refuse);
+    let cut_off = client.lock("d").ttl(minute).acquire().await.unwrap();
+    clock.advance(minute / 2);
+    eventually("a renewal fails", async || {
+        cut_off.renewal_error().is_some()
+    })
+    .await;
+    clock.advance(minute / 2);
+    assert_eq!(cut_off.lost().await, LostReason::Unreachable);
+    let manual = client.lock("e").ttl(minute).manual_renewal();
+    let manual = manual.acquire().await.unwrap();
+    clock.advance(minute);
+    assert_eq!(manual.lost().await, LostReason::Expired);
+    let short = client.lock("f").max_hold(1500 * MS);
+    let short = short.acquire().await.unwrap();
+    clock.advance(1500 * MS);
+    assert_eq!(short.lost().await, LostReason::MaxHold);
+
+    // The shutdown releases only the lock whose lease has outlasted its `max_hold`.
     client.shutdown().await;
-    let refused = 1.0 + (faults.renew.calls() - renewals_before) as f64;
     let counts = nonzero_metrics(&snapshotter);
     drop((guard, short, manual, cut_off, theirs));
     let exact = expected(&[
@@ -232,9 +236,9 @@ async fn failures_and_losses_are_counted_exactly() {
         ("attempts_total{}", 7.0),
         ("wait_seconds{}", 6.0),
         ("hold_seconds{}", 6.0),
-        ("renewals_total{outcome=failed}", refused),
+        ("renewals_total{outcome=failed}", 2.0),
         ("renewals_total{outcome=gone}", 1.0),
-        ("renewal_seconds{}", 1.0 + refused),
+        ("renewal_seconds{}", 3.0),
         ("lost_total{reason=taken_over}", 1.0),
         ("lost_total{reason=max_hold}", 1.0),
         ("lost_total{reason=expired}", 1.0),
