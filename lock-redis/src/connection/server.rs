@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
 use lock_core::{
     StoreError, StoreErrorKind,
     backend::{
@@ -270,7 +271,8 @@ impl Server {
         pipeline: &Pipeline,
         count: usize,
     ) -> Result<Vec<Value>, StoreError> {
-        let mut link = self.open(None, &without_timeouts()).await?;
+        // On Windows, the type of a cluster's request would otherwise exceed the compiler's recursion limit.
+        let mut link = self.open(None, &without_timeouts()).boxed().await?;
         let replies = link.connection.send_packed_commands(pipeline, 0, count);
         self.with_timeout(replies).await
     }
