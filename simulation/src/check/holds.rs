@@ -44,7 +44,7 @@ pub(super) struct HoldState {
     /// When the fence started rejecting the hold's ticket.
     rejected_since: Option<Duration>,
     release_requested_at: Option<Duration>,
-    challenges: Vec<Challenge>,
+    challenges: Vec<Rc<RefCell<Challenge>>>,
     pub(super) challenged: Arc<Notify>,
 }
 
@@ -79,8 +79,13 @@ pub(crate) fn release_requested(key: &LockKey, sent: Duration) {
     });
 }
 
-/// A new holder, followed by the earlier ones that have confirmed their holds since.
-type Challenge = Rc<RefCell<Vec<Holder>>>;
+/// A possible overlap.
+struct Challenge {
+    /// A new holder, followed by the earlier ones that have confirmed their holds since.
+    holders: Vec<Holder>,
+    /// When the last of their grants was ended. A job forgets that with its next call, before a slow holder confirms.
+    ended_at: Option<Duration>,
+}
 
 /// Returns whether the first holder conflicts with the others.
 fn conflicts(holders: &[Holder]) -> bool {
@@ -252,9 +257,9 @@ impl Hold {
             }
             let holder = hold.holder;
             for challenge in std::mem::take(&mut hold.challenges) {
-                let mut holders = challenge.borrow_mut();
-                holders.push(holder);
-                history.check_overlap(&self.key, &holders);
+                let mut challenge = challenge.borrow_mut();
+                challenge.holders.push(holder);
+                history.check_overlap(&self.key, &mut challenge);
             }
             if loss.is_none() {
                 history.check_held(guard, holder);
@@ -274,7 +279,10 @@ impl Holds {
     fn add(&mut self, holder: Holder, challenged: Arc<Notify>) {
         let others = self.by_call.values().map(|hold| hold.holder);
         if conflicts(&Vec::from_iter([holder].into_iter().chain(others))) {
-            let challenge = Challenge::new(vec![holder].into());
+            let challenge = Rc::new(RefCell::new(Challenge {
+                holders: vec![holder],
+                ended_at: None,
+            }));
             for other in self.by_call.values_mut() {
                 other.challenges.push(challenge.clone());
                 other.challenged.notify_one();
@@ -296,12 +304,11 @@ impl Holds {
 }
 
 impl History {
-    fn check_overlap(&self, key: &LockKey, holders: &[Holder]) {
-        if !conflicts(holders) {
-            return;
-        }
+    fn check_overlap(&self, key: &LockKey, challenge: &mut Challenge) {
+        let Challenge { holders, ended_at } = challenge;
         let ended = holders.iter().map(|it| self.grant_ended_at(it.job, key));
-        if self.was_exempt(OVERLAP, ended.max().flatten(), holders[0].since) {
+        *ended_at = ended.fold(*ended_at, Ord::max);
+        if !conflicts(holders) || self.was_exempt(OVERLAP, *ended_at, holders[0].since) {
             return;
         }
         let calls: Vec<_> = holders.iter().map(|it| format!("c{}", it.call)).collect();
