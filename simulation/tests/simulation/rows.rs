@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use lock_core::{Asker, Attempt, Claim, HoldId, LockKey, Mode, OwnerId, Release, Renewal, Ttl};
-use simulation::{Engine, Fault, MS, Operation, SECOND, Server, run, timeout};
+use simulation::{Engine, Fault, MS, Operation, SECOND, Server, run, sleep, timeout};
 
 const ENGINES: [Engine; 2] = [Engine::Rows, Engine::RowsAndQueue];
 
@@ -63,6 +63,30 @@ fn a_resent_release_reports_no_loss() {
             assert!(server.view(&held.key).members.is_empty());
         });
     }
+}
+
+/// A late copy of its request puts the holder into the queue again, where the resent release finds it.
+#[test]
+fn a_resent_release_of_a_queued_holder_reports_no_loss() {
+    run(async || {
+        let server = Server::new("sql", Engine::RowsAndQueue);
+        let (store, other) = (server.connect(), server.connect());
+        let [first, next] = [10; 2].map(claim);
+        let _ = other.try_acquire(&first).await.unwrap();
+        let late = Fault::LateCopy(100 * MS);
+        server.set_faults(move |it| (it.operation == Operation::Queue).then_some(late));
+        let _ = store.try_acquire(&next).await.unwrap();
+        other.release(&first).await.unwrap();
+        let attempt = store.try_acquire(&next).await;
+        assert!(matches!(attempt, Ok(Attempt::Granted(_))));
+        sleep(200 * MS).await;
+        server.set_faults(|it| (it.operation == Operation::Swap).then_some(Fault::Duplicated));
+        match store.release(&next).await {
+            Ok(release) => assert_eq!(release, Release::Released { holds: 0 }),
+            Err(error) => assert!(error.is_transient(), "{error}"),
+        }
+        assert_eq!(server.view(&next.key), Default::default());
+    });
 }
 
 #[test]

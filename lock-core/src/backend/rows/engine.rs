@@ -342,7 +342,11 @@ async fn apply<R: Rows>(
     match tried {
         Tried::Done(outcome) => Ok(vec![outcome]),
         Tried::Missed => load_and_store(rows, key, changes, callers, false).await,
-        Tried::Unknown => load_and_store(rows, key, changes, callers, true).await,
+        Tried::Unknown => match load_and_store(rows, key, changes, callers, true).await? {
+            // The earlier copy may have released a hold whose request a late write has put into the queue again.
+            outcomes if outcomes == [Outcome::Withdrawn] => Err(outcome_unknown()),
+            outcomes => Ok(outcomes),
+        },
     }
 }
 
