@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::{BufRead, BufReader, Write},
     path::Path,
     process::{Command, Stdio},
     time::Instant,
@@ -9,6 +10,7 @@ use std::{
 
 use integration_tests::{
     deployment::{Deployment, Network, Servers},
+    process::Process,
     program,
     servers::{redis::RedisServer, sentinel::SentinelDeployment},
 };
@@ -306,44 +308,67 @@ async fn sentinel_password_is_separate_from_master_password() {
     );
 }
 
-/// Returns the remaining stock of the `flash_sale` example, or `None` before the sale starts.
-fn stock(dir: &Path) -> Option<u32> {
-    let mut sales = fs::read_dir(dir).unwrap();
-    let stock = sales.next()?.unwrap().path().join("with/stock");
-    fs::read_to_string(stock).ok()?.parse().ok()
+/// Starts the buyers of the `flash_sale` example on the files `stock` and `orders` in `shop`.
+fn start_buyers(shop: &Path, url: &str) -> [Process; 8] {
+    let example = program::example("flash_sale");
+    let mut buyers = [(); 8].map(|()| {
+        let mut buyer = Command::new(&example);
+        buyer.args(["buy", "buyer"]).arg(shop).arg(url);
+        Process::start(buyer.stdin(Stdio::piped()).stdout(Stdio::piped()))
+    });
+    for buyer in &mut buyers {
+        let mut printed = BufReader::new(buyer.child().stdout.take().unwrap()).lines();
+        assert_eq!(printed.next().unwrap().unwrap(), "ready");
+    }
+    for buyer in &mut buyers {
+        writeln!(buyer.child().stdin.take().unwrap(), "go").unwrap();
+    }
+    buyers
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn flash_sale_sells_exact_stock_across_three_failovers() {
-    let sale = program::example("flash_sale");
-    let dir = tempfile::tempdir().unwrap();
+    // The sale resumes while the Sentinels still agree on a master, so the stock has to outlast that.
+    const ITEMS: u32 = 9_999;
+    const LAST_ITEMS: u32 = 20;
+    let shop = tempfile::tempdir().unwrap();
+    let read = |file| fs::read_to_string(shop.path().join(file)).unwrap();
+    let stock = || read("stock").parse::<u32>().unwrap();
+    let path = shop.path().join("stock");
+    fs::write(&path, ITEMS.to_string()).unwrap();
     // Avoid failovers of a master that is merely slow, because a release that is lost blocks the lock for its TTL.
     let mut servers = SentinelDeployment::down_after(2000);
-    let sale = Command::new(sale)
-        .arg(format!("{}?acks=1", servers.url()))
-        .env("TMPDIR", dir.path())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    for most in [80, 50, 20] {
-        eventually("the stock decreases", async || {
-            stock(dir.path()).is_some_and(|left| left <= most)
-        })
-        .await;
+    let url = format!("{}?acks=1", servers.url());
+    let buyers = start_buyers(shop.path(), &url);
+    let sale_goes_on = async || {
+        let before = stock();
+        eventually("the stock decreases", async || stock() + 20 <= before).await;
+    };
+    for _ in 0..3 {
+        sale_goes_on().await;
         let master = servers.master();
         servers.servers[master].kill();
-        let left = stock(dir.path());
-        assert!(left > Some(0), "the sale was over before a master died");
+        assert!(stock() > 0, "the sale was over before a master died");
         eventually("the replica is master", async || servers.master() != master).await;
         let port = servers.servers[1 - master].port().to_string();
         servers.servers[master].launch_with(&["--replicaof", "127.0.0.1", &port]);
         servers.rejoin_former_master();
     }
-    let output = sale.wait_with_output().unwrap();
-    let printed = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        printed.contains("\nwith a lock: exactly 100\n"),
-        "{printed}"
-    );
+    sale_goes_on().await;
+
+    // Withdraw most of the stock, so that the rest sells out.
+    let locks = client_at(&url).await.build().unwrap();
+    let guard = locks.lock("stock").await.unwrap();
+    let left = stock();
+    let mut file = fs::File::options().write(true).open(&path).unwrap();
+    file.write_all(format!("{LAST_ITEMS:04}").as_bytes())
+        .unwrap();
+    guard.release().await.unwrap();
+    for mut buyer in buyers {
+        assert!(buyer.wait().unwrap().success());
+    }
+    let items = (1..=LAST_ITEMS).chain(left + 1..=ITEMS).rev();
+    let each_once: String = items.map(|item| format!("buyer\t{item}\n")).collect();
+    assert_eq!(read("orders"), each_once);
 }
