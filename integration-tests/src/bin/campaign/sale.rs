@@ -139,8 +139,8 @@ async fn check_many_items(options: &Options, store: Deployment, clients: usize) 
         timeout(PATIENCE, try_join_all(popular)).await??;
         let recovery = rush.last_arrival.elapsed();
         println!(
-            "{name}, {load} buyers/s: {:.0} sales/s, {:.2}% errors, recovery {recovery:.2?}",
-            rush.sales, rush.failed_percent
+            "{name}, {load} buyers/s: {:.0} sales/s, {:.2}% errors ({} after {:?}), recovery {recovery:.2?}",
+            rush.sales, rush.failed_percent, rush.late_failures, MANY_ITEMS_SALE.ramp
         );
         passed &= check_errors(rush.failed_percent);
         passed &= check(
