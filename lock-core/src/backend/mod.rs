@@ -36,5 +36,6 @@ pub type Credentials =
 /// How long the first waiter has to claim a lock that became free, before the next one may.
 pub const CLAIM_WINDOW: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// The longest outage after which the client still removes canceled waiters from the store's queue.
+/// The longest outage after which the client still removes canceled waiters from the store's queue, and checks a held
+/// lock for the effect of an abandoned attempt.
 pub(crate) const MAX_OUTAGE: std::time::Duration = std::time::Duration::from_secs(600);

@@ -12,7 +12,7 @@ use futures_util::{
 };
 use tokio::sync::Semaphore;
 
-use super::{Shared, Withdrawal, handles::Handles, tries::Renewer};
+use super::{Shared, Withdrawal, handles::Handles, regrant, tries::Renewer};
 use crate::{
     DistributedLock, LockKey,
     host::{self, contain},
@@ -43,6 +43,7 @@ pub(super) async fn rounds(shared: &Shared) {
     let withdrawing = Semaphore::new(MAX_WITHDRAWING);
     let mut renewals = FuturesUnordered::new();
     let mut others = FuturesUnordered::<BoxFuture<'_, ()>>::new();
+    let mut checks = FuturesUnordered::new();
     let mut server_changed = server_changed(shared);
     let mut tick = pin!(shared.admission.tick_is_due());
     loop {
@@ -66,7 +67,11 @@ pub(super) async fn rounds(shared: &Shared) {
         if round.finished && renewals.is_empty() && others.is_empty() {
             break;
         }
-        // Every branch leads to a new round. The first three come before the timers, which may always be ready.
+        if checks.is_empty() {
+            let next = shared.scheduler.lock().next_unchecked();
+            checks.extend(next.map(|held| regrant::check(shared, &handles, held).boxed()));
+        }
+        // Every branch leads to a new round. The first four come before the timers, which may always be ready.
         tokio::select! {
             biased;
             Some(()) = renewals.next() => {
@@ -78,6 +83,7 @@ pub(super) async fn rounds(shared: &Shared) {
                 contain(|| shared.answered.notify_waiters());
                 shared.answered_blocking.notify_all();
             }
+            Some(()) = checks.next() => {}
             () = &mut server_changed => {
                 let now = shared.clock.now();
                 let locks = shared.scheduler.lock().renew_all(now);
@@ -95,6 +101,7 @@ pub(super) async fn rounds(shared: &Shared) {
             () = shared.clock.sleep_until(round.next) => {}
         }
     }
+    drop(checks);
     handles.close().await;
 }
 

@@ -14,6 +14,7 @@ pub(crate) mod inline;
 #[cfg(test)]
 mod interleavings;
 pub(crate) mod lease;
+mod regrant;
 mod releasing;
 pub(crate) mod renewals;
 mod scheduler;

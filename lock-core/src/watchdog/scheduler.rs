@@ -1,7 +1,7 @@
 //! Schedules the watchdog's renewals and withdrawals: a state machine without I/O, clocks or tasks.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     mem,
     sync::Arc,
     time::Duration,
@@ -27,6 +27,8 @@ pub(crate) struct RenewalScheduler {
     due: BTreeSet<(Moment, u64)>,
     /// The locks whose lease has ended, but which still have a guard.
     ended: BTreeMap<u64, Arc<Held>>,
+    /// The renewed locks that wait for a check for a [regrant](super::regrant), oldest first.
+    unchecked: VecDeque<u64>,
     /// Whether any renewal has been answered.
     connected: bool,
     /// Ordered by due time, then by insertion.
@@ -51,6 +53,9 @@ struct WatchedLock {
     renew_at: Moment,
     /// When the latest successful request for the lock was sent.
     confirmed_at: Moment,
+    /// Until when an abandoned attempt may cause a regrant.
+    check_until: Moment,
+    is_unchecked: bool,
     has_sent_renewal: bool,
     failures: u32,
     warned: bool,
@@ -232,6 +237,8 @@ impl RenewalScheduler {
                 at: Moment::NEVER,
                 renew_at: Moment::NEVER,
                 confirmed_at: granted.sent,
+                check_until: granted.sent + MAX_OUTAGE,
+                is_unchecked: false,
                 has_sent_renewal: false,
                 failures: 0,
                 warned: false,
@@ -271,9 +278,22 @@ impl RenewalScheduler {
         self.plan_new();
         if let Some(watched) = self.watched.get_mut(&id) {
             (watched.warned, watched.failures) = (false, 0);
+            if watched.may_be_regranted() && !mem::replace(&mut watched.is_unchecked, true) {
+                self.unchecked.push_back(id);
+            }
             watched.confirmed_at = watched.confirmed_at.max(granted.sent);
             watched.plan_renewal(granted);
             watched.index(id, &mut self.due);
+        }
+    }
+
+    /// Returns the next lock to check for a regrant.
+    pub(crate) fn next_unchecked(&mut self) -> Option<Arc<Held>> {
+        loop {
+            if let Some(watched) = self.watched.get_mut(&self.unchecked.pop_front()?) {
+                watched.is_unchecked = false;
+                return Some(watched.held.clone());
+            }
         }
     }
 
@@ -582,6 +602,13 @@ impl WatchedLock {
     fn send(&mut self) -> Arc<Held> {
         (self.renew_at, self.has_sent_renewal) = (Moment::NEVER, true);
         self.held.clone()
+    }
+
+    /// Whether an abandoned attempt may have acquired the lock again since the last successful request.
+    fn may_be_regranted(&self) -> bool {
+        self.held.attempt_in_flight
+            && self.held.mode().is_exclusive()
+            && self.confirmed_at < self.check_until
     }
 
     fn is_nearly_due(&self, now: Moment) -> bool {

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use futures_util::future::join_all;
-use lock_core::{Both, LockClient, LockKey, Majority, MemoryLock, Wait};
+use futures_util::future::{join_all, try_join_all};
+use lock_core::{Both, LockClient, LockGuard, LockKey, LostReason, Majority, MemoryLock, Wait};
 use simulation::{Engine, Fault, MS, Operation, Process, SECOND, Server, now, run, sleep};
+
+use crate::support::assert_within;
 
 fn key() -> LockKey {
     LockKey::new("k").unwrap()
@@ -23,6 +25,121 @@ fn majority(servers: &[Server]) -> LockClient {
 /// The first copy of every release arrives five seconds after its resent copy.
 fn late_copy(operation: Operation) -> Option<Fault> {
     (operation == Operation::Release).then_some(Fault::LateCopy(5 * SECOND))
+}
+
+/// Makes the next attempt fail, although the server applies it five seconds later. Lookups take a second.
+fn delay_next_attempt(server: &Server) {
+    let mut is_first = true;
+    server.set_faults(move |request| match request.operation {
+        Operation::Acquire if std::mem::take(&mut is_first) => Some(Fault::Late(5 * SECOND)),
+        Operation::Inspect => Some(Fault::Delayed(SECOND)),
+        _ => None,
+    });
+}
+
+#[test]
+fn guard_is_lost_if_late_attempt_acquires_lock_again() {
+    for is_manual in [false, true] {
+        run(|| async move {
+            let server = Server::new("s", Engine::Memory);
+            let [client, other] = [(); 2].map(|()| LockClient::new(server.connect()));
+            delay_next_attempt(&server);
+            let lock = client.lock("k");
+            let lock = if is_manual {
+                lock.manual_renewal()
+            } else {
+                lock
+            };
+            let guard = lock.await.unwrap();
+            // The loss follows the early renewal that opens a connection.
+            sleep(4 * SECOND).await;
+            assert!(other.force_release("k", None).await.unwrap());
+            other.acquire("k").await.unwrap().release().await.unwrap();
+            sleep(2 * SECOND).await;
+            assert_eq!(server.view(&key()).members[0].owner, guard.owner());
+            if is_manual {
+                guard.renew(30 * SECOND).await.unwrap();
+            }
+            sleep(10 * SECOND).await;
+            assert!(!guard.is_held());
+            assert_eq!(guard.lost().await, LostReason::ForceReleased);
+            drop(guard);
+            sleep(SECOND).await;
+            assert_eq!(server.view(&key()).members, []);
+        });
+    }
+}
+
+#[test]
+fn only_late_attempt_causes_lookups_and_they_end() {
+    run(async || {
+        let server = Server::new("s", Engine::Memory);
+        let client = LockClient::new(server.connect());
+        let _ordinary = client.acquire("ordinary").await.unwrap();
+        sleep(60 * SECOND).await;
+        assert_eq!(server.requests(Operation::Inspect), 0);
+
+        delay_next_attempt(&server);
+        let guard = client.acquire("k").await.unwrap();
+        sleep(660 * SECOND).await;
+        let lookups = server.requests(Operation::Inspect);
+        assert!((50..70).contains(&lookups), "{lookups}");
+        sleep(60 * SECOND).await;
+        assert_eq!(server.requests(Operation::Inspect), lookups);
+        assert!(guard.is_held());
+    });
+}
+
+#[test]
+fn lookup_ignores_token_of_upgrade_after_downgrade() {
+    run(async || {
+        let server = Server::new("s", Engine::Memory);
+        let client = LockClient::new(server.connect());
+        let owner = client.owner();
+        delay_next_attempt(&server);
+        let mut guard = owner.lock("k").await.unwrap();
+        let has_begun = async || server.requests(Operation::Inspect) > 0;
+        assert_within(15 * SECOND, "a lookup", has_begun).await;
+        guard.downgrade().await.unwrap();
+        let writer = owner.lock("k").await.unwrap();
+        sleep(2 * SECOND).await;
+        assert!(guard.is_held() && writer.is_held());
+    });
+}
+
+#[test]
+fn lookups_are_sent_one_at_a_time_and_delay_no_renewal() {
+    run(async || {
+        let server = Server::new("s", Engine::Memory);
+        let client = LockClient::new(server.connect());
+        server.set_faults(|request| match request.operation {
+            Operation::Acquire if now() < MS => Some(Fault::Refused),
+            Operation::Inspect => Some(Fault::RequestLost),
+            _ => None,
+        });
+        let locks = (0..50).map(|index| client.lock(format!("k{index}")).ttl(SECOND).acquire());
+        let guards = try_join_all(locks).await.unwrap();
+        sleep(30 * SECOND).await;
+        assert!(guards.iter().all(LockGuard::is_held));
+        // Each one takes an operation timeout.
+        let lookups = server.requests(Operation::Inspect);
+        assert!((1..=7).contains(&lookups), "{lookups}");
+    });
+}
+
+#[test]
+fn majority_gets_no_lookups_because_it_can_raise_tokens() {
+    run(async || {
+        let servers = voters();
+        for server in &servers {
+            server.set_faults(|_| (now() < SECOND).then_some(Fault::Refused));
+        }
+        let guard = majority(&servers).acquire("k").await.unwrap();
+        let lookups = servers[0].requests(Operation::Inspect);
+        sleep(60 * SECOND).await;
+        assert_eq!(servers[0].requests(Operation::Inspect), lookups);
+        assert!(guard.is_held());
+    });
 }
 
 #[test]
