@@ -101,7 +101,9 @@ fn lookup_ignores_token_of_upgrade_after_downgrade() {
         let has_begun = async || server.requests(Operation::Inspect) > 0;
         assert_within(15 * SECOND, "a lookup", has_begun).await;
         guard.downgrade().await.unwrap();
-        let writer = owner.lock("k").await.unwrap();
+        // In another process, so that the guard keeps its token until its next renewal.
+        let other = LockClient::new(server.connect());
+        let writer = other.lock("k").owner(guard.owner()).await.unwrap();
         sleep(2 * SECOND).await;
         assert!(guard.is_held() && writer.is_held());
     });
