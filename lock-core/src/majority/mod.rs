@@ -93,7 +93,7 @@ impl Majority {
         let mut capabilities = all[0].clone();
         capabilities.durability = Durability::Replicated;
         capabilities.in_order = false;
-        capabilities.raises_tokens = true;
+        capabilities.is_combined = true;
         // Two majorities share a store, which refuses a reader beside a writer. But users of a semaphore
         // could exceed its limit, each with another majority.
         let share = all.iter().all(|it| it.sharing != Sharing::None);

@@ -10,7 +10,7 @@ impl Both {
         let (mut both, old) = (self.new.store.capabilities(), self.old.store.capabilities());
         both.also = Some(old.store);
         both.in_order = false;
-        both.raises_tokens |= old.raises_tokens;
+        both.is_combined = true;
         if old.fairness != Fairness::Fifo {
             both.fairness = old.fairness;
         }

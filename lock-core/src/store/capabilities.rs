@@ -34,9 +34,9 @@ pub struct Capabilities {
     /// The part of that offset that comes from the settings, and not from the store's record.
     #[serde(skip)]
     pub(crate) configured_offset: u64,
-    /// Whether the token of a held lock can change, as in a [majority](crate::Majority) after a fault.
+    /// Whether the store combines several others. The holder that it reports can then have another token than its guard.
     #[serde(skip)]
-    pub(crate) raises_tokens: bool,
+    pub(crate) is_combined: bool,
     /// The maximum difference between simultaneous readings of the store's clock.
     #[serde(skip)]
     pub(crate) clock_error: Duration,
@@ -74,7 +74,7 @@ impl Capabilities {
             tokens,
             token_offset: 0,
             configured_offset: 0,
-            raises_tokens: false,
+            is_combined: false,
             clock_error: Duration::ZERO,
             durability,
             sharing: Sharing::default(),

@@ -69,7 +69,7 @@ pub(super) async fn rounds(shared: &Shared) {
         }
         if checks.is_empty() {
             let next = shared.scheduler.lock().next_unchecked();
-            checks.extend(next.map(|held| regrant::check(shared, &handles, held).boxed()));
+            checks.extend(next.map(|held| regrant::check(shared, held)));
         }
         // Every branch leads to a new round. The first four come before the timers, which may always be ready.
         tokio::select! {
@@ -101,7 +101,6 @@ pub(super) async fn rounds(shared: &Shared) {
             () = shared.clock.sleep_until(round.next) => {}
         }
     }
-    drop(checks);
     handles.close().await;
 }
 

@@ -6,24 +6,30 @@
 
 use std::sync::Arc;
 
-use super::{Shared, handles::Handles, held::Held};
-use crate::{DistributedLock, host::contain};
+use super::{Shared, handles::catch_panic, held::Held};
+use crate::{FencingToken, host::timeout};
 
 /// Reports the lock as lost if the store has another token for it. After a failure, the next renewal checks again.
-pub(super) async fn check(shared: &Shared, handles: &Handles<'_>, held: Arc<Held>) {
-    if contain(|| shared.store.capabilities().raises_tokens) != Some(false) {
-        return;
-    }
-    let key = &held.claim.key;
-    let lookup = |store: Arc<dyn DistributedLock>| async move { store.inspect(key).await };
-    let info = handles.request(lookup).await.ok().flatten();
-    let Some(holder) = info.and_then(|info| info.holder) else {
+pub(super) async fn check(shared: &Shared, held: Arc<Held>) {
+    let Some(token) = current_token(shared, &held).await else {
         return;
     };
     // The lock may have been released or downgraded meanwhile, and an upgrade changes the token of a shared hold.
     let is_watched = shared.scheduler.lock().is_watched(held.id);
-    if is_watched && held.mode().is_exclusive() && holder.token != held.token() {
+    if is_watched && held.mode().is_exclusive() && token != held.token() {
         held.gone(false, shared.clock.now());
         shared.scheduler.lock().stop_renewing(held.id);
     }
+}
+
+/// Uses the application's handle. The watchdog's could delay renewals, and a further one would cost a connection.
+async fn current_token(shared: &Shared, held: &Held) -> Option<FencingToken> {
+    let lookup = catch_panic(async {
+        if shared.store.capabilities().is_combined {
+            return Ok(None);
+        }
+        shared.store.inspect(&held.claim.key).await
+    });
+    let info = timeout(shared.operation_timeout, lookup).await.ok()?;
+    Some(info.ok()??.holder?.token)
 }

@@ -78,6 +78,7 @@ fn only_late_attempt_causes_lookups_and_they_end() {
         let _ordinary = client.acquire("ordinary").await.unwrap();
         sleep(60 * SECOND).await;
         assert_eq!(server.requests(Operation::Inspect), 0);
+        let connections = server.connections();
 
         delay_next_attempt(&server);
         let guard = client.acquire("k").await.unwrap();
@@ -86,6 +87,7 @@ fn only_late_attempt_causes_lookups_and_they_end() {
         assert!((50..70).contains(&lookups), "{lookups}");
         sleep(60 * SECOND).await;
         assert_eq!(server.requests(Operation::Inspect), lookups);
+        assert_eq!(server.connections(), connections);
         assert!(guard.is_held());
     });
 }
@@ -129,19 +131,28 @@ fn lookups_are_sent_one_at_a_time_and_delay_no_renewal() {
     });
 }
 
+/// Their stores can disagree on the token of a lock that is still held.
 #[test]
-fn majority_gets_no_lookups_because_it_can_raise_tokens() {
-    run(async || {
-        let servers = voters();
-        for server in &servers {
-            server.set_faults(|_| (now() < SECOND).then_some(Fault::Refused));
-        }
-        let guard = majority(&servers).acquire("k").await.unwrap();
-        let lookups = servers[0].requests(Operation::Inspect);
-        sleep(60 * SECOND).await;
-        assert_eq!(servers[0].requests(Operation::Inspect), lookups);
-        assert!(guard.is_held());
-    });
+fn combined_stores_get_no_lookups() {
+    for is_majority in [false, true] {
+        run(|| async move {
+            let servers = voters();
+            let client = if is_majority {
+                majority(&servers)
+            } else {
+                let both = Both::open(servers[0].connect(), servers[1].connect());
+                LockClient::new(Arc::new(both.await.unwrap()))
+            };
+            for server in &servers {
+                server.set_faults(|_| (now() < SECOND).then_some(Fault::Refused));
+            }
+            let guard = client.acquire("k").await.unwrap();
+            let lookups = servers[1].requests(Operation::Inspect);
+            sleep(60 * SECOND).await;
+            assert_eq!(servers[1].requests(Operation::Inspect), lookups);
+            assert!(guard.is_held());
+        });
+    }
 }
 
 #[test]
