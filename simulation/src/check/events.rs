@@ -114,6 +114,10 @@ pub(crate) fn uses_offset(offset: u64) {
     with_history(|history| history.offsets.insert(offset));
 }
 
+pub(crate) fn uses_move(name: &str) {
+    with_history(|history| history.moves.insert(name.to_owned()));
+}
+
 /// Records that an eligible voter refused to restore a holder's vote.
 pub(crate) fn vote_refused(claim: &Claim) {
     with_history(|history| {

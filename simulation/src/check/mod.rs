@@ -72,6 +72,8 @@ struct History {
     switch_confirmed_at: Option<Duration>,
     /// The token offsets that processes have used.
     offsets: BTreeSet<u64>,
+    /// The names of the moves that processes have used.
+    moves: BTreeSet<String>,
     /// For each process, when the last fault that affects its requests ends, except for slow replies.
     disturbed_until: BTreeMap<Process, Duration>,
     /// For each process, when its last slow reply arrives.

@@ -13,7 +13,7 @@ use lock_core::{
 
 use super::{
     Hold, Job, Order, Rules, Supervision,
-    exemptions::{DOWNGRADE_ACROSS_SWITCH, Exemption, IN_FLIGHT_TOKEN},
+    exemptions::{DOWNGRADE_ACROSS_SWITCH, Exemption, IN_FLIGHT_TOKEN, REVIVED_GRANT},
 };
 use crate::{Engine, Fault, MS, Operation, Process, SECOND, Server, check, simulate, sleep};
 
@@ -169,6 +169,36 @@ fn token_that_no_failover_has_restored_is_a_violation() {
             User::new().call(store, mode, Order::Fifo).await;
         });
     }
+}
+
+/// A failover revives a group from before a switch. Then a reader joins it, with the boundary or with a `wrong` token.
+async fn join_revived_group_after_switch(wrong: Option<FencingToken>) {
+    let [old, new] = start(Engine::Memory);
+    let both = Both::open(new.connect(), old.connect()).await.unwrap();
+    let both = Arc::new(both.with_move("m").unwrap());
+    check::uses_move("m");
+    let first = User::new();
+    let (read, hold) = (first.call(both.clone(), Mode::READ, Order::Fifo).await).unwrap();
+    // The switch is recorded, although it reports the group.
+    both.switch_tokens().await.unwrap_err();
+    sleep(SECOND).await;
+    drop(hold);
+    read.release().await.unwrap();
+    User::new().round(both.clone()).await;
+    check::fail_over(&new, &[key()], 100 * MS);
+    let store: Store = match wrong {
+        Some(token) => Arc::new(Decorated::new(both, Bug::GrantsToken(token))),
+        None => both,
+    };
+    let joined = User::new().call(store, Mode::READ, Order::Fifo).await;
+    assert!(joined.is_some());
+}
+
+#[test]
+fn revived_group_from_before_switch_has_boundary_as_token() {
+    assert_needs(REVIVED_GRANT, join_revived_group_after_switch(None));
+    let wrong = FencingToken::new(1);
+    assert_violates("clause 4", join_revived_group_after_switch(wrong));
 }
 
 #[test]

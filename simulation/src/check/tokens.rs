@@ -143,6 +143,17 @@ impl History {
         );
     }
 
+    /// Returns whether the guard's token stands for one that a failover has restored. In place of a token from before a
+    /// switch, a pair of stores reports the switch's boundary (`Tokens::of_grant` in lock-core).
+    fn is_restored_as_boundary(&self, guard: &LockGuard) -> bool {
+        let (tokens, token) = (&self.keys[guard.key()].tokens, guard.token().as_u64());
+        tokens.failovers.iter().any(|(server, _)| {
+            let is_restored = |it| it <= token && tokens.restored.contains(&it);
+            server.token(guard.key()).is_some_and(is_restored)
+                && (self.moves.iter()).any(|name| boundary(server, name) == Some(token))
+        })
+    }
+
     /// Returns whether the manual allows a valid holder's ticket to be older than `earlier`.
     fn may_be_behind(&self, guard: &LockGuard, holder: Holder, earlier: &AcceptedTicket) -> bool {
         let key = &self.keys[guard.key()];
@@ -155,7 +166,8 @@ impl History {
         let is_restored = |offset: &u64| key.tokens.restored.contains(&token.wrapping_sub(*offset));
         let joins_revived = (is_reader || key.ended_grants.contains_key(&holder.job))
             && key.tokens.failovers.last().map(|(_, at)| *at) >= since
-            && self.offsets.iter().chain(&[0]).any(is_restored);
+            && (self.offsets.iter().chain(&[0]).any(is_restored)
+                || self.is_restored_as_boundary(guard));
         let was_in_flight = |(server, at): &(Server, Duration)| {
             let started = server.token_at(self.calls[holder.call].place_since);
             server.reads_before_writing()
@@ -180,4 +192,13 @@ impl History {
             || LOST_SWITCH.covers(self.tokens_disagree_until >= since)
             || DOWNGRADE_ACROSS_SWITCH.covers(joins_downgraded)
     }
+}
+
+/// Reads the boundary of a move, in the format of lock-core's `migration/record.rs`.
+fn boundary(server: &Server, name: &str) -> Option<u64> {
+    let part = |suffix| {
+        let key = LockKey::new(format!("distlock/moved/{name}{suffix}")).ok()?;
+        Some(u64::from(server.view(&key).limit?.get() - 1))
+    };
+    Some(part("")? << 30 | part("/low")?)
 }
