@@ -244,7 +244,8 @@ impl Drop for AcquireMetrics {
 #[derive(Debug)]
 pub(crate) struct HoldMetrics {
     metrics: Arc<Metrics>,
-    since: Moment,
+    /// When the request that got the lock was sent.
+    pub(crate) since: Moment,
     over: AtomicBool,
 }
 

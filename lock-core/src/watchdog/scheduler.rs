@@ -53,8 +53,6 @@ struct WatchedLock {
     renew_at: Moment,
     /// When the latest successful request for the lock was sent.
     confirmed_at: Moment,
-    /// Until when an abandoned attempt may cause a regrant.
-    check_until: Moment,
     is_unchecked: bool,
     has_sent_renewal: bool,
     failures: u32,
@@ -237,7 +235,6 @@ impl RenewalScheduler {
                 at: Moment::NEVER,
                 renew_at: Moment::NEVER,
                 confirmed_at: granted.sent,
-                check_until: granted.sent + MAX_OUTAGE,
                 is_unchecked: false,
                 has_sent_renewal: false,
                 failures: 0,
@@ -608,7 +605,7 @@ impl WatchedLock {
     fn may_be_regranted(&self) -> bool {
         self.held.attempt_in_flight
             && self.held.mode().is_exclusive()
-            && self.confirmed_at < self.check_until
+            && self.confirmed_at < self.held.holding.since + MAX_OUTAGE
     }
 
     fn is_nearly_due(&self, now: Moment) -> bool {
