@@ -67,7 +67,7 @@ impl<'a> Applicant<'a, '_> {
         self.slot = if call.may_reenter || call.holds_others {
             Some(limiter.bypass(now))
         } else {
-            limiter.try_enter(now)
+            limiter.try_enter(call.deadlines.started, now)
         };
         if self.slot.is_none() {
             let end = self.owed_until.unwrap_or(call.deadlines.wait_end());

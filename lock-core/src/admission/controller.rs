@@ -157,6 +157,12 @@ impl Controller {
         self.limit = None;
     }
 
+    pub(super) fn end_pacing(&mut self, now: Moment) {
+        if self.limit.is_some_and(|limit| limit < 1.0) {
+            self.set(1.0, now);
+        }
+    }
+
     pub(super) fn answered(&mut self, sample: Sample, now: Moment) {
         if sample.sent >= self.changed_at {
             let (fastest, _) = self.round.get_or_insert((sample, now + ROUND));

@@ -4,7 +4,7 @@
 //!
 //! | Rule | What it does |
 //! | --- | --- |
-//! | Pacing | Below a limit of one, the client pauses between attempts. Large fleets need that. |
+//! | Pacing | Below a limit of one, the client pauses between attempts. Large fleets need that. A [`LULL`] ends it. |
 //! | Outage | If the store only returns errors, there is no limit, so that every call gets one promptly. |
 //! | Bypass | Only a call's first attempt waits, and only if it is not reentrant and its set holds no lock. |
 //! | Newest first | Waiters are FIFO, but LIFO in [`Overload`]. One that far outlasts the others still goes first. |
@@ -38,6 +38,10 @@ use crate::{Clock, Moment, StoreError, metrics::Metrics};
 /// Below one, the limit is about the number of attempts in this time.
 const PACING_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Without a new call for this long, the rush is over. Paced attempts would take seconds to raise the limit. A prompt reply
+/// is no such sign: when the queue first drains, a whole fleet would speed up and fill it again.
+const LULL: Duration = Duration::from_millis(500);
+
 /// An attempt counts during the period in which it is sent, and the next one.
 const PERIOD: Duration = Duration::from_millis(500);
 
@@ -66,9 +70,13 @@ impl Limiter {
     }
 
     /// Returns a slot for a call's first attempt, unless the call has to wait.
-    pub(crate) fn try_enter(self: &Arc<Self>, now: Moment) -> Option<Slot> {
+    pub(crate) fn try_enter(self: &Arc<Self>, started: Moment, now: Moment) -> Option<Slot> {
         let mut state = self.state.lock();
         state.advance(now);
+        if started >= state.called_at + LULL && state.waiters.is_empty() {
+            state.control.end_pacing(now);
+        }
+        state.called_at = state.called_at.max(started);
         state
             .has_room(now)
             .then(|| Slot::new(self, state.occupy(now)))
@@ -310,6 +318,8 @@ struct State {
     /// Receives the time of the next [`advance`](Self::advance), which dates the wakeups before it. A waker must not read
     /// the clock itself, because a custom clock may wake its timers while it holds a lock.
     next_update: Arc<OnceLock<Moment>>,
+    /// When the newest call began. It may have waited for its lock before it asked for a slot.
+    called_at: Moment,
     /// When the last attempt ended.
     vacated_at: Moment,
     waiters: BTreeMap<CallId, oneshot::Sender<SlotInfo>>,

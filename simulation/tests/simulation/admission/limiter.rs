@@ -244,6 +244,31 @@ fn pacing_keeps_throughput_with_100_clients() {
     assert_sale_throughput(100, 3000, Lock::Exclusive);
 }
 
+/// The rush ends while replies are slow. As on a real link, the latency then stays a little above its minimum.
+#[test]
+fn pacing_ends_after_a_lull() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        saturate(&server, &client, 5).await;
+        server.set_cost(Duration::ZERO);
+        server.set_latency(200 * MS);
+        sleep(700 * MS).await;
+        // These wait for their lock first, and some reach the limiter only during the lull.
+        for _ in 0..65 {
+            let call = client.lock("popular").wait(SECOND);
+            spawn(async { drop(call.await) });
+            sleep(20 * MS).await;
+        }
+        server.set_latency(2 * MS);
+        sleep(SECOND).await;
+        let calls = (0..10).map(|index| client.acquire(format!("after/{index}")));
+        for guard in join_all(calls).await {
+            let waited = guard.unwrap().waited();
+            assert!(waited < 200 * MS, "{waited:?}");
+        }
+    });
+}
+
 #[test]
 #[ignore = "slow"]
 fn limiter_keeps_throughput_at_ten_times_capacity() {
