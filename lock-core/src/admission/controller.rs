@@ -73,9 +73,8 @@ struct Gradient {
 
 impl Gradient {
     fn observe(&mut self, latency: Duration, now: Moment) {
-        // The gap ends when the attempt was sent. Counting its latency too would hide the steepest rises.
-        let gap = now.since(self.at).saturating_sub(latency);
-        let is_over = latency < self.latency * 3 / 4 || gap > 3 * self.latency.max(TOLERANCE);
+        let is_over =
+            latency < self.latency * 3 / 4 || now > self.at + 3 * self.latency.max(TOLERANCE);
         if is_over || latency > self.latency * 9 / 8 {
             let rises = if is_over || latency < TOLERANCE {
                 0

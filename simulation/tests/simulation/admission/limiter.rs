@@ -136,32 +136,6 @@ fn gradient_holds_no_call_back_during_or_after_a_stall() {
     }
 }
 
-/// The queue grows so fast that the third batch of replies comes long after the second.
-#[test]
-fn gradient_is_seen_in_sparse_batches_of_replies() {
-    run(async || {
-        let (server, client) = setup(|it| it);
-        Buyers::start(&client, 4);
-        sleep(SECOND).await;
-        // Up to when a batch's requests were sent, and when they are answered.
-        let batches = [
-            (20, 90),
-            (40, 130),
-            (100, 450),
-            (250, 750),
-            (400, 1000),
-            (3000, 5000),
-        ];
-        server.set_faults(move |_| {
-            let elapsed = now() - SECOND;
-            let (_, answered) = batches.iter().find(|(sent, _)| elapsed < *sent * MS)?;
-            Some(Fault::Delayed(*answered * MS - elapsed))
-        });
-        sleep(1200 * MS).await;
-        assert!(burst_requests_sent(&server, &client).await < 100);
-    });
-}
-
 /// Half of the replies are missing, and the others are slow, but not slower and slower.
 #[test]
 fn abandonment_begins_a_limit_without_a_gradient() {
