@@ -14,7 +14,7 @@
 //! | Decrease | A round above the [target](Base::target) divides the limit by two to four. |
 //! | Increase | Any other round raises it, unless the latency is falling: twofold if there is no queue, or else slowly. |
 //! | Slower link | The target follows the lowest latency seen, or one that has been steady above it for a [`SILENCE`]. |
-//! | End | The limit ends once no call has waited for it [recently](RECENT). |
+//! | End | The limit ends once no call has waited for it, and no round has shown a queue, [recently](RECENT). |
 //!
 //! Each rule has a test in the simulator's `admission/limiter.rs`.
 
@@ -104,6 +104,11 @@ impl Base {
         TOLERANCE.max(3 * self.latency.unwrap_or_default())
     }
 
+    /// Whether a latency is a quarter of the way to the target, or more. Clients that limit their attempts keep it there.
+    fn is_queued(self, latency: Duration) -> bool {
+        latency > (3 * self.latency.unwrap_or_default() + self.target()) / 4
+    }
+
     /// The factor by which the latency may grow, or has to shrink.
     fn headroom(self, sample: Sample) -> f64 {
         self.target().div_duration_f64(sample.latency)
@@ -143,7 +148,7 @@ pub(super) struct Controller {
     timely_at: Moment,
     /// When the latest series of abandoned attempts began, and its last one.
     abandoned: (Moment, Moment),
-    /// When a call last waited for a slot.
+    /// When a call last waited for a slot, or a round showed a queue.
     needed_at: Moment,
 }
 
@@ -227,6 +232,10 @@ impl Controller {
             }
             return;
         };
+        // Otherwise one client after another would lose its limit during an overload, until those saturate the store.
+        if self.base.is_queued(latency) {
+            self.needed_at = now;
+        }
         if headroom < 1.0 {
             return self.set(limit * headroom.clamp(0.25, 0.5), now);
         }

@@ -102,6 +102,25 @@ fn end_leaves_no_limit_after_an_overload() {
     });
 }
 
+/// Other clients keep the store saturated, while this one has room for all of its calls.
+#[test]
+fn end_waits_until_the_queue_has_drained() {
+    for (delay, is_limited) in [(Duration::ZERO, false), (25 * MS, true)] {
+        run(move || async move {
+            let (server, client) = setup(|it| it);
+            saturate(&server, &client, 3).await;
+            server.set_cost(Duration::ZERO);
+            server.set_faults(move |_| Some(Fault::Delayed(delay)));
+            for item in 0..100 {
+                drop(client.acquire(format!("few/{item}")).await.unwrap());
+                sleep(30 * MS).await;
+            }
+            let sent = burst_requests_sent(&server, &client).await;
+            assert_eq!(sent < 1000, is_limited, "{sent}");
+        });
+    }
+}
+
 #[test]
 fn strict_fifo_disables_limiter() {
     run(async || {
