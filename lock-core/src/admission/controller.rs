@@ -14,7 +14,7 @@
 //! | Decrease | A round above the [target](Base::target) divides the limit by two to four. |
 //! | Increase | Any other round raises it, unless the latency is falling: twofold if there is no queue, or else slowly. |
 //! | Slower link | The target follows the lowest latency seen, or one that has been steady above it for a [`SILENCE`]. |
-//! | End | The limit ends once no call has waited for it, and no round has shown a queue, [recently](RECENT). |
+//! | End | The limit ends once no call has waited for it [recently](RECENT). It [lingers](LINGER) while rounds show a queue. |
 //!
 //! Each rule has a test in the simulator's `admission/limiter.rs`.
 
@@ -47,6 +47,10 @@ const STEADY_ROUNDS: u32 = 7;
 const LIGHT_LOAD: usize = 2;
 
 const MIN_LIMIT: f64 = 1.0 / 8.0;
+
+/// How long a limit lasts without a waiting call, if there is a queue. Otherwise one client after another would lose its
+/// limit during an overload, until those saturate the store. It has to end, because a slower link looks like a queue.
+const LINGER: Duration = Duration::from_secs(5);
 
 /// How long a reply or a waiting call counts as recent.
 pub(super) const RECENT: Duration = Duration::from_secs(1);
@@ -148,8 +152,10 @@ pub(super) struct Controller {
     timely_at: Moment,
     /// When the latest series of abandoned attempts began, and its last one.
     abandoned: (Moment, Moment),
-    /// When a call last waited for a slot, or a round showed a queue.
+    /// When a call last waited for a slot.
     needed_at: Moment,
+    /// When a round under a limit last showed a queue.
+    queued_at: Moment,
 }
 
 impl Controller {
@@ -204,9 +210,10 @@ impl Controller {
         if let Some((fastest, _)) = self.round.take_if(|(_, end)| now >= *end) {
             self.finish_round(fastest, now);
         }
+        let has_queue = now < self.queued_at + RECENT;
         if has_waiters {
             self.needed_at = now;
-        } else if now >= self.needed_at + RECENT {
+        } else if now >= self.needed_at + if has_queue { LINGER } else { RECENT } {
             self.limit = None;
         }
         if self.limit.is_none() && in_flight <= LIGHT_LOAD {
@@ -232,9 +239,9 @@ impl Controller {
             }
             return;
         };
-        // Otherwise one client after another would lose its limit during an overload, until those saturate the store.
         if self.base.is_queued(latency) {
-            self.needed_at = now;
+            // An idle client finishes its last round only with its next call.
+            self.queued_at = fastest.sent + latency;
         }
         if headroom < 1.0 {
             return self.set(limit * headroom.clamp(0.25, 0.5), now);

@@ -102,23 +102,36 @@ fn end_leaves_no_limit_after_an_overload() {
     });
 }
 
+/// After an overload, makes one call at a time for `busy`, with `delay` added to each, and then none for `idle`.
+async fn is_limited_after(delay: Duration, busy: Duration, idle: Duration) -> bool {
+    let (server, client) = setup(|it| it);
+    saturate(&server, &client, 3).await;
+    server.set_cost(Duration::ZERO);
+    server.set_faults(move |_| Some(Fault::Delayed(delay)));
+    let end = now() + busy;
+    while now() < end {
+        sleep(30 * MS).await;
+        drop(client.acquire(format!("few/{:?}", now())).await.unwrap());
+    }
+    sleep(idle).await;
+    burst_requests_sent(&server, &client).await < 1000
+}
+
 /// Other clients keep the store saturated, while this one has room for all of its calls.
 #[test]
-fn end_waits_until_the_queue_has_drained() {
-    for (delay, is_limited) in [(Duration::ZERO, false), (25 * MS, true)] {
-        run(move || async move {
-            let (server, client) = setup(|it| it);
-            saturate(&server, &client, 3).await;
-            server.set_cost(Duration::ZERO);
-            server.set_faults(move |_| Some(Fault::Delayed(delay)));
-            for item in 0..100 {
-                drop(client.acquire(format!("few/{item}")).await.unwrap());
-                sleep(30 * MS).await;
-            }
-            let sent = burst_requests_sent(&server, &client).await;
-            assert_eq!(sent < 1000, is_limited, "{sent}");
-        });
-    }
+fn end_waits_for_the_queue_to_drain() {
+    run(async || assert!(is_limited_after(25 * MS, 5 * SECOND, MS).await));
+    run(async || assert!(!is_limited_after(Duration::ZERO, 3 * SECOND, MS).await));
+}
+
+#[test]
+fn end_comes_on_a_link_that_stays_a_little_slower() {
+    run(async || assert!(!is_limited_after(25 * MS, 7 * SECOND, MS).await));
+}
+
+#[test]
+fn end_comes_while_the_client_is_idle() {
+    run(async || assert!(!is_limited_after(25 * MS, 3 * SECOND, 1500 * MS).await));
 }
 
 #[test]
