@@ -95,10 +95,12 @@ impl SentinelDeployment {
     /// When the failover times out.
     pub fn fail_over(&self) {
         let before = self.master();
-        until("the failover begins", || {
-            self.sentinels[0].command(&["SENTINEL", "FAILOVER", "main"]) == "OK"
-        });
         until("the replica is master", || {
+            // A Sentinel refuses this during a failover. It aborts one if the replica is slow, and does not begin it again
+            // while the master is up (`sentinelFailoverWaitPromotion` in Redis' `sentinel.c`).
+            if self.master() == before {
+                self.sentinels[0].command(&["SENTINEL", "FAILOVER", "main"]);
+            }
             self.master() != before && self.is_master(1 - before)
         });
     }
