@@ -209,7 +209,8 @@ async fn request_release_reaches_next_holder() {
 async fn lock_of_killed_holder_expires() {
     let ensemble = ZooKeeper::of(1);
     let mut holder = ClientProcess::start(env!("CARGO_BIN_EXE_campaign"), ensemble.url());
-    assert!(holder.ask("acquire l 1000 0").starts_with("granted"));
+    let answer = holder.ask("acquire l 1000 0");
+    assert!(answer.starts_with("granted"), "{answer}");
     holder.process.kill();
     let other = client(&ensemble.url()).await;
     let guard = other.lock("l").wait(PATIENCE).acquire().await.unwrap();
