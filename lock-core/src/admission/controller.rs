@@ -48,8 +48,8 @@ const LIGHT_LOAD: usize = 2;
 
 const MIN_LIMIT: f64 = 1.0 / 8.0;
 
-/// How long a limit lasts without a waiting call, if there is a queue. Otherwise one client after another would lose its
-/// limit during an overload, until those saturate the store. It has to end, because a slower link looks like a queue.
+/// The longest that a limit lasts without a waiting call, if there is a queue. Otherwise one client after another would lose
+/// its limit during an overload, until those saturate the store. It has to end, because a slower link looks like a queue.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// How long a reply or a waiting call counts as recent.
@@ -156,6 +156,8 @@ pub(super) struct Controller {
     needed_at: Moment,
     /// When a round under a limit last showed a queue.
     queued_at: Moment,
+    /// The first timely round under the current limit.
+    first_timely_at: Option<Moment>,
 }
 
 impl Controller {
@@ -210,14 +212,24 @@ impl Controller {
         if let Some((fastest, _)) = self.round.take_if(|(_, end)| now >= *end) {
             self.finish_round(fastest, now);
         }
-        let has_queue = now < self.queued_at + RECENT;
         if has_waiters {
             self.needed_at = now;
-        } else if now >= self.needed_at + if has_queue { LINGER } else { RECENT } {
+        } else if now >= self.needed_at + self.linger(now) {
             self.limit = None;
         }
         if self.limit.is_none() && in_flight <= LIGHT_LOAD {
             self.timely_at = now;
+        }
+    }
+
+    /// Jitter looks like a queue too. So a limit lingers only for as long as calls have waited for it while the store was
+    /// answering: that is long in an overload, and short after a stall.
+    fn linger(&self, now: Moment) -> Duration {
+        match self.first_timely_at {
+            Some(first) if now < self.queued_at + RECENT => {
+                self.needed_at.since(first).clamp(RECENT, LINGER)
+            }
+            _ => RECENT,
         }
     }
 
@@ -247,6 +259,7 @@ impl Controller {
             return self.set(limit * headroom.clamp(0.25, 0.5), now);
         }
         self.timely_at = now;
+        self.first_timely_at.get_or_insert(now);
         // A queue has to drain completely, or clients that have only ever seen it would take it for their link.
         if fastest.in_flight as f64 >= limit / 2.0 && !is_falling {
             // The slow step is less than proportional, so that the clients converge on equal shares.
@@ -263,6 +276,7 @@ impl Controller {
         if sample.in_flight > LIGHT_LOAD {
             self.set(sample.in_flight as f64 * share.min(0.5), now);
             (self.needed_at, self.gradient) = (now, Gradient::default());
+            self.first_timely_at = None;
         }
     }
 

@@ -105,7 +105,8 @@ fn end_leaves_no_limit_after_an_overload() {
 /// After an overload, makes one call at a time for `busy`, with `delay` added to each, and then none for `idle`.
 async fn is_limited_after(delay: Duration, busy: Duration, idle: Duration) -> bool {
     let (server, client) = setup(|it| it);
-    saturate(&server, &client, 3).await;
+    saturate(&server, &client, 8).await;
+    sleep(5 * SECOND).await;
     server.set_cost(Duration::ZERO);
     server.set_faults(move |_| Some(Fault::Delayed(delay)));
     let end = now() + busy;
@@ -127,6 +128,24 @@ fn end_waits_for_the_queue_to_drain() {
 #[test]
 fn end_comes_on_a_link_that_stays_a_little_slower() {
     run(async || assert!(!is_limited_after(25 * MS, 7 * SECOND, MS).await));
+}
+
+#[test]
+fn end_comes_soon_after_a_stall_on_a_link_that_looks_queued() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let stall = SECOND..5 * SECOND;
+        server.set_faults(move |_| match now() {
+            now if now < stall.start => None,
+            now => Some(Fault::Delayed(25 * MS + stall.end.saturating_sub(now))),
+        });
+        while now() < 8 * SECOND {
+            let call = client.lock(format!("few/{:?}", now())).wait(SECOND);
+            spawn(async { drop(call.await) });
+            sleep(50 * MS).await;
+        }
+        assert_eq!(burst_requests_sent(&server, &client).await, 1000);
+    });
 }
 
 #[test]
