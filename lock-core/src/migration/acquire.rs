@@ -154,7 +154,7 @@ impl Both {
                 SharedAttempt::Busy(_) => return self.abandon(claim, mode, EXPIRED).await,
             };
         }
-        let tokens = self.settled_tokens().await?;
+        let tokens = self.settled_tokens(new.ttl.min(old.ttl)).await?;
         // Only one group per key can be left from before the seal, so the boundary can serve as its token.
         let joins_old_group = !mode.is_exclusive() && tokens.is_sealed();
         if tokens.would_decrease(new.token, old.token) && !joins_old_group {

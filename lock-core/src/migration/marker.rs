@@ -12,7 +12,10 @@
 use std::{sync::OnceLock, time::Duration};
 
 use super::{Both, record::Record};
-use crate::{DistributedLock, Error, FencingToken, Result, StoreError, host::sleep};
+use crate::{
+    DistributedLock, Error, FencingToken, Result, StoreError, Ttl,
+    host::{Instant, sleep},
+};
 
 const MAX_NAME_LEN: usize = 64;
 
@@ -171,10 +174,13 @@ impl Both {
         Ok(tokens)
     }
 
-    /// Like [`Self::tokens`], but waits for a switch in progress.
-    pub(super) async fn settled_tokens(&self) -> Result<Tokens, StoreError> {
+    /// Like [`Self::tokens`], but waits for a switch in progress. Nothing renews the grant's lease meanwhile, so half of it
+    /// is left for the first renewal.
+    pub(super) async fn settled_tokens(&self, lease: Ttl) -> Result<Tokens, StoreError> {
+        let started = Instant::now();
         for _ in 0..POLLS {
             match self.tokens().await? {
+                Tokens::Switching if started.elapsed() >= lease.as_duration() / 2 => break,
                 Tokens::Switching => sleep(POLL_INTERVAL).await,
                 tokens => return Ok(tokens),
             }

@@ -214,6 +214,26 @@ fn request_spanning_switch_gets_no_smaller_token() {
 }
 
 #[test]
+fn waiting_for_switch_leaves_time_to_renew() {
+    for switch in (0..60).map(|step| step * 20 * MS) {
+        run(move || async move {
+            let [new, old] = servers();
+            let locks = client(&connect_both(&new, &old).await);
+            let mover = LockClient::new(new.connect());
+            let marker = mover.acquire("distlock/moved/m").await.unwrap();
+            new.set_latency(20 * MS);
+            old.set_latency(20 * MS);
+            let guard = spawn(locks.lock("k").ttl(SECOND).acquire());
+            sleep(switch).await;
+            marker.release().await.unwrap();
+            let guard = guard.await.unwrap().unwrap();
+            sleep(2 * SECOND).await;
+            assert!(guard.is_held(), "a switch of {switch:?}");
+        });
+    }
+}
+
+#[test]
 fn recorded_token_offset_applies_to_running_processes_and_next_move() {
     run(async || {
         let [second, first] = servers();
