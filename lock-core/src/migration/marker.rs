@@ -174,8 +174,10 @@ impl Both {
         Ok(tokens)
     }
 
-    /// Like [`Self::tokens`], but waits for a switch in progress. Nothing renews the grant's lease meanwhile, so half of it
-    /// is left for the first renewal.
+    /// Like [`Self::tokens`], but waits for a switch in progress.
+    ///
+    /// Nothing renews the grant's `lease` meanwhile, so the wait takes at most about half of it. The other bound counts
+    /// polls rather than time, because a slow link also makes the switch slow.
     pub(super) async fn settled_tokens(&self, lease: Ttl) -> Result<Tokens, StoreError> {
         let started = Instant::now();
         for _ in 0..POLLS {
