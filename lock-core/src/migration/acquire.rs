@@ -12,11 +12,17 @@ use super::{Both, marker::Tokens, requests::Stage, side::Side, view};
 use crate::{
     Busy, Claim, Membership, Mode, OwnerId, SharedAttempt, StoreError, Ttl,
     backend::{CLAIM_WINDOW, jitter},
-    host::sleep,
+    host::{Instant, sleep},
     store::dispatch,
 };
 
 const WAITING_TTL: Ttl = match Ttl::from_millis(CLAIM_WINDOW.as_millis() as _) {
+    Ok(ttl) => ttl,
+    Err(_) => unreachable!(),
+};
+
+/// The TTL of a grant that must be repeated before it is used; see [`Grant::ttl`](crate::Grant::ttl).
+const SPENT_TTL: Ttl = match Ttl::from_millis(1) {
     Ok(ttl) => ttl,
     Err(_) => unreachable!(),
 };
@@ -33,7 +39,7 @@ impl Both {
         claim: &Claim,
         mode: Mode,
     ) -> Result<SharedAttempt, StoreError> {
-        let stage = self.requests.stage(claim);
+        let (stage, started) = (self.requests.stage(claim), Instant::now());
         match stage {
             Some(Stage::Undoing) => {
                 return Err(start_over(
@@ -67,7 +73,7 @@ impl Both {
             self.requests.set_stage(claim, Stage::AwaitingOld { lease });
         }
         match old {
-            SharedAttempt::Admitted(old) => self.complete(claim, mode, new, old).await,
+            SharedAttempt::Admitted(old) => self.complete(claim, mode, new, old, started).await,
             SharedAttempt::Busy(busy) => self.refused_by_old(claim, mode, busy).await,
         }
     }
@@ -146,6 +152,7 @@ impl Both {
         mode: Mode,
         mut new: Membership,
         old: Membership,
+        started: Instant,
     ) -> Result<SharedAttempt, StoreError> {
         if while_waiting(claim).ttl < claim.ttl {
             // Unlike a renewal, this also succeeds if the old store took longer than the short lease.
@@ -154,7 +161,14 @@ impl Both {
                 SharedAttempt::Busy(_) => return self.abandon(claim, mode, EXPIRED).await,
             };
         }
-        let tokens = self.settled_tokens(new.ttl.min(old.ttl)).await?;
+        let mut tokens = self.tokens().await?;
+        if tokens == Tokens::Switching {
+            tokens = self.wait_for_switch().await?;
+            // Nothing has renewed the lease meanwhile, and what is left may be too short for the first renewal.
+            if started.elapsed() >= new.ttl.min(old.ttl).as_duration() / 2 {
+                new.ttl = SPENT_TTL;
+            }
+        }
         // Only one group per key can be left from before the seal, so the boundary can serve as its token.
         let joins_old_group = !mode.is_exclusive() && tokens.is_sealed();
         if tokens.would_decrease(new.token, old.token) && !joins_old_group {

@@ -12,10 +12,7 @@
 use std::{sync::OnceLock, time::Duration};
 
 use super::{Both, record::Record};
-use crate::{
-    DistributedLock, Error, FencingToken, Result, StoreError, Ttl,
-    host::{Instant, sleep},
-};
+use crate::{DistributedLock, Error, FencingToken, Result, StoreError, host::sleep};
 
 const MAX_NAME_LEN: usize = 64;
 
@@ -174,16 +171,12 @@ impl Both {
         Ok(tokens)
     }
 
-    /// Like [`Self::tokens`], but waits for a switch in progress.
-    ///
-    /// Nothing renews the grant's `lease` meanwhile, so the wait takes at most about half of it. The other bound counts
-    /// polls rather than time, because a slow link also makes the switch slow.
-    pub(super) async fn settled_tokens(&self, lease: Ttl) -> Result<Tokens, StoreError> {
-        let started = Instant::now();
+    /// Waits for the end of a switch in progress, and returns which tokens apply then.
+    pub(super) async fn wait_for_switch(&self) -> Result<Tokens, StoreError> {
         for _ in 0..POLLS {
+            sleep(POLL_INTERVAL).await;
             match self.tokens().await? {
-                Tokens::Switching if started.elapsed() >= lease.as_duration() / 2 => break,
-                Tokens::Switching => sleep(POLL_INTERVAL).await,
+                Tokens::Switching => {}
                 tokens => return Ok(tokens),
             }
         }

@@ -23,9 +23,9 @@ pub struct Grant {
     pub token: FencingToken,
     /// The granted TTL, measured from the attempt.
     ///
-    /// It is shorter than requested only after a wait in the queue, where a handover may grant no
-    /// more than the claim window. Repeating the attempt gets the full lease, which the client does
-    /// before it returns a guard.
+    /// It is shorter than requested only after a wait: in the queue, where a handover may grant no
+    /// more than the claim window, or for a [token switch](crate::Both::switch_tokens). Repeating the
+    /// attempt gets the full lease, which the client does before it returns a guard.
     pub ttl: Ttl,
     /// The owner's hold count, including this hold.
     pub holds: u32,

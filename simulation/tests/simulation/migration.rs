@@ -1,7 +1,7 @@
 //! Switching stores: when the switch is rejected, how tokens continue after it, and how long a failure blocks other
 //! clients.
 
-use std::{cell::Cell, num::NonZeroU32, sync::Arc, time::Duration};
+use std::{cell::Cell, iter::repeat, num::NonZeroU32, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use lock_core::{
@@ -214,21 +214,24 @@ fn request_spanning_switch_gets_no_smaller_token() {
 }
 
 #[test]
-fn waiting_for_switch_leaves_time_to_renew() {
-    for switch in (0..60).map(|step| step * 20 * MS) {
+fn call_that_waits_for_switch_gets_lock_and_keeps_it() {
+    let switches = (0..60).map(|step| step * 20 * MS);
+    let calls = [Duration::ZERO, 500 * MS, LONG].map(|wait| [(500 * MS, wait), (SECOND, wait)]);
+    for (switch, (ttl, wait)) in switches.flat_map(|it| repeat(it).zip(calls.concat())) {
         run(move || async move {
+            let case = format!("a switch of {switch:?}, a TTL of {ttl:?}, a wait of {wait:?}");
             let [new, old] = servers();
             let locks = client(&connect_both(&new, &old).await);
             let mover = LockClient::new(new.connect());
             let marker = mover.acquire("distlock/moved/m").await.unwrap();
             new.set_latency(20 * MS);
             old.set_latency(20 * MS);
-            let guard = spawn(locks.lock("k").ttl(SECOND).acquire());
+            let guard = spawn(locks.lock("k").ttl(ttl).wait(wait).acquire());
             sleep(switch).await;
             marker.release().await.unwrap();
-            let guard = guard.await.unwrap().unwrap();
+            let guard = guard.await.unwrap().expect(&case);
             sleep(2 * SECOND).await;
-            assert!(guard.is_held(), "a switch of {switch:?}");
+            assert!(guard.is_held(), "{case}");
         });
     }
 }
