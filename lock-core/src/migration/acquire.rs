@@ -162,12 +162,9 @@ impl Both {
             };
         }
         let mut tokens = self.tokens().await?;
-        if tokens == Tokens::Switching {
+        let has_waited = tokens == Tokens::Switching;
+        if has_waited {
             tokens = self.wait_for_switch().await?;
-            // Nothing has renewed the lease meanwhile, and what is left may be too short for the first renewal.
-            if started.elapsed() >= new.ttl.min(old.ttl).as_duration() / 2 {
-                new.ttl = SPENT_TTL;
-            }
         }
         // Only one group per key can be left from before the seal, so the boundary can serve as its token.
         let joins_old_group = !mode.is_exclusive() && tokens.is_sealed();
@@ -187,8 +184,17 @@ impl Both {
                 return self.abandon(claim, mode, message).await;
             }
         }
-        self.requests.forget(claim);
-        Ok(SharedAttempt::Admitted(combine(new, old, tokens)))
+        let mut grant = combine(new, old, tokens);
+        let lease = grant.ttl.as_duration();
+        // Nothing has renewed the lease during the wait, and what is left may be too short for the first renewal.
+        if has_waited && started.elapsed() >= lease / 2 {
+            // If the new store refuses the repeated attempt, the request must leave the old one.
+            self.requests.set_stage(claim, Stage::AwaitingOld { lease });
+            grant.ttl = SPENT_TTL;
+        } else {
+            self.requests.forget(claim);
+        }
+        Ok(SharedAttempt::Admitted(grant))
     }
 
     /// Cancels the request in both stores, and makes the client start over with a new one.

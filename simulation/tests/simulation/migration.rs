@@ -237,6 +237,23 @@ fn call_that_waits_for_switch_gets_lock_and_keeps_it() {
 }
 
 #[test]
+fn call_that_is_refused_after_waiting_for_switch_leaves_old_store() {
+    run(async || {
+        let [new, old] = servers();
+        let locks = client(&connect_both(&new, &old).await);
+        let other = LockClient::new(new.connect());
+        let marker = other.acquire("distlock/moved/m").await.unwrap();
+        let call = spawn(locks.lock("k").ttl(SECOND).wait(Wait::No).acquire());
+        sleep(600 * MS).await;
+        assert!(new.connect().force_release(&key(), None).await.unwrap());
+        let _rival = other.acquire("k").await.unwrap();
+        marker.release().await.unwrap();
+        assert!(matches!(call.await.unwrap(), Err(Error::Busy { .. })));
+        assert!(old.view(&key()).members.is_empty());
+    });
+}
+
+#[test]
 fn recorded_token_offset_applies_to_running_processes_and_next_move() {
     run(async || {
         let [second, first] = servers();
