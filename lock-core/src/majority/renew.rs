@@ -96,6 +96,11 @@ impl Majority {
         let agreed = agreed(&memberships, self.voters.majority());
         self.tickets
             .confirm(claim, agreed.as_ref().map(|it| ticket_of(claim, it)));
+        // A restoration needs a majority of other votes, so an unfinished one is repeated only by itself.
+        if missing.is_empty() && held.len() > self.voters.majority() {
+            let mut unverified = self.tickets.unverified(claim).into_iter();
+            missing.extend(unverified.find(|it| answers.by_store[*it].is_ok()));
+        }
         self.restore_now(claim, mode, missing);
         // A store that missed the grant may have the group with a larger token.
         let oldest = memberships.iter().min_by_key(|membership| membership.token);

@@ -41,7 +41,8 @@ impl Majority {
 /// that was released meanwhile.
 ///
 /// A store may grant the hold with a larger token, which a second request replaces. One request would not do: if it
-/// arrived after a later grant, it would bring back a token below that grant's.
+/// arrived after a later grant, it would bring back a token below that grant's. Until the second one has
+/// succeeded, the vote is *unverified*, and a later renewal restores it again.
 async fn restore(
     voters: Voters,
     known: Arc<Tickets>,
@@ -60,11 +61,12 @@ async fn restore(
     };
     let mut restored = Vec::new();
     for &index in missing.iter().filter(|it| tickets.by_store[**it].is_ok()) {
+        known.set_verified(&claim, index, false);
         // A server that has just started reports an error, but keeps the hold.
         let store = &*voters[index].store;
         store.restore_vote(&claim, mode, ticket.token).await.ok();
         if let Ok(Some(own)) = ticket_in(store, &claim, mode).await {
-            restored.push((store, own));
+            restored.push((index, own));
         }
     }
     let tickets = read_tickets().await;
@@ -79,9 +81,10 @@ async fn restore(
         }
     } else if let Some(ticket) = own_ticket(&known, &claim, &tickets, &missing) {
         // The grant has outlasted the restored votes' creation, so no other grant lies between the two tokens.
-        for (store, own) in restored {
-            if own != ticket {
-                store.replace_ticket(own.token, &ticket).await.ok();
+        for (index, own) in restored {
+            let store = &voters[index].store;
+            if own == ticket || store.replace_ticket(own.token, &ticket).await.is_ok() {
+                known.set_verified(&claim, index, true);
             }
         }
     }

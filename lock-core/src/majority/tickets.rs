@@ -1,6 +1,9 @@
 //! The tickets of this client's holds, which a renewal request does not carry.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 
@@ -14,6 +17,8 @@ struct Entry {
     ticket: Ticket,
     since: Instant,
     valid_for: Duration,
+    /// The stores whose restored vote may still have another ticket.
+    unverified: BTreeSet<usize>,
 }
 
 impl Entry {
@@ -51,9 +56,27 @@ impl Tickets {
                     ticket,
                     since: Instant::now(),
                     valid_for: ttl,
+                    unverified: BTreeSet::new(),
                 },
             );
         }
+    }
+
+    /// Records whether the vote in the store at `index` is known to have the hold's ticket.
+    pub(super) fn set_verified(&self, claim: &Claim, index: usize, is_verified: bool) {
+        if let Some(entry) = self.0.lock().get_mut(&claim.hold) {
+            if is_verified {
+                entry.unverified.remove(&index);
+            } else {
+                entry.unverified.insert(index);
+            }
+        }
+    }
+
+    pub(super) fn unverified(&self, claim: &Claim) -> BTreeSet<usize> {
+        let tickets = self.0.lock();
+        let entry = tickets.get(&claim.hold);
+        entry.map(|it| it.unverified.clone()).unwrap_or_default()
     }
 
     pub(super) fn forget(&self, claim: &Claim) {

@@ -119,6 +119,32 @@ fn a_grant_keeps_its_ticket_while_each_vote_is_lost_and_restored() {
     }
 }
 
+#[test]
+fn restored_vote_gets_its_ticket_whichever_request_is_lost() {
+    for (lost, is_shared) in (0..10).flat_map(|it| [(it, false), (it, true)]) {
+        run(|| async move {
+            let servers = voters();
+            let locks = client(&servers);
+            let guard = if is_shared {
+                locks.read("k").await.unwrap()
+            } else {
+                locks.acquire("k").await.unwrap()
+            };
+            take_vote(&servers[2]).await;
+            let mut requests = 0..;
+            servers[2]
+                .set_faults(move |_| (requests.next() == Some(lost)).then_some(Fault::RequestLost));
+            sleep(10 * TTL).await;
+            let token = token_in(&servers[2]).await;
+            assert_eq!(token, Some(guard.token()), "request {lost}");
+
+            let inspections = servers[2].requests(Operation::Inspect);
+            sleep(TTL).await;
+            assert_eq!(servers[2].requests(Operation::Inspect), inspections);
+        });
+    }
+}
+
 /// The first server has missed the release, so the late vote makes a majority for the former grant.
 #[test]
 fn late_restored_vote_does_not_revive_old_token() {
