@@ -98,8 +98,8 @@ impl Majority {
             .confirm(claim, agreed.as_ref().map(|it| ticket_of(claim, it)));
         // A restoration needs a majority of other votes, so an unfinished one is repeated only by itself.
         if missing.is_empty() && held.len() > self.voters.majority() {
-            let mut unverified = self.tickets.unverified(claim).into_iter();
-            missing.extend(unverified.find(|it| answers.by_store[*it].is_ok()));
+            let has_answered = |index: usize| answers.by_store[index].is_ok();
+            missing.extend(self.tickets.take_unfinished(claim, has_answered));
         }
         self.restore_now(claim, mode, missing);
         // A store that missed the grant may have the group with a larger token.

@@ -35,14 +35,7 @@ impl Majority {
     }
 }
 
-/// Acquires a hold again in the `missing` stores, where the lock is free.
-///
-/// That takes no vote from another owner, and the missing stores are a minority, so it cannot recreate a lock
-/// that was released meanwhile.
-///
-/// A store may grant the hold with a larger token, which a second request replaces. One request would not do: if it
-/// arrived after a later grant, it would bring back a token below that grant's. Until the second one has
-/// succeeded, the vote is *unverified*, and a later renewal restores it again.
+/// Restores the `missing` votes. If that does not finish, a later renewal repeats it.
 async fn restore(
     voters: Voters,
     known: Arc<Tickets>,
@@ -54,40 +47,58 @@ async fn restore(
         queue: false,
         ..claim
     };
-    let read_tickets = || voters.ask_with_stragglers(|_, store| ticket_in(store, &claim, mode));
+    let finished = try_restore(&voters, &known, &claim, mode, &missing).await;
+    known.restoration_ended(&claim, &missing, finished == missing.len());
+}
+
+/// Acquires a hold again in the `missing` stores, where the lock is free. Returns how many of them are known to have
+/// the hold with its ticket.
+///
+/// That takes no vote from another owner, and the missing stores are a minority, so it cannot recreate a lock
+/// that was released meanwhile.
+///
+/// A store may grant the hold with a larger token, which a second request replaces. One request would not do: if it
+/// arrived after a later grant, it would bring back a token below that grant's.
+async fn try_restore(
+    voters: &Voters,
+    known: &Tickets,
+    claim: &Claim,
+    mode: Mode,
+    missing: &[usize],
+) -> usize {
+    let read_tickets = || voters.ask_with_stragglers(|_, store| ticket_in(store, claim, mode));
     let tickets = read_tickets().await;
-    let Some(ticket) = own_ticket(&known, &claim, &tickets, &missing) else {
-        return;
+    let Some(ticket) = own_ticket(known, claim, &tickets, missing) else {
+        return 0;
     };
     let mut restored = Vec::new();
     for &index in missing.iter().filter(|it| tickets.by_store[**it].is_ok()) {
-        known.set_verified(&claim, index, false);
         // A server that has just started reports an error, but keeps the hold.
         let store = &*voters[index].store;
-        store.restore_vote(&claim, mode, ticket.token).await.ok();
-        if let Ok(Some(own)) = ticket_in(store, &claim, mode).await {
-            restored.push((index, own));
+        store.restore_vote(claim, mode, ticket.token).await.ok();
+        if let Ok(Some(own)) = ticket_in(store, claim, mode).await {
+            restored.push((store, own));
         }
     }
-    let tickets = read_tickets().await;
+    let (tickets, mut finished) = (read_tickets().await, 0);
     if tickets.leaves_no_majority(tickets.given().filter(|it| it.is_none()).count()) {
         // A concurrent downgrade also makes an exclusive renewal fail, but the holder may count the restored votes.
-        if mode.is_exclusive() && may_be_reader(&voters, &claim).await {
-            return;
+        if mode.is_exclusive() && may_be_reader(voters, claim).await {
+            return 0;
         }
-        for index in missing {
-            let release = dispatch::release(&*voters[index].store, &claim, mode);
+        for &index in missing {
+            let release = dispatch::release(&*voters[index].store, claim, mode);
             release.await.ok();
         }
-    } else if let Some(ticket) = own_ticket(&known, &claim, &tickets, &missing) {
+    } else if let Some(ticket) = own_ticket(known, claim, &tickets, missing) {
         // The grant has outlasted the restored votes' creation, so no other grant lies between the two tokens.
-        for (index, own) in restored {
-            let store = &voters[index].store;
+        for (store, own) in restored {
             if own == ticket || store.replace_ticket(own.token, &ticket).await.is_ok() {
-                known.set_verified(&claim, index, true);
+                finished += 1;
             }
         }
     }
+    finished
 }
 
 async fn may_be_reader(voters: &Voters, claim: &Claim) -> bool {

@@ -1,9 +1,6 @@
 //! The tickets of this client's holds, which a renewal request does not carry.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    time::Duration,
-};
+use std::{collections::HashMap, time::Duration};
 
 use parking_lot::Mutex;
 
@@ -17,8 +14,8 @@ struct Entry {
     ticket: Ticket,
     since: Instant,
     valid_for: Duration,
-    /// The stores whose restored vote may still have another ticket.
-    unverified: BTreeSet<usize>,
+    /// The stores whose last restoration did not finish, and may have left a vote with another ticket.
+    unfinished: Vec<usize>,
 }
 
 impl Entry {
@@ -56,27 +53,32 @@ impl Tickets {
                     ticket,
                     since: Instant::now(),
                     valid_for: ttl,
-                    unverified: BTreeSet::new(),
+                    unfinished: Vec::new(),
                 },
             );
         }
     }
 
-    /// Records whether the vote in the store at `index` is known to have the hold's ticket.
-    pub(super) fn set_verified(&self, claim: &Claim, index: usize, is_verified: bool) {
+    /// Records the end of a restoration of the votes in these `stores`.
+    pub(super) fn restoration_ended(&self, claim: &Claim, stores: &[usize], is_finished: bool) {
         if let Some(entry) = self.0.lock().get_mut(&claim.hold) {
-            if is_verified {
-                entry.unverified.remove(&index);
-            } else {
-                entry.unverified.insert(index);
+            entry.unfinished.retain(|it| !stores.contains(it));
+            if !is_finished {
+                entry.unfinished.extend(stores);
             }
         }
     }
 
-    pub(super) fn unverified(&self, claim: &Claim) -> BTreeSet<usize> {
-        let tickets = self.0.lock();
-        let entry = tickets.get(&claim.hold);
-        entry.map(|it| it.unverified.clone()).unwrap_or_default()
+    /// Removes and returns one store that `is_ready`, and whose vote needs another restoration.
+    pub(super) fn take_unfinished(
+        &self,
+        claim: &Claim,
+        is_ready: impl Fn(usize) -> bool,
+    ) -> Option<usize> {
+        let mut tickets = self.0.lock();
+        let unfinished = &mut tickets.get_mut(&claim.hold)?.unfinished;
+        let position = unfinished.iter().position(|it| is_ready(*it))?;
+        Some(unfinished.remove(position))
     }
 
     pub(super) fn forget(&self, claim: &Claim) {

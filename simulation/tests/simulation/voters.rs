@@ -145,6 +145,24 @@ fn restored_vote_gets_its_ticket_whichever_request_is_lost() {
     }
 }
 
+#[test]
+fn renewal_does_not_repeat_restoration_in_progress() {
+    run(async || {
+        let servers = voters();
+        let guard = client(&servers).acquire("k").await.unwrap();
+        take_vote(&servers[2]).await;
+        let before = servers[2].requests(Operation::Acquire);
+        let slow = Fault::ReplyDelayed(SECOND);
+        servers[2].set_faults(move |it| (it.operation == Operation::Acquire).then_some(slow));
+        for _ in 0..20 {
+            guard.renew(TTL).await.unwrap();
+            sleep(200 * MS).await;
+        }
+        // One request restores the vote, and one replaces its ticket.
+        assert_eq!(servers[2].requests(Operation::Acquire) - before, 2);
+    });
+}
+
 /// The first server has missed the release, so the late vote makes a majority for the former grant.
 #[test]
 fn late_restored_vote_does_not_revive_old_token() {
