@@ -1,4 +1,6 @@
 //! Behaviors of a store's operations, tested without a client.
+//!
+//! Read `exclusion.rs` first. A *clause* is one of the numbered guarantees in `docs/guarantees.md`.
 
 pub mod errors;
 pub mod exclusion;

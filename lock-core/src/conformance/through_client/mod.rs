@@ -1,4 +1,6 @@
 //! Behaviors of a client and its guards on top of the store.
+//!
+//! Read `client.rs` first. A *clause* is one of the numbered guarantees in `docs/guarantees.md`.
 
 pub mod cancel;
 pub mod client;

@@ -1,5 +1,7 @@
 //! How a store describes itself to the `distlock` crate: URL schemes, settings, and how to open it.
 //!
+//! Read [`StoreConfig`] in this file first. `target.rs` has the settings that all stores share.
+//!
 //! Stores compile their description unconditionally. A `config` feature per store would need
 //! `lock-NAME?/config` in `distlock`, and Cargo resolves such a dependency even if it is disabled.
 //! The SQLite driver would then conflict with an application's rusqlite.
