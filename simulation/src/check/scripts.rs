@@ -222,6 +222,42 @@ fn write_released_before_its_read_splits_token_across_switch() {
     });
 }
 
+/// A write from before a switch becomes a group, which only step 4 processes keep alive. A reader with both stores joins
+/// it and gets the boundary, and then another step 4 process, with the group's token or with a `wrong` one.
+async fn join_downgraded_group_after_boundary(wrong: Option<FencingToken>) {
+    let [old, new] = start(Engine::Memory);
+    let both = Both::open(new.connect(), old.connect()).await.unwrap();
+    let both = Arc::new(both.with_move("m").unwrap());
+    check::uses_move("m");
+    let user = User::new();
+    let (write, write_hold) = user.write(both.clone()).await;
+    both.switch_tokens().await.unwrap();
+    check::switch_confirmed();
+    let read = user.call(both.clone(), Mode::READ, Order::Reentrant).await;
+    let (read, read_hold) = read.unwrap();
+    drop(write_hold);
+    write.release().await.unwrap();
+    let users = [(); 3].map(|()| User::new());
+    let join = async |user: &User, store| user.call(store, Mode::READ, Order::Fifo).await.unwrap();
+    let (keeper, _hold) = join(&users[0], new.connect()).await;
+    drop(read_hold);
+    read.release().await.unwrap();
+    let (boundary, _hold) = join(&users[1], both).await;
+    assert!(boundary.token() > keeper.token());
+    let store: Store = match wrong {
+        Some(token) => Bug::GrantsToken(token).in_store_of(&new),
+        None => new.connect(),
+    };
+    let _last = join(&users[2], store).await;
+}
+
+#[test]
+fn downgraded_group_from_before_switch_has_boundary_as_token() {
+    let script = join_downgraded_group_after_boundary;
+    assert_needs(DOWNGRADE_ACROSS_SWITCH, script(None));
+    assert_violates("clause 4", script(FencingToken::new(1)));
+}
+
 #[test]
 fn ended_grant_does_not_cover_the_next_acquisition() {
     assert_violates("clause 4", async {

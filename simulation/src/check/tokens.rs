@@ -154,6 +154,19 @@ impl History {
         })
     }
 
+    /// Returns whether `earlier` is a switch's boundary, and the guard has the token that the new store gave to `write`.
+    fn is_behind_boundary(&self, guard: &LockGuard, write: Holder, earlier: u64) -> bool {
+        self.servers.iter().any(|server| {
+            let issued = server.token_at(write.job_started)..=server.token_at(write.since);
+            let is_own = |token: u64| {
+                let mut offsets = self.offsets.iter().chain(&[0]);
+                issued.contains(&token) && offsets.any(|it| token + it == guard.token().as_u64())
+            };
+            server.token(guard.key()).is_some_and(is_own)
+                && (self.moves.iter()).any(|name| boundary(server, name) == Some(earlier))
+        })
+    }
+
     /// Returns whether the manual allows a valid holder's ticket to be older than `earlier`.
     fn may_be_behind(&self, guard: &LockGuard, holder: Holder, earlier: &AcceptedTicket) -> bool {
         let key = &self.keys[guard.key()];
@@ -177,7 +190,9 @@ impl History {
         };
         let spans_switch = |it: &AcceptedTicket| {
             let is_either = it.ticket.token == earlier.ticket.token
-                || it.ticket.token == guard.token() && !earlier.holder.mode.is_exclusive();
+                || !earlier.holder.mode.is_exclusive()
+                    && (it.ticket.token == guard.token()
+                        || self.is_behind_boundary(guard, it.holder, earlier_token));
             is_either && Some(it.holder.job_started) < self.switch_confirmed_at
         };
         let joins_downgraded =
