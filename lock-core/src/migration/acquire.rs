@@ -162,7 +162,7 @@ impl Both {
             };
         }
         let mut tokens = self.tokens().await?;
-        let has_waited = tokens == Tokens::Switching;
+        let (has_waited, round_trips) = (tokens == Tokens::Switching, started.elapsed());
         if has_waited {
             tokens = self.wait_for_switch().await?;
         }
@@ -186,8 +186,9 @@ impl Both {
         }
         let mut grant = combine(new, old, tokens);
         let lease = grant.ttl.as_duration();
-        // Nothing has renewed the lease during the wait, and what is left may be too short for the first renewal.
-        if has_waited && started.elapsed() >= lease / 2 {
+        // Nothing has renewed the lease during the wait, and what is left may be too short for the first renewal. A
+        // repeated attempt can miss the call's deadline, so it is only for a lease that is nearly gone.
+        if has_waited && lease.saturating_sub(started.elapsed()) <= round_trips.max(lease / 4) {
             // If the new store refuses the repeated attempt, the request must leave the old one.
             self.requests.set_stage(claim, Stage::AwaitingOld { lease });
             grant.ttl = SPENT_TTL;

@@ -236,6 +236,27 @@ fn call_that_waits_for_switch_gets_lock_and_keeps_it() {
     }
 }
 
+/// The wait is too short for a second attempt, but the lease is long enough without one.
+#[test]
+fn switch_that_ends_just_before_deadline_does_not_fail_call() {
+    for switch in (80..=90).map(|step| step * 20 * MS) {
+        run(move || async move {
+            let [new, old] = servers();
+            let locks = client(&connect_both(&new, &old).await);
+            let mover = LockClient::new(new.connect());
+            let marker = mover.acquire("distlock/moved/m").await.unwrap();
+            new.set_latency(50 * MS);
+            old.set_latency(50 * MS);
+            let guard = spawn(locks.lock("k").ttl(3 * SECOND).wait(2 * SECOND).acquire());
+            sleep(switch).await;
+            marker.release().await.unwrap();
+            let guard = guard.await.unwrap();
+            sleep(6 * SECOND).await;
+            assert!(guard.is_ok_and(|it| it.is_held()), "{switch:?}");
+        });
+    }
+}
+
 #[test]
 fn call_that_is_refused_after_waiting_for_switch_leaves_old_store() {
     run(async || {
@@ -244,7 +265,7 @@ fn call_that_is_refused_after_waiting_for_switch_leaves_old_store() {
         let other = LockClient::new(new.connect());
         let marker = other.acquire("distlock/moved/m").await.unwrap();
         let call = spawn(locks.lock("k").ttl(SECOND).wait(Wait::No).acquire());
-        sleep(600 * MS).await;
+        sleep(800 * MS).await;
         assert!(new.connect().force_release(&key(), None).await.unwrap());
         let _rival = other.acquire("k").await.unwrap();
         marker.release().await.unwrap();
