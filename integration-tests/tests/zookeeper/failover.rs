@@ -1,6 +1,6 @@
 //! Locks while members of an ensemble fail.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Instant};
 
 use integration_tests::{
     claims::*,
@@ -21,8 +21,12 @@ async fn lock_survives_leader_crash() {
     let waiting = tokio::spawn(async move { other.lock("l").wait(PATIENCE).acquire().await });
     queued(&**holder.store(), "l", 1).await;
     ensemble.kill(ensemble.leader());
+    let killed = Instant::now();
     eventually("the lock is renewed", async || {
-        guard.renew(ms(15_000)).await.is_ok()
+        let renewed = guard.renew(ms(15_000)).await;
+        renewed
+            .inspect_err(|error| println!("after {:?}: {error}", killed.elapsed()))
+            .is_ok()
     })
     .await;
     guard.release().await.unwrap();
