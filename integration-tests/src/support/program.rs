@@ -25,6 +25,8 @@ pub enum Release {
     Sixth,
     /// Stores the same formats as the sixth.
     Seventh,
+    /// Stores the same formats as the sixth.
+    Eighth,
 }
 
 impl Release {
@@ -40,8 +42,9 @@ impl Release {
                 Self::Fifth,
                 Self::Sixth,
                 Self::Seventh,
+                Self::Eighth,
             ],
-            None => &[Self::Seventh],
+            None => &[Self::Eighth],
         };
         releases.iter().copied().filter(move |it| *it >= self)
     }
@@ -54,6 +57,7 @@ impl Release {
             Self::Fifth => "0.1.3",
             Self::Sixth => "0.1.4",
             Self::Seventh => "0.1.5",
+            Self::Eighth => "0.1.6",
         }
     }
 
@@ -66,6 +70,7 @@ impl Release {
             Self::Fifth => "8e643736b1622261bcf7b2026e8f6321503e34e5",
             Self::Sixth => "f64f179cce03dbc59a214b5e8323a3e3c4bc94d6",
             Self::Seventh => "9b3b2e179590a88395ab88480addebc252a91dca",
+            Self::Eighth => "f32ecec4f2f282eab642019d1e10c06d9276cdbc",
         }
     }
 
