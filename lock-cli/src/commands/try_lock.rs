@@ -10,7 +10,7 @@ use crate::{
     output,
     run::{self, keyboard::Keyboard, nested::OuterLocks, progress},
     signals::Signals,
-    store::Store,
+    store::{self, Store},
 };
 
 pub(crate) async fn try_lock(args: Try, store: &Store) -> Result<i32, Failure> {
@@ -45,7 +45,7 @@ async fn try_until(
             Err(failure) => Err(failure),
         },
     };
-    client.shutdown().await;
+    store::shut_down(client).await;
     code
 }
 

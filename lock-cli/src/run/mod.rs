@@ -4,6 +4,7 @@ mod blocked_signals;
 pub(crate) mod job;
 pub(crate) mod keyboard;
 pub(crate) mod nested;
+mod note;
 pub(crate) mod process_group;
 mod process_tree;
 mod procfs;
@@ -122,8 +123,7 @@ async fn acquire_and_run(
         Ok(Err(signal)) => Ok(128 + signal),
         Err(error) => Err(error.into()),
     };
-    // Cancel any pending lock request before this process exits.
-    client.shutdown().await;
+    store::shut_down(client).await;
     code
 }
 

@@ -14,6 +14,7 @@ use tokio::{net::unix::pipe::Receiver, time::sleep};
 
 use crate::run::{
     keyboard::INTERRUPTED,
+    note::Note,
     process_tree::{ProcessTree, Reach, is_terminating},
     procfs::{Process, this_program},
     supervisor::{self, Message},
@@ -29,7 +30,7 @@ pub(crate) struct Group {
     is_supervised: bool,
     tree: ProcessTree,
     scope: Scope,
-    /// The pipe on which the supervisor reports signals from systemd.
+    /// The pipe on which the supervisor sends its [`Note`]s.
     notes: Option<Receiver>,
 }
 
@@ -207,6 +208,13 @@ impl Group {
                 self.tree.reaped(self.id);
                 if status.exit_status().is_some_and(|code| code > 128) {
                     self.include_whole_job();
+                    while let Some(notes) = &mut self.notes
+                        && let Some(note) = Note::read(notes).await
+                    {
+                        if let Note::Session(id) = note {
+                            self.tree.sessions.push(id);
+                        }
+                    }
                 }
                 return status.exit_status() == Some(INTERRUPTED);
             }

@@ -76,7 +76,7 @@ pub(crate) struct ProcessTree {
     /// The identities of the members at the last scan.
     known: HashSet<(i32, u64)>,
     /// This process's session, and those that `su` has started.
-    sessions: Vec<i32>,
+    pub(crate) sessions: Vec<i32>,
 }
 
 impl ProcessTree {
@@ -183,7 +183,8 @@ impl ProcessTree {
             return false;
         }
         let is_new = |pid| procfs::session_of(pid) == Some(pid) && !self.sessions.contains(&pid);
-        let mut started = procfs::scan(is_new);
+        // After Ctrl-C, `su` terminates its child at once, but reaps it only after two seconds (`su-common.c`).
+        let mut started = procfs::scan_with_zombies(is_new);
         started.retain(|leader| {
             let parent = all_su.iter().find(|it| it.pid == leader.parent);
             parent.is_some_and(|parent| su::has_started_session(parent, leader))

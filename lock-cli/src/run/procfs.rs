@@ -8,7 +8,7 @@ use std::{
 
 use nix::unistd::{Pid, getpgid, getsid};
 
-/// A running process. An ID from outside this PID namespace is 0.
+/// A process. An ID from outside this PID namespace is 0.
 #[derive(Clone, Debug)]
 pub(crate) struct Process {
     pub(crate) pid: i32,
@@ -18,11 +18,16 @@ pub(crate) struct Process {
     pub(crate) session: i32,
     /// In clock ticks since boot.
     pub(crate) start_time: u64,
+    is_zombie: bool,
 }
 
 impl Process {
     /// Returns `None` if the process has exited.
     pub(crate) fn read(pid: i32) -> Option<Self> {
+        Self::read_unreaped(pid).filter(|it| !it.is_zombie)
+    }
+
+    fn read_unreaped(pid: i32) -> Option<Self> {
         let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
         // The name may contain any byte. The fields are numbered as in `proc_pid_stat(5)`.
@@ -30,10 +35,8 @@ impl Process {
         let field = |number: usize| rest.split(' ').nth(number - 3);
         // A process also shows as a zombie if only its main thread has exited.
         let threads: u32 = field(20)?.parse().ok()?;
-        if matches!(field(3)?, "Z" | "X") && threads <= 1 {
-            return None;
-        }
         Some(Self {
+            is_zombie: matches!(field(3)?, "Z" | "X") && threads <= 1,
             pid,
             name: name.to_owned(),
             parent: field(4)?.parse().ok()?,
@@ -91,8 +94,14 @@ pub(crate) fn group_of(pid: i32) -> Option<i32> {
     getpgid(Some(Pid::from_raw(pid))).ok().map(Pid::as_raw)
 }
 
-/// Reads the processes whose PIDs pass `filter`, oldest first.
+/// Reads the running processes whose PIDs pass `filter`, oldest first.
 pub(crate) fn scan(filter: impl Fn(i32) -> bool) -> Vec<Process> {
+    let mut processes = scan_with_zombies(filter);
+    processes.retain(|it| !it.is_zombie);
+    processes
+}
+
+pub(crate) fn scan_with_zombies(filter: impl Fn(i32) -> bool) -> Vec<Process> {
     if !has_own_pids() {
         return Vec::new();
     }
@@ -100,7 +109,7 @@ pub(crate) fn scan(filter: impl Fn(i32) -> bool) -> Vec<Process> {
     let mut processes: Vec<_> = entries
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
         .filter(|pid| filter(*pid))
-        .filter_map(Process::read)
+        .filter_map(Process::read_unreaped)
         .collect();
     processes.sort_by_key(|process| process.start_time);
     processes

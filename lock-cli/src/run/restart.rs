@@ -15,7 +15,7 @@ use crate::{
     output::rounded,
     signals::Signals,
     stderr,
-    store::Store,
+    store::{self, Store},
 };
 
 /// A process that campaigns for the lock.
@@ -50,7 +50,7 @@ impl Candidate<'_> {
             signal = stop.next() => return Ok(128 + signal),
         };
         let code = self.campaign(&client, &mut stop).await;
-        client.shutdown().await;
+        store::shut_down(client).await;
         code
     }
 

@@ -6,7 +6,7 @@
 //! SIGKILL or SIGSTOP to `distlock run`. The supervisor leads the group, so the group's ID cannot be reused while it
 //! lives.
 //!
-//! It also reports to `distlock run` which signals the group gets from systemd, and whether it got SIGINT.
+//! It also sends [`Note`]s to `distlock run`, and its exit code tells whether the group got SIGINT.
 //! The terminal signals only its foreground group, so the supervisor relays those signals to the command and `timeout`.
 
 use std::{
@@ -33,9 +33,9 @@ use crate::{
     run::{
         blocked_signals::BlockedSignals,
         keyboard::INTERRUPTED,
+        note::Note,
         process_tree::{ProcessTree, Reach, is_terminating},
         procfs::{self, this_program},
-        systemd,
     },
     stderr::eprint_line,
 };
@@ -96,8 +96,8 @@ fn supervise() -> io::Result<i32> {
         }
         for received in signals.received() {
             if received.is_from_systemd {
-                let note = systemd::note(received.number, SystemClock.now());
-                let _ = rustix::io::write(io::stdout(), &note);
+                let note = Note::FromSystemd(received.number, SystemClock.now());
+                let _ = rustix::io::write(io::stdout(), &note.encode());
             }
             let Some(signal) = Signal::from_named_raw(received.number.into()) else {
                 continue;
@@ -113,6 +113,9 @@ fn supervise() -> io::Result<i32> {
             }
         }
         if quits {
+            for session in &tree.sessions {
+                let _ = rustix::io::write(io::stdout(), &Note::Session(*session).encode());
+            }
             return Ok(exit_code);
         }
     }

@@ -8,20 +8,10 @@
 
 use std::{env, time::Duration};
 
-use distlock::{Clock, Moment, SystemClock};
-use tokio::{
-    io::{AsyncRead, AsyncReadExt},
-    time::timeout,
-};
+use distlock::{Clock, SystemClock};
+use tokio::{net::unix::pipe::Receiver, time::timeout};
 
-const NOTE_SIZE: usize = 1 + size_of::<u64>();
-
-/// Encodes the supervisor's report of a signal: its number and arrival time.
-pub(crate) fn note(signal: u8, at: Moment) -> [u8; NOTE_SIZE] {
-    let mut note = [signal; NOTE_SIZE];
-    note[1..].copy_from_slice(&at.as_nanos().to_ne_bytes());
-    note
-}
+use crate::run::note::Note;
 
 /// The maximum time between systemd's signals to the processes of a unit. They are less than a millisecond apart, but
 /// on a busy machine the supervisor needs time to run.
@@ -31,18 +21,15 @@ const MAX_SIGNAL_GAP: Duration = Duration::from_millis(200);
 const INVOCATION_ID: &str = "INVOCATION_ID";
 
 /// Returns whether systemd is sending `signal` to the whole group, according to the supervisor's reports.
-pub(crate) async fn is_sent_to_all(notes: &mut (impl AsyncRead + Unpin), signal: i32) -> bool {
+pub(crate) async fn is_sent_to_all(notes: &mut Receiver, signal: i32) -> bool {
     if env::var_os(INVOCATION_ID).is_none() {
         return false;
     }
     let begin = SystemClock.now() - MAX_SIGNAL_GAP;
     let noted = async {
-        let mut note = [0; NOTE_SIZE];
-        // Reports are written atomically, so there are no partial reads.
-        while notes.read_exact(&mut note).await.is_ok() {
-            let [number, at @ ..] = note;
-            let at = Moment::from_nanos(u64::from_ne_bytes(at));
-            if i32::from(number) == signal && at >= begin {
+        while let Some(note) = Note::read(notes).await {
+            if matches!(note, Note::FromSystemd(number, at) if i32::from(number) == signal && at >= begin)
+            {
                 return true;
             }
         }

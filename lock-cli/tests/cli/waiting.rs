@@ -57,6 +57,23 @@ fn run_logs_store_error_during_wait() {
     assert_eq!(run.code(), 0);
 }
 
+/// The store cannot confirm that the waiter has left the queue.
+#[test]
+fn sigterm_ends_wait_despite_long_operation_timeout() {
+    let fixture = Fixture::with("?busy_timeout_ms=100");
+    assert_eq!(code(&mut fixture.distlock("try k --ttl 10m")), 0);
+    let commands = ["run k -- true", "run k --restart -- true", "try k -w 10m"];
+    let mut waiters = commands.map(|args| {
+        let mut command = fixture.distlock(args);
+        ChildProcess::start(command.env("DISTLOCK_OPERATION_TIMEOUT", "10m"))
+    });
+    until("the waiters", || fixture.waiters("k") == 3);
+    during_outage(&fixture, || {
+        waiters.iter().for_each(|it| it.signal(Signal::TERM));
+        assert_eq!(waiters.each_mut().map(ChildProcess::code), [143; 3]);
+    });
+}
+
 #[test]
 fn try_wait_queues_and_keeps_the_lock() {
     let fixture = Fixture::new();

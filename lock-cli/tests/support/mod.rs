@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::Value;
 use sqlx::{Connection, SqliteConnection, sqlite::SqliteConnectOptions};
 use tempfile::TempDir;
@@ -52,6 +52,18 @@ impl Fixture {
         }
         command.env("DISTLOCK_URL", self.url());
         command
+    }
+
+    /// Returns the `su` command for `script`. Only root can run the real one without a password, so other users get a
+    /// script that starts a session and terminates its child in the same way.
+    pub fn su(&self, script: &str) -> String {
+        if geteuid().is_root() {
+            return format!("su - nobody -s /bin/sh -c '{script}'");
+        }
+        let imitation = "#!/bin/sh\ntrap 'kill $!; exit' TERM\ntrap 'sleep 1; kill $!; exit 130' INT\n\
+                         env -i setsid sh -c \"$3\" & wait";
+        fs::write(self.path("imitation"), imitation).unwrap();
+        format!("install imitation su; ./su app -c '{script}'")
     }
 
     /// `distlock run ARGS -- sh -c SCRIPT`, in the directory.

@@ -45,6 +45,20 @@ fn ctrl_c_interrupts_timeout_and_the_calling_script() {
     }
 }
 
+/// `su` terminates only its own child, the shell.
+#[test]
+fn ctrl_c_ends_step_under_su() {
+    let fixture = Fixture::new();
+    let step = fixture.su("sleep 100 & echo $!; wait");
+    fs::write(fixture.path("script"), format!("{step} > pid\n")).unwrap();
+    let mut terminal = Terminal::new(&fixture);
+    terminal.line("distlock run k --grace 100ms -- sh script");
+    let job = started_job(&fixture);
+    terminal.key('c');
+    assert_eq!(terminal.wait_for_shell().1, 130);
+    assert!(!is_alive(job) && fixture.is_free("k"));
+}
+
 #[test]
 fn ctrl_z_and_fg_reach_timeout() {
     let fixture = fixture_with_job();

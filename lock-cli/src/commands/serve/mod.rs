@@ -23,7 +23,7 @@ use crate::{
     observe::{Observer, View},
     output,
     signals::Signals,
-    store::Store,
+    store::{self, Store},
 };
 
 /// The result of the last successful poll.
@@ -86,7 +86,7 @@ pub(crate) async fn serve(options: Serve, store: &Store) -> Result<i32, Failure>
         () = observe(observer, sender, store) => {}
         _ = signals.next_terminating() => {}
     }
-    client.shutdown().await;
+    store::shut_down(client).await;
     Ok(0)
 }
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use distlock::{Clock, SystemClock};
-use rustix::process::{Pid, Signal, geteuid, getsid, kill_process};
+use rustix::process::{Pid, Signal, getsid, kill_process};
 
 use crate::support::{ChildProcess, Fixture, code, is_alive, read, state, until};
 
@@ -248,23 +248,12 @@ fn nested_job_receives_sigterm_only_from_its_own_run() {
     assert_eq!(run.code(), 143);
 }
 
-/// Returns the `su` command for `script`. Only root can run the real one without a password, so other users get a script
-/// that starts a session and forwards SIGTERM in the same way.
-fn su(fixture: &Fixture, script: &str) -> String {
-    if geteuid().is_root() {
-        return format!("su - nobody -s /bin/sh -c '{script}'");
-    }
-    let imitation = "#!/bin/sh\ntrap 'kill $!; exit' TERM\nenv -i setsid sh -c \"$3\" & wait";
-    fs::write(fixture.path("imitation"), imitation).unwrap();
-    format!("install imitation su; ./su app -c '{script}'")
-}
-
 #[test]
 fn step_under_su_ends_with_the_job_unless_it_calls_setsid() {
     let step = "setsid sleep 100 & echo $!; sleep 100 & echo $!; echo $$; wait";
     for signal in [None, Some(Signal::TERM), Some(Signal::KILL)] {
         let fixture = Fixture::new();
-        let script = format!("{} >> pids; exit", su(&fixture, step));
+        let script = format!("{} >> pids; exit", fixture.su(step));
         let mut run = start(&fixture, "k --ttl 3s", &script);
         let pids = fixture.pids("pids", 3);
         let daemon = Pid::from_raw(pids[0]);
