@@ -1,6 +1,6 @@
 //! Hung and broken connections, and connection limits.
 
-use std::net::TcpStream;
+use std::{cell::Cell, net::TcpStream};
 
 use futures_util::{FutureExt, future::join_all};
 use integration_tests::{claims::*, proxy::Proxy, servers::zookeeper::ZooKeeper};
@@ -178,6 +178,32 @@ async fn renewal_leaves_a_session_that_cannot_reconnect() {
 
     assert_renewed(&store, &writer, reader).await;
     assert_eq!(tokens().await, before);
+}
+
+/// The longer lease needs another session, and replaces the node that the other renewals write.
+#[tokio::test]
+async fn renewal_that_races_a_move_reports_no_loss() {
+    let fixture = Fixture::of(1);
+    let proxy = proxy_to(&fixture).await;
+    let store = open(&fixture, &proxy.address().to_string(), 30_000).await;
+    let held = with_ttl(claim("l"), 10_000);
+    granted(&store, &held).await;
+    proxy.faults().delay_replies(ms(50));
+    let renew = async |claim: &Claim| {
+        let renewal = store.renew(claim).await.unwrap();
+        assert!(matches!(renewal, Renewal::Renewed { .. }), "{renewal:?}");
+    };
+    let has_moved = Cell::new(false);
+    let long = async {
+        renew(&with_ttl(held.clone(), 37_000)).await;
+        has_moved.set(true);
+    };
+    let short = async {
+        while !has_moved.get() {
+            renew(&held).await;
+        }
+    };
+    tokio::join!(biased; long, short);
 }
 
 async fn assert_renewed(store: &ZooKeeperLock, writer: &Claim, reader: Claim) {

@@ -95,14 +95,11 @@ impl StoreState {
             match written {
                 Ok(stat) => {
                     let revocation = data.revocation.clone();
-                    return Ok(if self.claims.hold(&claim_node, data, stat.version) {
-                        Renewal::Renewed {
-                            ttl: self.granted_ttl(claim),
-                            revocation,
-                        }
-                    } else {
-                        Renewal::Gone { taken_over: false }
-                    });
+                    // Otherwise another renewal has moved the hold, or it has ended. The next round finds out.
+                    if self.claims.hold(&claim_node, data, stat.version) {
+                        let ttl = self.granted_ttl(claim);
+                        return Ok(Renewal::Renewed { ttl, revocation });
+                    }
                 }
                 // A release request was written, or the reply to an earlier renewal was lost.
                 Err(Error::BadVersion) => self.read_release_request(&id, &claim_node).await?,
