@@ -1,4 +1,4 @@
-//! In a contended session, a lock whose latch is taken delays no other, and a split commit is durable before its reply.
+//! In a contended session, a split commit is durable before its reply.
 
 use std::sync::Arc;
 
@@ -8,9 +8,7 @@ use lock_postgres::PostgresLock;
 use rustix::process::{Pid, Signal, kill_process};
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 
-use crate::support::{
-    Fixture, acquire_once, claim_for, grant_of, key, queuing_for, refusal_of, secs, until,
-};
+use crate::support::{Fixture, acquire_once, claim_for, grant_of, key, secs, until};
 
 /// Returns a session that has the latch of a lock until it is closed.
 async fn take_latch(fixture: &Fixture, name: &str) -> PgConnection {
@@ -46,35 +44,6 @@ async fn make_contended(fixture: &Fixture, store: &PostgresLock) {
         fixture.server.value::<Option<String>>(&last_flush).await != before
     })
     .await;
-}
-
-/// On a single-threaded runtime, the requests of a `join!` share a batch.
-#[tokio::test]
-async fn taken_latch_delays_only_its_own_requests_and_keeps_their_order() {
-    let fixture = Fixture::on(Arc::new(PostgresServer::start()));
-    let pooler = PgBouncer::start(&fixture.server);
-    for (name, url) in [("direct", fixture.server.url()), ("pooled", pooler.url())] {
-        let store = fixture.builder_at(&url).operation_timeout(secs(60));
-        let store = store.connect().await.unwrap();
-        make_contended(&fixture, &store).await;
-        let latch = take_latch(&fixture, name).await;
-        let busy = [(); 3].map(|()| queuing_for(name, 600_000));
-        let free = async {
-            let claim = claim_for(&format!("{name}/free"), 600_000);
-            grant_of(store.try_acquire(&claim).await.unwrap());
-            latch.close().await.unwrap();
-        };
-        let (first, second, third, ()) = tokio::join!(
-            biased;
-            store.try_acquire(&busy[0]),
-            store.try_acquire(&busy[1]),
-            store.try_acquire(&busy[2]),
-            free
-        );
-        grant_of(first.unwrap());
-        let positions = [second, third].map(|it| refusal_of(it.unwrap()).position);
-        assert_eq!(positions, [Some(1), Some(2)], "{name}");
-    }
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use sqlx::{Row, postgres::PgRow};
+use sqlx::postgres::PgRow;
 
 use super::{
     Connector, Query, Session, commit, latch,
-    request::{Answer, Columns, Reply, Request},
+    request::{Columns, Reply, Request},
     uncontended::Uncontended,
 };
 use crate::schema::{self, Names};
@@ -14,10 +14,7 @@ use crate::schema::{self, Names};
 /// The statements of a session. `$1` to `$11` are the arguments of the function, `$12` allows a deferred commit, and
 /// `$13` asks for a split one.
 pub(super) struct Statements {
-    /// Waits for the latches of all requests.
-    waiting: Arc<str>,
-    /// Turns a request whose latch is taken into a release of the empty key, which no lock has.
-    skipping: Arc<str>,
+    batch: Arc<str>,
     uncontended: Option<Uncontended>,
 }
 
@@ -32,27 +29,12 @@ impl Statements {
             commit::has_long_lease("request.key", "request.owner")
         );
         let columns = commit::columns(&defers, "$13");
-        let waiting = format!(
-            "SELECT run.*, false AS is_skipped, {columns}
-            FROM {function}({}, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) run",
+        let batch = format!(
+            "SELECT run.*, {columns} FROM {function}({}, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) run",
             latch::after_all("$4", "$1")
         );
-        let skipping = format!(
-            "SELECT run.*, ($4::text[])[run.ordinality] = ANY (latches.taken) AS is_skipped, {columns}
-            FROM (SELECT ARRAY(SELECT key FROM unnest($4::text[]) key WHERE CASE WHEN key <> '' THEN NOT {} END) AS taken
-                OFFSET 0) latches
-            CROSS JOIN {function}($1, $2,
-                CASE WHEN latches.taken = '{{}}' THEN $3 ELSE ARRAY(
-                    SELECT CASE WHEN key = ANY (latches.taken) THEN 'release' ELSE operation END
-                    FROM unnest($3::text[], $4::text[]) request (operation, key)) END,
-                CASE WHEN latches.taken = '{{}}' THEN $4 ELSE ARRAY(
-                    SELECT CASE WHEN key = ANY (latches.taken) THEN '' ELSE key END FROM unnest($4::text[]) key) END,
-                $5, $6, $7, $8, $9, $10, $11) WITH ORDINALITY run",
-            latch::try_one("key")
-        );
         Self {
-            waiting: names.sql(&waiting),
-            skipping: names.sql(&skipping),
+            batch: names.sql(&batch),
             // Behind a pooler, it would be planned for each request, which costs more than it saves.
             uncontended: (!is_pooled).then(|| Uncontended::new(names, function)),
         }
@@ -87,18 +69,7 @@ impl Session {
         for request in requests {
             columns.push(request, connector.min_ttl);
         }
-        let is_first = |key: &&str| key.is_empty() || *key == columns.keys[0];
-        // A renewal must not lose round trips.
-        let is_renewal = |request: &&Request| matches!(request, Request::Renew(_));
-        let waits = !(self.is_near || self.is_contended())
-            || columns.keys.iter().all(is_first)
-            || requests.iter().any(is_renewal);
-        let sql = if waits {
-            &self.statements.waiting
-        } else {
-            &self.statements.skipping
-        };
-        let query = Query::new(sql.clone())
+        let query = Query::new(self.statements.batch.clone())
             .bind(connector.process)
             .bind(may_notify)
             .bind(columns.operations)
@@ -119,15 +90,7 @@ impl Session {
                 requests.len()
             )));
         }
-        let reply = |(row, request): (&PgRow, _)| {
-            if row.try_get("is_skipped")? {
-                return Ok(Reply::new(Answer::Skipped));
-            }
-            read(row, request)
-        };
-        rows.iter()
-            .zip(requests.iter().copied())
-            .map(reply)
-            .collect()
+        let replies = rows.iter().zip(requests.iter().copied());
+        replies.map(|(row, request)| read(row, request)).collect()
     }
 }

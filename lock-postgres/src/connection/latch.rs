@@ -6,10 +6,8 @@
 //! in FIFO order (`src/backend/storage/lmgr/README` in its source). All statements take their latches in the order of
 //! the keys, so they do not deadlock.
 //!
-//! But all batches with one popular lock would then run in turn, and each would hold up its other requests. So a batch can
-//! *skip* the locks whose latch is taken, which then wait in a statement of their own. That costs a round trip, so a
-//! session that is not [near](NEAR) its server does it only while it is *contended*: after it has
-//! [waited long](is_long_wait). A contended session also [splits its commits](super::commit).
+//! All batches with one popular lock thus run in turn, and each holds up its other requests. A session that has
+//! [waited long](is_long_wait) is *contended*, and shortens its turns by [splitting its commits](super::commit).
 
 use std::time::Duration;
 
@@ -24,7 +22,7 @@ pub(super) const NEAR: Duration = Duration::from_millis(5);
 /// An expression: for how many seconds the statement has waited for latches, or NULL.
 pub(super) const WAITED: &str = "nullif(current_setting('distlock.waited', true), '')::float8";
 
-/// Whether a wait for latches was longer than skipping and splitting would have taken, if each adds `cost`.
+/// Whether a wait for latches was long enough to justify split commits, which each add `cost`.
 pub(super) fn is_long_wait(waited: Duration, cost: Duration) -> bool {
     const MIN_WAIT: Duration = Duration::from_millis(20);
     waited > MIN_WAIT.max(2 * cost)

@@ -152,8 +152,6 @@ pub(crate) enum Answer {
     Requested,
     /// Nothing was done, since another session has locked the row.
     Locked,
-    /// Nothing was done, since another statement has the lock's [latch](super::latch).
-    Skipped,
     /// The reply to a heartbeat: how many waiters of this process are in the queue.
     Alive {
         waiting: usize,

@@ -57,8 +57,6 @@ pub(crate) struct QueuedRequest {
     pub(crate) send_by: Option<Instant>,
     /// When the request first found its row locked by another session.
     pub(crate) locked_since: Option<Instant>,
-    /// When a batch first skipped the request, because its latch was taken.
-    pub(crate) skipped_since: Option<Instant>,
     /// Whether the request was in a batch whose outcome is unknown.
     pub(crate) may_be_applied: bool,
     pub(crate) renewals: PendingRenewals,
@@ -123,7 +121,6 @@ impl Batcher {
             self.serve(due.requests, due.with_heartbeat).await;
             // Let the woken callers and waiters run, so that their next requests share a batch.
             yield_now().await;
-            self.serve_oldest_skipped().await;
             for queued in due.statements {
                 let rows = queued
                     .renewals
@@ -152,7 +149,7 @@ impl Batcher {
         tokio::select! {
             biased;
             received = self.jobs.recv_many(&mut jobs, self.batch_limit) => {
-                if received == 0 && self.delayed.iter().all(|it| it.skipped_since.is_none()) {
+                if received == 0 {
                     return None;
                 }
             }
@@ -216,19 +213,6 @@ impl Batcher {
             self.serve_batch(batch, with_heartbeat.then_some(Request::Heartbeat))
                 .await;
         }
-    }
-
-    /// Waits for the latch of the lock that was skipped first, so that no request starves. The other skipped requests
-    /// join the next batch.
-    async fn serve_oldest_skipped(&mut self) {
-        let skipped = self.delayed.iter();
-        let oldest = skipped.filter_map(|it| Some((it.skipped_since?, it.request.key().1)));
-        let Some(key) = oldest.min().map(|(_, key)| key.to_owned()) else {
-            return;
-        };
-        let requests = self.delayed.extract_if(.., |it| it.request.key().1 == key);
-        let requests = requests.collect();
-        self.serve(requests, false).await;
     }
 
     async fn serve_batch(&mut self, batch: Vec<QueuedRequest>, beat: Option<Request>) {
@@ -312,21 +296,12 @@ impl Batcher {
         }
     }
 
-    /// Answers a request, or queues it again if it was skipped or the row of its lock was locked.
+    /// Answers a request, or queues it again if the row of its lock was locked.
     fn answer(&mut self, mut queued: QueuedRequest, reply: Reply) {
         self.wake(&reply);
         let answer = match reply.answer {
-            Answer::Skipped => {
-                let now = Instant::now();
-                queued.skipped_since.get_or_insert(now);
-                queued.may_be_applied |= reply.repeated;
-                queued.send_by = Some(now);
-                self.delayed.push(queued);
-                return;
-            }
             Answer::Locked => {
                 let now = Instant::now();
-                queued.skipped_since = None;
                 let age = now - *queued.locked_since.get_or_insert(now);
                 if age < ROW_LOCK_TIMEOUT {
                     let pause =

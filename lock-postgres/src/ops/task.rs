@@ -107,7 +107,6 @@ impl ConnectionTask {
                 request,
                 send_by,
                 locked_since: None,
-                skipped_since: None,
                 may_be_applied: false,
                 renewals: PendingRenewals::current(),
                 reply,
