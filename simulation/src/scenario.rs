@@ -71,6 +71,7 @@ async fn main(scenario: Scenario, wrapper: Wrapper) {
         ],
         has_voters: plan.topology == Topology::Majority,
         only_minority: plan.only_minority,
+        min_ttl: plan.ttl,
         max_ttl: plan.max_ttl(),
     });
     let (fleet, here) = (Fleet::start(plan, wrapper), Process::current());

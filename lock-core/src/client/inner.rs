@@ -137,6 +137,7 @@ impl Inner {
         request: impl Future<Output = Result<T, StoreError>>,
         sent: impl FnOnce(),
     ) -> Result<T, StoreError> {
+        self.watchdog.yield_to_call();
         let (mut request, mut sent) = (pin!(timeout(limit, request)), Some(sent));
         let answer = poll_fn(|context| {
             let answer = request.as_mut().poll(context);

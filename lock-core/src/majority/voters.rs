@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use super::answers::{Answers, no_answer};
 use crate::{
     DistributedLock, StoreError,
+    backend::connection::is_renewal,
     host::{Instant, timeout},
 };
 
@@ -233,7 +234,13 @@ impl Voters {
             } else {
                 let stragglers = self.iter().zip(&answers).filter(|(_, it)| it.is_none());
                 let grace = stragglers.map(|(voter, _)| grace(voter)).max();
-                let limit = begin.elapsed() + grace.unwrap_or_default();
+                // A renewal may have taken much of the lease already.
+                let cap = if is_renewal() {
+                    STRAGGLER_TIMEOUT
+                } else {
+                    Duration::MAX
+                };
+                let limit = begin.elapsed().min(cap) + grace.unwrap_or_default();
                 timeout(limit, in_flight.next()).await.unwrap_or(None)
             };
             let Some((index, answer)) = next else { break };

@@ -2,7 +2,8 @@
 //!
 //! Renewals have the *main* handle to themselves. Other requests, which are withdrawals and lookups, may be for a busy
 //! lock, and the store closes their connection if they time out. They get a *second* handle, but only while a lock needs
-//! renewals, so most clients have one.
+//! renewals, so most clients have one. A late renewal is repeated on a *spare* handle. If new connections fail, requests
+//! *fall back* on the client's own handle.
 
 use std::{
     panic::AssertUnwindSafe,
@@ -10,6 +11,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use futures_util::{
@@ -22,8 +24,12 @@ use tokio::sync::Notify;
 use super::Shared;
 use crate::{
     DistributedLock, StoreError,
-    host::{contain, timeout},
+    host::{Instant, contain, timeout},
 };
+
+/// How many spare handles a client opens per TTL at most. An outage ends every lease within one TTL, so this bounds the
+/// connections that it causes, also those that a stalled server keeps after the client has closed them.
+const SPARES_PER_TTL: u32 = 15;
 
 type Opened = Result<Arc<dyn DistributedLock>, StoreError>;
 
@@ -99,6 +105,7 @@ struct State {
     main: Option<Arc<Handle>>,
     /// The handle for renewals that the main one has not answered in time. It replaces that if it answers.
     spare: Option<Arc<Handle>>,
+    spare_opened_at: Option<Instant>,
     second: Option<Arc<Handle>>,
     is_main_reserved: bool,
     renewal_failures: Failures,
@@ -123,8 +130,13 @@ impl<'a> Handles<'a> {
         }
     }
 
-    /// Chooses the handle for a try of a renewal, among those on which no earlier try `is_waiting`.
-    pub(super) fn for_renewal(&self, is_waiting: impl Fn(&Arc<Handle>) -> bool) -> Route {
+    /// Chooses the handle for a try of a renewal, among those on which no earlier try `is_waiting`. Returns `None` if
+    /// that needs a new spare, and it is too early for one by the shortest `ttl` of the locks.
+    pub(super) fn for_renewal(
+        &self,
+        ttl: Duration,
+        is_waiting: impl Fn(&Arc<Handle>) -> bool,
+    ) -> Option<Route> {
         let state = &mut *self.state.lock();
         if let Some(busy) = state.main.take_if(|it| it.other_requests.load(Relaxed) > 0) {
             state.second = Some(busy);
@@ -133,18 +145,28 @@ impl<'a> Handles<'a> {
         let handle = if state.renewal_failures.falls_back() && !is_waiting(&self.fallback) {
             self.fallback.clone()
         } else if is_waiting(&main) {
-            state.spare.take_if(|spare| is_waiting(spare));
+            if state.spare.as_ref().is_none_or(is_waiting) {
+                let is_recent = |at: Instant| at.elapsed() < ttl / SPARES_PER_TTL;
+                if state.spare_opened_at.is_some_and(is_recent) {
+                    return None;
+                }
+                (state.spare, state.spare_opened_at) = (None, Some(Instant::now()));
+            }
             self.get_or_open(&mut state.spare)
         } else {
             main
         };
         let failures = state.renewal_failures.0;
-        Route { handle, failures }
+        Some(Route { handle, failures })
     }
 
-    /// Records that a try of a renewal got a definitive reply, or else has failed or is overdue.
+    pub(super) fn is_fallback(&self, handle: &Arc<Handle>) -> bool {
+        Arc::ptr_eq(handle, &self.fallback)
+    }
+
+    /// Records that a try of a renewal has succeeded, or else has failed or is overdue.
     pub(super) fn record_renewal(&self, route: &Route, has_answered: bool) {
-        let is_usable = has_answered && !Arc::ptr_eq(&route.handle, &self.fallback);
+        let is_usable = has_answered && !self.is_fallback(&route.handle);
         let mut state = self.state.lock();
         state.renewal_failures.record(route, is_usable);
         if is_usable {
@@ -162,31 +184,41 @@ impl<'a> Handles<'a> {
         F: Future<Output = Result<T, StoreError>>,
     {
         let route = self.for_other_request();
-        let route = tokio::select! {
-            biased;
-            answer = self.send_on(&route, &send) => match answer {
-                Err(error) if self.is_refused(&route.handle, &error) => Route {
-                    handle: self.fallback.clone(),
-                    ..route
-                },
-                answer => return answer,
-            },
-            () = self.main_is_faster_than(&route.handle) => self.for_other_request(),
+        let handle = route.handle.clone();
+        let first = async {
+            match self.send_on(&route, &send).await {
+                Err(error) if self.is_refused(&route.handle, &error) => {
+                    let handle = self.fallback.clone();
+                    self.send_on(&Route { handle, ..route }, &send).await
+                }
+                answer => answer,
+            }
         };
-        self.send_on(&route, send).await
+        // A process that drops its guards one by one and exits has no time for a handle that is connecting or silent.
+        let on_main = async {
+            self.main_released.notified().await;
+            while !self.has_connected_main_besides(&handle) {
+                self.main_released.notified().await;
+            }
+            self.send_on(&self.for_other_request(), &send).await
+        };
+        tokio::select! {
+            biased;
+            answer = first => answer,
+            answer = on_main => answer,
+        }
     }
 
-    /// Whether `handle` has failed to connect although the main one is connected, as at a server's connection limit.
+    /// Whether `handle` may have been denied a connection, as after a password change or at a server's connection limit.
     fn is_refused(&self, handle: &Arc<Handle>, error: &StoreError) -> bool {
-        error.is_transient()
-            && !error.is_timeout()
-            && !Arc::ptr_eq(handle, &self.fallback)
-            && self.is_main_ahead_of(handle)
+        let is_only_one_down = !handle.is_connected() && self.has_connected_main_besides(handle);
+        !self.is_fallback(handle)
+            && (!error.is_transient() || !error.is_timeout() && is_only_one_down)
     }
 
-    fn is_main_ahead_of(&self, handle: &Handle) -> bool {
-        let main = &self.state.lock().main;
-        !handle.is_connected() && main.as_deref().is_some_and(Handle::is_connected)
+    fn has_connected_main_besides(&self, handle: &Arc<Handle>) -> bool {
+        let is_other = |main: &Arc<Handle>| main.is_connected() && !Arc::ptr_eq(main, handle);
+        self.state.lock().main.as_ref().is_some_and(is_other)
     }
 
     fn for_other_request(&self) -> Route {
@@ -200,18 +232,6 @@ impl<'a> Handles<'a> {
         };
         let failures = state.other_failures.0;
         Route { handle, failures }
-    }
-
-    /// Returns when the main handle has become free while `handle` may still be connecting. A process that drops its
-    /// guards one by one and exits has no time for that.
-    async fn main_is_faster_than(&self, handle: &Arc<Handle>) {
-        while !handle.is_connected() {
-            self.main_released.notified().await;
-            if self.is_main_ahead_of(handle) {
-                return;
-            }
-        }
-        future::pending().await
     }
 
     async fn send_on<T, F>(
@@ -234,8 +254,9 @@ impl<'a> Handles<'a> {
             }
         }
         let answer = answer.unwrap_or_else(|_| Err(no_answer()));
-        handle.has_answered.fetch_or(is_reply(&answer), Relaxed);
-        let is_usable = is_reply(&answer) && !Arc::ptr_eq(handle, &self.fallback);
+        handle.has_answered.fetch_or(answer.is_ok(), Relaxed);
+        let is_definitive = !answer.as_ref().is_err_and(StoreError::is_transient);
+        let is_usable = is_definitive && !self.is_fallback(handle);
         state.other_failures.record(route, is_usable);
         answer
     }
@@ -275,11 +296,6 @@ impl Drop for OtherRequest<'_> {
     fn drop(&mut self) {
         self.0.other_requests.fetch_sub(1, Relaxed);
     }
-}
-
-/// Whether the result is definitive, so that another connection would not help.
-pub(super) fn is_reply<T>(answer: &Result<T, StoreError>) -> bool {
-    !answer.as_ref().is_err_and(StoreError::is_transient)
 }
 
 pub(super) fn no_answer() -> StoreError {

@@ -68,6 +68,8 @@ struct Shared {
     scheduler: Mutex<RenewalScheduler>,
     /// Wakes the thread.
     wake: Notify,
+    /// Notified when a call of the application sends a request on `store`.
+    called: Notify,
     /// Notified after each answer to a withdrawal.
     answered: Notify,
     /// Like `answered`, for `blocking_flush`.
@@ -91,6 +93,7 @@ impl Watchdog {
                 operation_timeout,
                 scheduler: Mutex::default(),
                 wake: Notify::new(),
+                called: Notify::new(),
                 answered: Notify::new(),
                 answered_blocking: Condvar::new(),
             }),
@@ -125,6 +128,11 @@ impl Watchdog {
             self.started.store(true, Ordering::Release);
         }
         Ok(())
+    }
+
+    /// Ends the exemption from timeouts of any renewal on the client's own handle, which a call is about to use.
+    pub(crate) fn yield_to_call(&self) {
+        self.shared.called.notify_waiters();
     }
 
     /// Whether this is a copy in a forked child process, which has no thread.

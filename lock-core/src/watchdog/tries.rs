@@ -4,7 +4,13 @@
 //! being late. Another one starts beside it, on another handle, and the first reply counts. The stores follow the same
 //! rule; see `backend/connection/renewals.rs`.
 
-use std::{collections::BTreeSet, future::poll_fn, sync::Arc, task::Poll, time::Duration};
+use std::{
+    collections::BTreeSet,
+    future::{pending, poll_fn},
+    sync::Arc,
+    task::Poll,
+    time::Duration,
+};
 
 use futures_util::{
     FutureExt,
@@ -15,7 +21,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     Shared,
-    handles::{Handle, Handles, Route, catch_panic, is_reply, no_answer},
+    handles::{Handle, Handles, Route, catch_panic, no_answer},
     held::Held,
     renewals,
 };
@@ -80,7 +86,8 @@ impl<'a> Renewer<'a> {
         let mut permits = self.permits.acquire_many(locks.len() as u32).await.ok();
         let (began, started) = (clock.now(), Instant::now());
         let overdue_after = self.limit(&locks).min(*operation_timeout);
-        let mut interval = SUSPECT_AFTER + 2 * *self.reply_time.lock();
+        let expected = 2 * *self.reply_time.lock();
+        let mut interval = SUSPECT_AFTER + expected;
         // Both count from `started`.
         let (mut next_try, mut next_report) = (Duration::ZERO, overdue_after);
         let mut tries = Vec::<Try<'_>>::new();
@@ -99,7 +106,9 @@ impl<'a> Renewer<'a> {
                     interval = interval.saturating_mul(2);
                 }
                 self.start_try(&mut tries, &locks, began);
-                next_try = elapsed + interval.min(self.limit(&locks));
+                // A store that has been slow gets up to half of the time left, since further tries would slow it more.
+                let limit = self.limit(&locks);
+                next_try = elapsed + interval.min(expected.clamp(limit, limit * 3 / 2));
             }
             let pause = next_try.min(next_report) - elapsed;
             let Ok((route, reply)) = timeout(pause, first_reply(&mut tries)).await else {
@@ -129,7 +138,7 @@ impl<'a> Renewer<'a> {
         !locks.is_empty()
     }
 
-    /// The longest wait before another try, which leaves time for several before the most urgent lock is lost.
+    /// The usual limit on the wait before another try, which leaves time for several before the most urgent lock is lost.
     fn limit(&self, locks: &[Arc<Held>]) -> Duration {
         let now = self.shared.clock.now();
         let left = locks.iter().map(|held| held.lease.valid_for(now)).min();
@@ -139,7 +148,13 @@ impl<'a> Renewer<'a> {
     fn start_try<'b>(&'b self, tries: &mut Vec<Try<'b>>, locks: &[Arc<Held>], began: Moment) {
         let is_waiting =
             |handle: &Arc<Handle>| tries.iter().any(|it| Arc::ptr_eq(&it.route.handle, handle));
-        let route = self.handles.for_renewal(is_waiting);
+        let ttl = locks.iter().map(|held| held.ttl()).min();
+        let Some(route) = self
+            .handles
+            .for_renewal(ttl.unwrap_or_default(), is_waiting)
+        else {
+            return;
+        };
         let reply = self
             .send(route.handle.clone(), locks.to_vec(), began)
             .boxed();
@@ -151,8 +166,15 @@ impl<'a> Renewer<'a> {
         let store = handle.store().await;
         self.retain_pending(&mut locks, began);
         let sent = self.shared.clock.now();
+        // On the client's own handle, a call may have to wait behind this try. The store's timeout then applies.
+        let is_in_the_way = async {
+            if !self.handles.is_fallback(&handle) {
+                pending::<()>().await;
+            }
+            self.shared.called.notified().await;
+        };
         let answers = match store {
-            Ok(store) => as_renewal(self.send_all(&*store, &locks)).await,
+            Ok(store) => as_renewal(self.send_all(&*store, &locks), is_in_the_way).await,
             Err(error) => vec![Err(error); locks.len()],
         };
         let answers = locks.into_iter().zip(answers).collect();
@@ -177,7 +199,7 @@ impl<'a> Renewer<'a> {
     /// Passes on a reply, and removes the locks that it settles from `locks`.
     fn apply(&self, route: &Route, Reply { sent, answers }: Reply, locks: &mut Vec<Arc<Held>>) {
         let now = self.shared.clock.now();
-        let has_answered = answers.iter().any(|(_, answer)| is_reply(answer));
+        let has_answered = answers.iter().any(|(_, answer)| answer.is_ok());
         self.handles.record_renewal(route, has_answered);
         if answers.iter().all(|(_, answer)| answer.is_ok()) {
             *self.reply_time.lock() = now.since(sent);

@@ -7,6 +7,7 @@
 mod calls;
 mod events;
 pub(crate) mod exemptions;
+mod handles;
 mod holds;
 mod leases;
 mod places;
@@ -29,6 +30,7 @@ use lock_core::{
 
 pub(crate) use calls::{Call, Order};
 pub(crate) use events::*;
+pub(crate) use handles::opened_handle;
 pub(crate) use holds::{Hold, Supervision, release_requested};
 pub(crate) use leases::leases_changed;
 pub(crate) use places::{call_of_label, inherited};
@@ -54,6 +56,7 @@ pub(crate) struct Rules {
     pub(crate) has_voters: bool,
     /// Whether faults affect only a minority of the voters at a time, and no process.
     pub(crate) only_minority: bool,
+    pub(crate) min_ttl: Duration,
     pub(crate) max_ttl: Duration,
 }
 
@@ -78,6 +81,8 @@ struct History {
     disturbed_until: BTreeMap<Process, Duration>,
     /// For each process, when its last slow reply arrives.
     slowed_until: BTreeMap<Process, Duration>,
+    /// When each process has recently opened a handle on each server.
+    handles: BTreeMap<(Process, String), Vec<Duration>>,
 }
 
 #[derive(Default)]

@@ -369,6 +369,7 @@ impl DistributedLock for MemoryStore {
     }
 
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
+        check::opened_handle(&self.0.server);
         Ok(self.0.server.connect())
     }
 

@@ -533,6 +533,7 @@ impl<const QUEUES: bool> DistributedLock for RowStore<QUEUES> {
     }
 
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError> {
+        check::opened_handle(&self.connection().server);
         Ok(self.connection().server.connect())
     }
 

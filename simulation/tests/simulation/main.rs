@@ -9,6 +9,7 @@ mod deadline;
 mod drain;
 mod durations;
 mod edges;
+mod handles;
 mod late_requests;
 mod majority;
 mod migration;

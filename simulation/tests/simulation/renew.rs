@@ -314,7 +314,7 @@ fn tries_of_a_renewal_are_bounded() {
         let guard = client.acquire("k").await.unwrap();
         faulty.faults.renew.set(Fault::Hang);
         guard.lost().await;
-        assert!(faulty.faults.renew.calls() > 10);
+        assert!(faulty.faults.renew.calls() > 6);
         assert_eq!(faulty.faults.most_renewing.load(Ordering::SeqCst), 4);
     });
 }

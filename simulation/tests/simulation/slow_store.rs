@@ -56,6 +56,35 @@ fn majority_awaits_slow_deciding_vote() {
 }
 
 #[test]
+fn majority_survives_slow_replies_beside_silent_voter() {
+    run(async || {
+        let servers = [(); 3].map(|()| server(Engine::Voter));
+        let stores = Majority::new(servers.iter().map(Server::connect)).unwrap();
+        let guard = LockClient::new(std::sync::Arc::new(stores)).lock("k").await;
+        servers[0].set_faults(|_| Some(Fault::RequestLost));
+        for server in &servers[1..] {
+            server.set_faults(|_| Some(Fault::Slow(13 * SECOND)));
+        }
+        assert_kept(&guard.unwrap()).await;
+    });
+}
+
+/// The server works on one request at a time, as on a row with slow commits. So each further try delays the next renewal.
+#[test]
+fn further_tries_do_not_use_up_slow_server() {
+    for onset in 1..=20 {
+        run(|| async move {
+            let server = server(Engine::Memory);
+            let lock = LockClient::new(server.connect()).lock("k");
+            let guard = lock.ttl(10 * SECOND).await.unwrap();
+            sleep(onset * SECOND).await;
+            server.set_cost(2 * SECOND);
+            assert_kept(&guard).await;
+        });
+    }
+}
+
+#[test]
 fn steadily_slow_store_gets_no_further_tries() {
     run(async || {
         let server = server(Engine::Memory);

@@ -23,6 +23,29 @@ async fn connections(server: &PostgresServer) -> i64 {
         .await
 }
 
+/// No commit returns, because the synchronous standby is missing. A server process that waits for one outlives its
+/// connection.
+#[tokio::test]
+async fn stalled_commits_leave_few_connections_for_many_locks() {
+    let fixture = Fixture::on(Arc::new(PostgresServer::start()));
+    let (client, ttl) = (fixture.client().await, secs(9));
+    let mut guards = Vec::new();
+    // Spreads the renewals over their interval.
+    let mut arrivals = tokio::time::interval(ttl / 300);
+    for number in 0..100 {
+        arrivals.tick().await;
+        guards.push(client.lock(format!("k{number}")).ttl(ttl).await.unwrap());
+    }
+    fixture.server.configure("synchronous_standby_names", "*");
+    let mut peak = 0;
+    until(secs(60), async || {
+        peak = peak.max(connections(&fixture.server).await);
+        guards.iter().all(|guard| !guard.is_held())
+    })
+    .await;
+    assert!((3..=20).contains(&peak), "{peak} connections");
+}
+
 /// The application exhausts its pool for ten seconds while 200 waiters are queued. The waiters occupy no connections,
 /// and fail with `Error::Timeout`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

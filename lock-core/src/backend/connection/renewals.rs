@@ -5,9 +5,9 @@
 //! tries that it no longer needs; see `watchdog/tries.rs`.
 //!
 //! A task-local value marks these requests, so that it passes through decorators and combined stores. Calls of the
-//! application keep their timeouts, also when they renew a lock.
+//! application keep their timeouts, also when they renew a lock, and end the exemption of a try on their own handle.
 
-use std::{pin::pin, time::Duration};
+use std::{future::pending, pin::pin, time::Duration};
 
 use futures_util::{FutureExt, future::Shared};
 use tokio::sync::oneshot;
@@ -50,10 +50,15 @@ impl PendingRenewals {
     }
 }
 
-/// Runs `work` as a renewal, which lasts until this future is dropped.
-pub(crate) async fn as_renewal<F: Future>(work: F) -> F::Output {
-    let (_pending, dropped) = oneshot::channel();
-    PendingRenewals(vec![dropped.shared()]).scope(work).await
+/// Runs `work` as a renewal, which is exempt from timeouts until this future is dropped or `end` completes.
+pub(crate) async fn as_renewal<F: Future>(work: F, end: impl Future) -> F::Output {
+    let (exemption, dropped) = oneshot::channel();
+    let end = end.map(|_| drop(exemption)).then(|()| pending());
+    tokio::select! {
+        biased;
+        never = end => never,
+        output = PendingRenewals(vec![dropped.shared()]).scope(work) => output,
+    }
 }
 
 /// Whether a renewal of the watchdog waits for the current future.
