@@ -2,16 +2,21 @@
 
 use std::{
     future::poll_fn,
-    io, process,
+    io, iter, process,
     sync::{
         Arc, LazyLock,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, Waker},
+    time::Duration,
 };
 
+use distlock::LockClient;
 use signal_hook::flag::register_conditional_shutdown;
-use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::{
+    signal::unix::{self, SignalKind, signal},
+    time::sleep,
+};
 
 const TERMINATING: [SignalKind; 4] = [
     SignalKind::hangup(),
@@ -36,7 +41,11 @@ pub(crate) fn exit_on_termination_as_pid_1() {
 
 /// A set of handled signals. Creating it disables their default actions.
 #[derive(Debug)]
-pub(crate) struct Signals(Vec<(i32, unix::Signal)>);
+pub(crate) struct Signals {
+    streams: Vec<(i32, unix::Signal)>,
+    /// Whether a terminating signal has been consumed.
+    has_terminated: bool,
+}
 
 impl Signals {
     /// The signals that are forwarded to the command.
@@ -64,24 +73,38 @@ impl Signals {
 
     pub(crate) fn of(kinds: impl IntoIterator<Item = SignalKind>) -> io::Result<Self> {
         let listen = |kind: SignalKind| Ok((kind.as_raw_value(), signal(kind)?));
-        kinds
-            .into_iter()
-            .map(listen)
-            .collect::<io::Result<_>>()
-            .map(Self)
+        Ok(Self {
+            streams: kinds.into_iter().map(listen).collect::<io::Result<_>>()?,
+            has_terminated: false,
+        })
     }
 
     /// Returns the number of the next signal.
     pub(crate) async fn next(&mut self) -> i32 {
-        poll_fn(|cx| {
-            for (number, signal) in &mut self.0 {
-                if signal.poll_recv(cx).is_ready() {
-                    return Poll::Ready(*number);
-                }
+        poll_fn(|context| self.poll(context).map_or(Poll::Pending, Poll::Ready)).await
+    }
+
+    fn poll(&mut self, context: &mut Context<'_>) -> Option<i32> {
+        let mut streams = self.streams.iter_mut();
+        let number =
+            streams.find_map(|(number, it)| it.poll_recv(context).is_ready().then_some(*number))?;
+        self.has_terminated |= is_termination_request(number);
+        Some(number)
+    }
+
+    /// Cancels the client's pending requests before this process exits. After a terminating signal, including an earlier
+    /// one, this does not wait for a long `operation_timeout`.
+    pub(crate) async fn shut_down(&mut self, client: LockClient) {
+        let interrupted = async {
+            if !self.has_terminated {
+                self.next_terminating().await;
             }
-            Poll::Pending
-        })
-        .await
+            sleep(Duration::from_secs(5)).await;
+        };
+        tokio::select! {
+            _ = client.shutdown() => {}
+            () = interrupted => {}
+        }
     }
 
     /// Waits for the next SIGHUP, SIGINT, SIGQUIT or SIGTERM.
@@ -97,10 +120,7 @@ impl Signals {
     /// Consumes the signals that have arrived, and returns their numbers.
     pub(crate) fn take_pending(&mut self) -> Vec<i32> {
         let mut context = Context::from_waker(Waker::noop());
-        let arrived = |(number, signal): &mut (i32, unix::Signal)| {
-            signal.poll_recv(&mut context).is_ready().then_some(*number)
-        };
-        self.0.iter_mut().filter_map(arrived).collect()
+        iter::from_fn(|| self.poll(&mut context)).collect()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Selects the store from the options, the configuration file and the environment.
 
-use std::{env, path::Path, sync::Arc, time::Duration};
+use std::{env, path::Path, sync::Arc};
 
 use distlock::{Both, LockClient, LockConfig, SettingInForce, StoreSettings};
 
@@ -18,12 +18,6 @@ const DEFAULT_STORE: Option<&str> = None;
 
 const URL_VARIABLE: &str = "DISTLOCK_URL";
 const BY_DEFAULT: &str = "by default";
-
-/// Cancels any pending lock request before this process exits. Signals have no effect meanwhile, so this does not wait
-/// for a long `operation_timeout`.
-pub(crate) async fn shut_down(client: LockClient) {
-    let _ = tokio::time::timeout(Duration::from_secs(5), client.shutdown()).await;
-}
 
 /// A store that is not connected yet.
 #[derive(Clone, Debug)]

@@ -1,7 +1,5 @@
 //! `distlock try`: acquires a lock and leaves it held.
 
-use std::future::pending;
-
 use distlock::{LockClient, LockGuard, Wait};
 
 use crate::{
@@ -10,42 +8,37 @@ use crate::{
     output,
     run::{self, keyboard::Keyboard, nested::OuterLocks, progress},
     signals::Signals,
-    store::{self, Store},
+    store::Store,
 };
 
 pub(crate) async fn try_lock(args: Try, store: &Store) -> Result<i32, Failure> {
+    let failure = |error| Failure::new(Kind::Internal, format!("cannot handle signals: {error}"));
     if matches!(args.wait, Wait::No) {
-        return try_until(pending(), args, store).await;
+        return try_until(&mut Signals::of([]).map_err(failure)?, args, store).await;
     }
     // An interrupted waiter must leave the queue before it exits.
-    let failure = |error| Failure::new(Kind::Internal, format!("cannot handle signals: {error}"));
     let mut signals = Signals::forwarded().map_err(failure)?;
     let keyboard = Keyboard::watch().map_err(failure)?;
-    let code = try_until(signals.next_terminating(), args, store).await;
+    let code = try_until(&mut signals, args, store).await;
     keyboard.propagate(code.as_ref().ok().copied());
     code
 }
 
-async fn try_until(
-    signal: impl Future<Output = i32>,
-    args: Try,
-    store: &Store,
-) -> Result<i32, Failure> {
-    tokio::pin!(signal);
+async fn try_until(signals: &mut Signals, args: Try, store: &Store) -> Result<i32, Failure> {
     let outer_locks = OuterLocks::from_env()?;
     let (client, wait) = tokio::select! {
         connected = run::connect(store, args.wait) => connected?,
-        signal = &mut signal => return Ok(128 + signal),
+        signal = signals.next_terminating() => return Ok(128 + signal),
     };
     let code = tokio::select! {
         biased;
-        signal = signal => Ok(128 + signal),
+        signal = signals.next_terminating() => Ok(128 + signal),
         guard = acquire(&client, &args.claim, wait, &outer_locks, store.json) => match guard {
             Ok(guard) => print_and_detach(guard, store.json).await.map(|()| 0),
             Err(failure) => Err(failure),
         },
     };
-    store::shut_down(client).await;
+    signals.shut_down(client).await;
     code
 }
 

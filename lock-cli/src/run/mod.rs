@@ -123,7 +123,7 @@ async fn acquire_and_run(
         Ok(Err(signal)) => Ok(128 + signal),
         Err(error) => Err(error.into()),
     };
-    store::shut_down(client).await;
+    signals.shut_down(client).await;
     code
 }
 

@@ -15,7 +15,7 @@ use crate::{
     output::rounded,
     signals::Signals,
     stderr,
-    store::{self, Store},
+    store::Store,
 };
 
 /// A process that campaigns for the lock.
@@ -50,7 +50,7 @@ impl Candidate<'_> {
             signal = stop.next() => return Ok(128 + signal),
         };
         let code = self.campaign(&client, &mut stop).await;
-        store::shut_down(client).await;
+        stop.shut_down(client).await;
         code
     }
 

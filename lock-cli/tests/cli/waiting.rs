@@ -74,6 +74,22 @@ fn sigterm_ends_wait_despite_long_operation_timeout() {
     });
 }
 
+/// Without a signal, `run` keeps trying to release its lock for longer than it would after one.
+#[test]
+fn long_operation_timeout_applies_to_release_without_signal() {
+    let fixture = Fixture::with("?busy_timeout_ms=100");
+    let script = "echo > started; until test -e stop; do sleep 0.01; done";
+    let mut run = fixture.run_script("k --ttl 10m", script);
+    let mut run = ChildProcess::start(run.env("DISTLOCK_OPERATION_TIMEOUT", "10m"));
+    fixture.text("started");
+    during_outage(&fixture, || {
+        File::create(fixture.path("stop")).unwrap();
+        std::thread::sleep(std::time::Duration::from_secs(8));
+    });
+    assert_eq!(run.code(), 0);
+    assert!(fixture.is_free("k"));
+}
+
 #[test]
 fn try_wait_queues_and_keeps_the_lock() {
     let fixture = Fixture::new();

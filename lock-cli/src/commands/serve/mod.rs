@@ -23,7 +23,7 @@ use crate::{
     observe::{Observer, View},
     output,
     signals::Signals,
-    store::{self, Store},
+    store::Store,
 };
 
 /// The result of the last successful poll.
@@ -86,7 +86,7 @@ pub(crate) async fn serve(options: Serve, store: &Store) -> Result<i32, Failure>
         () = observe(observer, sender, store) => {}
         _ = signals.next_terminating() => {}
     }
-    store::shut_down(client).await;
+    signals.shut_down(client).await;
     Ok(0)
 }
 
