@@ -130,8 +130,8 @@ impl<'a> Handles<'a> {
         }
     }
 
-    /// Chooses the handle for a try of a renewal, among those on which no earlier try `is_waiting`. Returns `None` if
-    /// that needs a new spare, and it is too early for one by the shortest `ttl` of the locks.
+    /// Chooses the handle for a try of a renewal, among those on which no earlier try `is_waiting`. `ttl` is the shortest
+    /// of its locks. Returns `None` if only a new spare would do, and it is too early for one.
     pub(super) fn for_renewal(
         &self,
         ttl: Duration,
@@ -142,22 +142,21 @@ impl<'a> Handles<'a> {
             state.second = Some(busy);
         }
         let main = self.get_or_open(&mut state.main);
+        let is_recent = |at: Instant| at.elapsed() < ttl / SPARES_PER_TTL;
         let handle = if state.renewal_failures.falls_back() && !is_waiting(&self.fallback) {
             self.fallback.clone()
-        } else if is_waiting(&main) {
-            if state.spare.as_ref().is_none_or(is_waiting) {
-                let is_recent = |at: Instant| at.elapsed() < ttl / SPARES_PER_TTL;
-                if state.spare_opened_at.is_some_and(is_recent) {
-                    return None;
-                }
-                (state.spare, state.spare_opened_at) = (None, Some(Instant::now()));
-            }
-            self.get_or_open(&mut state.spare)
-        } else {
+        } else if !is_waiting(&main) {
             main
+        } else if state.spare.as_ref().is_some_and(|it| !is_waiting(it)) {
+            self.get_or_open(&mut state.spare)
+        } else if state.spare_opened_at.is_some_and(is_recent) {
+            self.fallback.clone()
+        } else {
+            (state.spare, state.spare_opened_at) = (None, Some(Instant::now()));
+            self.get_or_open(&mut state.spare)
         };
         let failures = state.renewal_failures.0;
-        Some(Route { handle, failures })
+        (!is_waiting(&handle)).then_some(Route { handle, failures })
     }
 
     pub(super) fn is_fallback(&self, handle: &Arc<Handle>) -> bool {

@@ -67,6 +67,8 @@ struct Network {
     silent: BTreeSet<usize>,
     /// The error of each attempt to connect.
     refusal: Option<StoreError>,
+    /// Whether new connections are silent.
+    is_black_hole: bool,
     /// How long a reply takes beyond a millisecond.
     delay: Duration,
 }
@@ -108,8 +110,12 @@ impl SerialHandle {
     fn connect(&self) -> Result<usize, StoreError> {
         let mut network = self.network.lock().unwrap();
         network.refusal.clone().map_or(Ok(()), Err)?;
+        let number = network.opened;
         network.opened += 1;
-        Ok(network.opened - 1)
+        if network.is_black_hole {
+            network.silent.insert(number);
+        }
+        Ok(number)
     }
 }
 
@@ -210,6 +216,19 @@ fn renewal_blocks_client_handle_for_at_most_store_timeout() {
             assert!(guard.is_held());
         });
     }
+}
+
+/// The limit on spare handles must not keep a renewal from the only connection that works.
+#[test]
+fn many_locks_are_renewed_on_client_handle_if_all_others_are_silent() {
+    run(async || {
+        let (_, network, client) = setup();
+        let guards = staggered_locks(&client, 30 * SECOND).await;
+        network.lock().unwrap().silent.insert(1);
+        network.lock().unwrap().is_black_hole = true;
+        sleep(120 * SECOND).await;
+        assert!(guards.iter().all(LockGuard::is_held));
+    });
 }
 
 /// No new connection can be opened on so slow a link, so the client's own must not be given up without need.
