@@ -61,7 +61,7 @@ use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
 use lock_core::{
     Asker, FencingToken, HoldId, LockKey, Mode, Moment, OwnerId, StoreError,
-    backend::{Group, GroupMember, GroupRecord, LockState, Update, Written, shared_asker},
+    backend::{FRONT, Group, GroupMember, GroupRecord, LockState, Update, Written, shared_asker},
 };
 use serde::Deserialize;
 use serde_json::json;
@@ -181,12 +181,9 @@ pub(crate) fn written(row: &PgRow) -> Result<(Written, Vec<HoldId>), sqlx::Error
     Ok((written, wake.iter().flatten().map(hold_id).collect()))
 }
 
-/// The maximum number of waiters that one write notifies. Each of them notifies the next ones.
-const MAX_NOTIFIED: usize = 8;
-
 impl Write {
     pub(crate) fn new(key: &LockKey, was: Option<String>, update: Update<'_>) -> Self {
-        let notified = update.state.next().take(MAX_NOTIFIED);
+        let notified = update.state.next().take(FRONT);
         Self {
             key: key.clone(),
             was,

@@ -18,6 +18,7 @@ mod metrics;
 mod model;
 mod repair;
 mod schema;
+mod shared_waiters;
 mod support;
 mod sweeping;
 mod transactions;

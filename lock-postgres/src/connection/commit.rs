@@ -23,7 +23,7 @@ use crate::connection::{latch, request::Request};
 const MAX_LEASE: Duration = Duration::from_secs(60);
 
 /// An expression that makes this transaction's commit asynchronous.
-pub(super) const DEFER: &str = "set_config('synchronous_commit', 'off', true)";
+pub(crate) const DEFER: &str = "set_config('synchronous_commit', 'off', true)";
 
 /// Whether a request allows a deferred commit, as far as the client can tell.
 pub(super) fn may_defer(request: &Request) -> bool {
@@ -37,7 +37,7 @@ pub(super) fn may_defer(request: &Request) -> bool {
 }
 
 /// A condition: whether the server allows a deferred commit.
-pub(super) const HAS_NO_STANDBY: &str = "current_setting('synchronous_standby_names') = ''";
+pub(crate) const HAS_NO_STANDBY: &str = "current_setting('synchronous_standby_names') = ''";
 
 /// A condition: whether losing the release of the lock `l` would leave a long lease.
 pub(super) fn is_long_lease() -> String {

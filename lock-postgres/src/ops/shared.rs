@@ -11,8 +11,8 @@ use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use lock_core::{
-    Attempt, Busy, Claim, GroupInfo, LockKey, Membership, Mode, OwnerId, Release, SharedAttempt,
-    SharedRenewal, StoreError, Ttl,
+    Attempt, Busy, Claim, GroupInfo, HoldId, LockKey, Membership, Mode, OwnerId, Release,
+    SharedAttempt, SharedRenewal, StoreError, Ttl,
     backend::{
         Change, Focus, KeyBatcher, LockState, Modes, Outcome, RowEngine, Rows, Sent, Update,
         Written,
@@ -28,7 +28,7 @@ use crate::{
         merge,
         renewal::{self, Extension},
         shortcut::shortcut,
-        statements::{Load, Read, SetLimit, SetMode, WriteAll},
+        statements::{Load, Read, SetLimit, SetModes, WriteAll},
         task::ConnectionTask,
     },
     record::{self, Version, Write},
@@ -49,6 +49,7 @@ pub(crate) struct LoadedRow {
 pub(crate) struct GroupRows {
     task: Arc<ConnectionTask>,
     loads: KeyBatcher<(), Read, LoadResult>,
+    modes: KeyBatcher<(), (LockKey, HoldId, Mode), ()>,
     writes: KeyBatcher<(), Value, Answer<Sent<Written>>>,
     extensions: KeyBatcher<(), Extension, Answer<Option<Membership>>>,
 }
@@ -58,6 +59,7 @@ impl GroupRows {
         RowEngine::new(Self {
             task,
             loads: KeyBatcher::default(),
+            modes: KeyBatcher::default(),
             writes: KeyBatcher::default(),
             extensions: KeyBatcher::default(),
         })
@@ -67,6 +69,22 @@ impl GroupRows {
         let task = self.task.clone();
         let serve = move |reads| load_all(task.clone(), reads);
         self.loads.send((), read, serve).await?
+    }
+
+    /// Sets the mode of a request, which has joined the queue as an exclusive one.
+    async fn set_mode(&self, claim: &Claim, mode: Mode) -> Answer<()> {
+        let task = self.task.clone();
+        let serve = move |requests: Vec<_>| {
+            let (task, done) = (task.clone(), vec![(); requests.len()]);
+            let may_defer = task.connector.may_defer_commits;
+            let statement = SetModes {
+                requests,
+                may_defer,
+            };
+            async move { task.send(statement).await.map(|_| done) }
+        };
+        let request = (claim.key.clone(), claim.hold, mode);
+        self.modes.send((), request, serve).await
     }
 
     async fn notify_next(&self, key: &LockKey) -> Answer<()> {
@@ -252,10 +270,7 @@ impl Modes for PostgresLock {
                     return Ok(SharedAttempt::Busy(busy));
                 }
                 Attempt::Busy(_) if mode.is_exclusive() => {}
-                Attempt::Busy(_) => {
-                    let (key, hold) = (claim.key.clone(), claim.hold);
-                    self.task.send(SetMode { key, hold, mode }).await?;
-                }
+                Attempt::Busy(_) => self.groups.rows().set_mode(claim, mode).await?,
             }
         }
     }

@@ -182,26 +182,38 @@ fn cannot_notify(error: &sqlx::Error) -> bool {
     sqlstate(error).as_deref() == Some("54000")
 }
 
-/// Sets the mode of a queued lock request.
-pub(crate) struct SetMode {
-    pub(crate) key: LockKey,
-    pub(crate) hold: HoldId,
-    pub(crate) mode: Mode,
+/// Sets the modes of queued lock requests.
+pub(crate) struct SetModes {
+    pub(crate) requests: Vec<(LockKey, HoldId, Mode)>,
+    /// Whether the client allows a deferred commit. This is a change of the queue, which a crash may lose.
+    pub(crate) may_defer: bool,
 }
 
 #[async_trait]
-impl Statement for SetMode {
+impl Statement for SetModes {
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
         let waiter = schema::waiter(session.facts.version.unwrap_or_default());
+        // This takes no latch and waits for no row, so it cannot deadlock. A locked row is about to be deleted. If it stays,
+        // its caller sees the old mode and tries again.
         let sql = format!(
-            "UPDATE public.distlock_queue SET permits = $3, permit_limit = $4 WHERE {waiter}"
+            "UPDATE public.distlock_queue q SET permits = w.its_permits, permit_limit = w.its_limit
+            FROM (SELECT w.*, (SELECT ctid FROM public.distlock_queue WHERE {} FOR UPDATE SKIP LOCKED) AS spot
+                FROM unnest($1::text[], $2::uuid[], $3::bigint[], $4::bigint[]) w (its_key, its_hold, its_permits, its_limit)
+                OFFSET 0) w
+            WHERE q.ctid = w.spot RETURNING CASE WHEN $5 AND {} THEN {} END",
+            waiter.replace("$1", "w.its_key").replace("$2", "w.its_hold"),
+            commit::HAS_NO_STANDBY,
+            commit::DEFER
         );
-        let permits = permits(self.mode);
+        let requests = || self.requests.iter();
+        let modes = || requests().map(|(_, _, mode)| permits(*mode));
+        let number = |it: NonZeroU32| i64::from(it.get());
         let query = Query::new(names.sql(&sql))
-            .bind(self.key.as_str())
-            .bind(uuid(self.hold))
-            .bind(permits.map(|(permits, _)| i64::from(permits.get())))
-            .bind(permits.map(|(_, limit)| i64::from(limit.get())));
+            .bind(Vec::from_iter(requests().map(|(key, ..)| key.as_str())))
+            .bind(Vec::from_iter(requests().map(|(_, hold, _)| uuid(*hold))))
+            .bind(Vec::from_iter(modes().map(|it| Some(number(it?.0)))))
+            .bind(Vec::from_iter(modes().map(|it| Some(number(it?.1)))))
+            .bind(self.may_defer);
         session.rows(query).await
     }
 }

@@ -33,6 +33,8 @@ pub(crate) struct Heartbeat {
     listen: Listen,
     poll_interval: Duration,
     next: Instant,
+    /// How many heartbeats have made shared waiters poll.
+    polls: u32,
     listener: JoinSet<()>,
     /// The server has fewer of this process's waiters than expected.
     missing: Mismatch,
@@ -74,6 +76,7 @@ impl Heartbeat {
             poll_interval: background.poll_interval,
             // Only a heartbeat starts the listener, so the first waiter must not wait for one.
             next: Instant::now(),
+            polls: 0,
             listener: JoinSet::new(),
             missing: Mismatch::default(),
             surplus: Mismatch::default(),
@@ -107,7 +110,8 @@ impl Heartbeat {
         }
         let is_listening = self.waiters.is_listening();
         if has_missed || !is_listening {
-            self.waiters.notify_shared_waiters();
+            self.polls = self.polls.wrapping_add(1);
+            self.waiters.notify_shared_waiters(self.polls);
         }
         self.next = now
             + if is_listening {

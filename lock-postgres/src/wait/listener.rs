@@ -65,8 +65,9 @@ impl Waiter {
     }
 }
 
-/// Shared waiters up to this queue position poll if notifications are unavailable.
-const MAX_POLLING_POSITION: u32 = 8;
+/// If notifications are unavailable, this many shared waiters poll with each heartbeat, the next as many with every
+/// second one, and so on.
+const POLLING_POSITIONS: u32 = 8;
 
 impl Waiters {
     /// Adds a waiter. Call this before its request, since a notification may overtake the reply.
@@ -122,11 +123,12 @@ impl Waiters {
         }
     }
 
-    /// Wakes the shared waiters near the front, because a heartbeat only reports free locks.
-    pub(crate) fn notify_shared_waiters(&self) {
+    /// Wakes the shared waiters that poll with the heartbeat number `beat`, because a heartbeat only reports free locks.
+    pub(crate) fn notify_shared_waiters(&self, beat: u32) {
         let mut waiters = self.waiters.lock();
         let polls = |waiter: &&mut Waiter| {
-            waiter.shares && waiter.position.is_some_and(|at| at <= MAX_POLLING_POSITION)
+            let is_due = |at: u32| beat.is_multiple_of(at.div_ceil(POLLING_POSITIONS));
+            waiter.shares && waiter.position.is_some_and(is_due)
         };
         waiters.values_mut().filter(polls).for_each(Waiter::notify);
     }
@@ -337,4 +339,24 @@ async fn subscribe_with(
     listener.listen(channel).await?;
     let started = rows.first().ok_or(sqlx::Error::RowNotFound)?.try_get(0)?;
     Ok((listener, started))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notify_shared_waiters_polls_less_often_further_back() {
+        for (position, expected) in [(1, 100), (8, 100), (9, 50), (80, 10)] {
+            let (waiters, hold) = (Waiters::default(), HoldId::from_u128(1));
+            waiters.register(hold);
+            waiters.queued_shared(hold, position);
+            let polls = (1..=100).filter(|beat| {
+                waiters.may_wait(hold);
+                waiters.notify_shared_waiters(*beat);
+                waiters.is_notified(hold)
+            });
+            assert_eq!(polls.count(), expected, "position {position}");
+        }
+    }
 }

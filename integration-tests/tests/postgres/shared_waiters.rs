@@ -1,0 +1,59 @@
+//! Requests that queue in a shared mode.
+
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+use integration_tests::servers::{pgbouncer::PgBouncer, postgres::PostgresServer};
+use lock_core::{DistributedLock, LockClient, Mode};
+use lock_postgres::{PostgresLock, SchemaMode, SynchronousCommit};
+
+use crate::support::{Fixture, claim_for, grant_of, queuing_for, secs, until};
+
+#[tokio::test]
+async fn readers_queue_and_are_admitted_on_schema_3() {
+    let server = PostgresServer::start();
+    let schema = include_str!("../../../lock-postgres/sql/schema.sql");
+    server.psql(schema.split_once("\n-- Step 4").unwrap().0);
+    let pooler = PgBouncer::start(&server);
+    for url in [server.url(), pooler.url()] {
+        let builder = PostgresLock::builder(&url).unwrap();
+        let store = builder.schema_mode(SchemaMode::Check).connect().await;
+        let client = LockClient::new(Arc::new(store.unwrap()));
+        let writer = client.acquire("k").await.unwrap();
+        let readers = try_join_all((0..20).map(|_| client.read("k").acquire()));
+        let release = async {
+            let queued = "SELECT count(permits) FROM distlock_queue";
+            until(secs(60), async || server.value::<i64>(queued).await == 20).await;
+            writer.release().await.unwrap();
+        };
+        for reader in tokio::join!(readers, release).0.unwrap() {
+            reader.release().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn mode_of_waiter_commits_asynchronously_unless_configured() {
+    for (setting, expected) in [
+        (SynchronousCommit::ServerDefault, "off"),
+        (SynchronousCommit::On, "on"),
+    ] {
+        let fixture = Fixture::shared();
+        let builder = fixture.builder_at(&fixture.server.url());
+        let store = builder.synchronous_commit(setting).connect().await.unwrap();
+        let (log, queue) = (fixture.table("log"), fixture.table("queue"));
+        let sql = format!(
+            "CREATE TABLE {log} (level text);
+             CREATE FUNCTION {log}() RETURNS trigger LANGUAGE plpgsql AS $$
+                BEGIN INSERT INTO {log} VALUES (current_setting('synchronous_commit')); RETURN NULL; END $$;
+             CREATE CONSTRAINT TRIGGER log AFTER UPDATE OF permits ON {queue} INITIALLY DEFERRED
+                FOR EACH ROW EXECUTE FUNCTION {log}()"
+        );
+        fixture.server.sql(&sql).await;
+        grant_of(store.try_acquire(&claim_for("k", 600_000)).await.unwrap());
+        let reader = queuing_for("k", 600_000);
+        let _ = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
+        let level: String = fixture.server.value(&format!("TABLE {log}")).await;
+        assert_eq!(level, expected);
+    }
+}
