@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod cli;
+mod contention;
 mod exclusive;
 mod shared;
 mod switching;

@@ -48,8 +48,8 @@ pub(crate) struct Handle {
     pub(crate) shared: Arc<StoreState>,
     /// The store's first handle; `None` in that handle itself. It keeps the leases of waiters and of the pool alive.
     main: Option<Arc<Handle>>,
-    /// Batches concurrent requests for the same shared lock.
-    pub(crate) joining: KeyBatcher<LockKey, (Claim, Mode), Answer>,
+    /// Batches concurrent requests for the same shared lock. Waiters with reserved permits have their own batches.
+    pub(crate) joining: KeyBatcher<(LockKey, bool), (Claim, Mode), Answer>,
     upkeep: Mutex<Option<(oneshot::Sender<()>, JoinHandle<()>)>>,
     /// Caches the TTLs of leases for [`remaining`](Self::remaining).
     lease_ttls: Mutex<HashMap<i64, Duration>>,

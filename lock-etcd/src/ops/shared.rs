@@ -1,11 +1,15 @@
 //! Attempts for a lock that may be shared. Concurrent requests of this process join in one transaction.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::HashSet,
+    sync::{Arc, OnceLock},
+};
 
 use etcd_client::{Compare, Txn, TxnOp, TxnOpResponse};
 use futures_util::future::{join_all, try_join_all};
 use lock_core::{
     Busy, Claim, Clock, LockKey, Mode, Moment, SharedAttempt, StoreError, SystemClock,
+    backend::LockState,
 };
 
 use crate::{
@@ -22,14 +26,38 @@ use crate::{
 /// A request, and the value of the key that it is about to put.
 type PendingKey<'a> = (&'a Claim, Value);
 
+/// How often a request tries to join a group without queuing.
+const JOIN_TRIES: u32 = 2;
+
+/// Whether the request's permits are [reserved](Snapshot::is_reserved) once it has queued.
+fn can_reserve(claim: &Claim, mode: Mode) -> bool {
+    claim.queue && claim.is_only_hold() && !mode.is_exclusive()
+}
+
+/// Sends a request that `has_lost` to other writes through the queue, where they cannot defeat it.
+fn queue_if_lost(step: Step, claim: &Claim, mode: Mode, has_lost: bool) -> Step {
+    match step {
+        Step::Join(value) if has_lost && can_reserve(claim, mode) => Step::Queue(Value {
+            group: None,
+            ..value
+        }),
+        step => step,
+    }
+}
+
 impl Handle {
     /// Makes one attempt in any mode, on a lock that may be shared.
     pub(crate) async fn attempt_in_group(self: &Arc<Self>, claim: &Claim, mode: Mode) -> Answer {
-        // Attempts are sequential or batched, because concurrent ones would conflict.
+        // Attempts are sequential or batched, because concurrent ones would conflict. Waiters whose permits are reserved do
+        // not conflict with new requests, so they need not wait until those have queued.
+        let known = self.shared.claims.find(&self.shared.names.of(claim).id);
+        let is_reserved = can_reserve(claim, mode) && matches!(known, Some((State::Queued(_), _)));
         let handle = self.clone();
         let serve = move |attempts| handle.clone().attempt_batch(attempts);
         let attempt = (claim.clone(), mode);
-        self.joining.send(claim.key.clone(), attempt, serve).await?
+        self.joining
+            .send((claim.key.clone(), is_reserved), attempt, serve)
+            .await?
     }
 
     async fn attempt_batch(
@@ -37,17 +65,21 @@ impl Handle {
         attempts: Vec<(Claim, Mode)>,
     ) -> Result<Vec<Answer>, StoreError> {
         let mut answers = Vec::with_capacity(attempts.len());
-        let mut may_join = true;
+        let (mut may_join, began) = (true, SystemClock.now());
+        self.refresh_waiters(&attempts, began).await;
         while let rest @ [(claim, mode), ..] = &attempts[answers.len()..] {
-            let began = SystemClock.now();
             let joined = if may_join {
                 self.join_as_batch(rest, began).await
             } else {
                 None
             };
             if let Some((mut lock, count)) = joined {
-                for (claim, mode) in &rest[..count] {
-                    answers.push(self.perform_steps(claim, *mode, began, &mut lock).await);
+                let refusals = self.refuse_waiting(&rest[..count], &lock).await;
+                for ((claim, mode), refusal) in rest.iter().zip(refusals) {
+                    answers.push(match refusal {
+                        Some(busy) => Ok(SharedAttempt::Busy(busy)),
+                        None => self.perform_steps(claim, *mode, began, &mut lock).await,
+                    });
                 }
             } else {
                 // If this request is granted, the others can join its group.
@@ -57,6 +89,39 @@ impl Handle {
             }
         }
         Ok(answers)
+    }
+
+    /// Returns the refusal of each request that only has to wait. They share the work that grows with the lock's keys.
+    async fn refuse_waiting(
+        &self,
+        attempts: &[(Claim, Mode)],
+        lock: &Snapshot,
+    ) -> Vec<Option<Busy>> {
+        let (rules, described) = (OnceLock::new(), OnceLock::new());
+        let mut refusals = Vec::with_capacity(attempts.len());
+        for (claim, mode) in attempts {
+            refusals.push(match lock.next_cached(claim, *mode, &rules) {
+                Step::Wait => Some(self.queued(claim, *mode, lock, &described).await),
+                _ => None,
+            });
+        }
+        refusals
+    }
+
+    /// Extends the leases of the queued requests to their TTL, counted from `began`. Otherwise each grant would need a
+    /// keep-alive and a read of its own, as it does if this fails.
+    async fn refresh_waiters(&self, attempts: &[(Claim, Mode)], began: Moment) {
+        let shared = &self.shared;
+        let short = attempts.iter().filter_map(|(claim, _)| {
+            let (State::Queued(_), own) = shared.claims.find(&shared.names.of(claim).id)? else {
+                return None;
+            };
+            let end = began + shared.granted_ttl(claim.ttl).as_duration();
+            (shared.leases.find(own.lease)?.end() < end).then_some(own.lease)
+        });
+        let short = Vec::from_iter(short);
+        let kept = keep_alive(&self.connection, &shared.leases, &short);
+        kept.await.ok();
     }
 
     async fn attempt_unbatched(&self, claim: &Claim, mode: Mode, began: Moment) -> Answer {
@@ -96,8 +161,10 @@ impl Handle {
             self.shared.names.of(claim),
             self.shared.granted_ttl(claim.ttl),
         );
-        for _ in 0..MAX_TRIES {
-            let entry = match lock.next(claim, mode) {
+        for tries in 0..MAX_TRIES {
+            // The first try of a new request assumes that the lock is free.
+            let entry = match queue_if_lost(lock.next(claim, mode), claim, mode, tries > JOIN_TRIES)
+            {
                 Step::Granted(entry) => entry,
                 Step::Write(entry) => {
                     self.write(&claim.key, lock, vec![entry]).await?;
@@ -121,7 +188,7 @@ impl Handle {
                 }
                 Step::Wait => {
                     return Ok(SharedAttempt::Busy(
-                        self.queued(claim, &name, mode, lock).await,
+                        self.queued(claim, mode, lock, &OnceLock::new()).await,
                     ));
                 }
             };
@@ -164,15 +231,21 @@ impl Handle {
         Ok(())
     }
 
-    /// Writes existing keys if the lock has not changed. Updates `lock` in any case.
+    /// Writes existing keys unless the lock has changed in a way that matters. Returns whether it did, and updates `lock`
+    /// in any case.
     pub(crate) async fn write(
         &self,
         key: &LockKey,
         lock: &mut Snapshot,
         entries: Vec<Entry>,
-    ) -> Result<(), StoreError> {
+    ) -> Result<bool, StoreError> {
         let names = &self.shared.names;
-        let mut when = lock.is_unchanged(names, key);
+        let are_reserved = entries.iter().all(|entry| lock.is_reserved(entry));
+        let mut when = if are_reserved {
+            lock.is_same_group(names, key)
+        } else {
+            lock.is_unchanged(names, key)
+        };
         when.extend(entries.iter().map(is_unchanged));
         let write = Txn::new()
             .when(when)
@@ -181,14 +254,18 @@ impl Handle {
         let reply = self.txn(write).await?;
         if !reply.succeeded {
             *lock = Snapshot::read(names, &reply)?;
-            return Ok(());
+            return Ok(false);
         }
-        (lock.revision, lock.term) = (reply.revision, reply.term);
+        lock.term = reply.term;
+        // Otherwise the snapshot may lack later keys, and must fail `is_unchanged`.
+        if !are_reserved {
+            lock.revision = reply.revision;
+        }
         for mut entry in entries {
             entry.modified = reply.revision;
             lock.update(&entry);
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Puts a key for each request if the conditions `when` hold. Returns whether they did. Updates `lock` in any case.
@@ -296,7 +373,7 @@ impl Handle {
         let last = &self.shared.last_group;
         let mut known = last.get(key);
         let mut is_current = known.is_none();
-        for _ in 0..2 {
+        for _ in 0..JOIN_TRIES {
             let mut lock = match known.take() {
                 Some(lock) => lock,
                 None => self.read_lock(key).await.ok()?,
@@ -315,34 +392,83 @@ impl Handle {
                 }
                 known = Some(lock);
             } else if is_current && !lock.entries.is_empty() {
-                return self.advance_queue(lock, attempts, began).await.ok()?;
+                return self
+                    .advance_queue(lock, attempts, began, false)
+                    .await
+                    .ok()?;
             } else if lock.entries.is_empty() {
                 return None;
             }
             is_current = true;
         }
-        None
+        self.advance_queue(known?, attempts, began, true)
+            .await
+            .ok()?
     }
 
     /// Serves the first requests on a contended lock that was just read: the waiters whose turn it is join in one
-    /// transaction, and new requests queue concurrently. The result is that of [`Self::join_as_batch`].
+    /// transaction, and new requests queue concurrently. The result is that of [`Self::join_as_batch`], and
+    /// `has_lost` is for [`queue_if_lost`].
     async fn advance_queue(
         &self,
         mut lock: Snapshot,
         attempts: &[(Claim, Mode)],
         began: Moment,
+        has_lost: bool,
     ) -> Result<Option<(Snapshot, usize)>, StoreError> {
+        for tries in 1.. {
+            let (count, admitted, queueing) = self.plan(&lock, attempts, has_lost);
+            let [(Claim { key, .. }, _), _, ..] = &attempts[..count] else {
+                break;
+            };
+            if admitted.is_empty() && queueing.is_empty() || tries == MAX_TRIES {
+                return Ok(Some((lock, count)));
+            }
+            if !admitted.is_empty() {
+                self.write(key, &mut lock, admitted).await?;
+            }
+            if !queueing.is_empty() {
+                // Revisions are the order of the queue, so each key needs its own transaction.
+                let puts = queueing.iter().map(|joining| async move {
+                    let unread = &mut Snapshot::default();
+                    self.put_keys(joining, began, unread, Vec::new()).await
+                });
+                let puts = join_all(puts).await;
+                puts.into_iter().try_for_each(|put| put.map(drop))?;
+                lock = self.read_lock(key).await?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns how many of the first requests [`Self::advance_queue`] can serve, the keys of the waiters among them that
+    /// join, and the new keys of those that queue.
+    fn plan<'a>(
+        &self,
+        lock: &Snapshot,
+        attempts: &'a [(Claim, Mode)],
+        has_lost: bool,
+    ) -> (usize, Vec<Entry>, Vec<[PendingKey<'a>; 1]>) {
         let (mut holds, shared) = (HashSet::new(), &self.shared);
         let is_plain = |(claim, mode): &&(Claim, Mode)| {
             let known = shared.claims.find(&shared.names.of(claim).id);
             let is_answered = known.is_none_or(|(state, _)| state != State::Trying);
             !mode.is_exclusive() && is_answered && holds.insert(claim.hold)
         };
-        let (mut after, mut count) = (lock.clone(), 0);
+        let (mut after, mut state, mut count) = (lock.clone(), OnceLock::new(), 0);
         let (mut admitted, mut queueing) = (Vec::new(), Vec::new());
         for (claim, mode) in attempts.iter().take(self.max_keys()).take_while(is_plain) {
-            match after.next(claim, *mode) {
+            match queue_if_lost(
+                after.next_cached(claim, *mode, &state),
+                claim,
+                *mode,
+                has_lost,
+            ) {
                 Step::Write(entry) if after.waiters().any(|waiter| waiter.key == entry.key) => {
+                    // The state counts reserved permits already.
+                    if !after.is_reserved(&entry) {
+                        state.take();
+                    }
                     after.update(&entry);
                     admitted.push(entry);
                 }
@@ -353,23 +479,7 @@ impl Handle {
             }
             count += 1;
         }
-        let [(Claim { key, .. }, _), _, ..] = &attempts[..count] else {
-            return Ok(None);
-        };
-        if !admitted.is_empty() {
-            self.write(key, &mut lock, admitted).await?;
-        }
-        if !queueing.is_empty() {
-            // Revisions are the order of the queue, so each key needs its own transaction.
-            let puts = queueing.iter().map(|joining| async move {
-                let unread = &mut Snapshot::default();
-                self.put_keys(joining, began, unread, Vec::new()).await
-            });
-            let puts = join_all(puts).await;
-            puts.into_iter().try_for_each(|put| put.map(drop))?;
-            lock = self.read_lock(key).await?;
-        }
-        Ok(Some((lock, count)))
+        (count, admitted, queueing)
     }
 
     /// How many keys one transaction can write: each has its own condition, and there are three for the lock.
@@ -381,14 +491,13 @@ impl Handle {
     fn joining<'a>(&self, lock: &Snapshot, attempts: &'a [(Claim, Mode)]) -> Vec<PendingKey<'a>> {
         let (shared, mut after) = (&self.shared, lock.clone());
         let mut joining = Vec::new();
-        for (claim, mode) in attempts.iter().take(self.max_keys()) {
-            let name = shared.names.of(claim);
+        let is_new =
+            |(claim, _): &&(Claim, Mode)| shared.claims.find(&shared.names.of(claim).id).is_none();
+        for (claim, mode) in attempts.iter().take(self.max_keys()).take_while(is_new) {
             match after.next(claim, *mode) {
-                Step::Join(value)
-                    if value.group.is_some() && shared.claims.find(&name.id).is_none() =>
-                {
+                Step::Join(value) if value.group.is_some() => {
                     // The key has a placeholder name until it gets a lease.
-                    let key = format!("{}{}", name.lock(), joining.len());
+                    let key = format!("{}{}", shared.names.of(claim).lock(), joining.len());
                     after.entries.push(Entry::new(key, value.clone(), 0));
                     joining.push((claim, value));
                 }
@@ -398,19 +507,28 @@ impl Handle {
         joining
     }
 
-    /// Records that a request is queued, and describes what blocks it.
-    async fn queued(&self, claim: &Claim, name: &Name, mode: Mode, lock: &Snapshot) -> Busy {
+    /// Records that a request is queued, and describes what blocks it. Calls for one snapshot can share `state`.
+    async fn queued(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        lock: &Snapshot,
+        state: &OnceLock<LockState>,
+    ) -> Busy {
         let own = lock.entries.iter().find(|entry| entry.has(claim));
         if let Some(own) = own {
             let mut own = own.clone();
             own.refused = lock.revision;
             let claims = &self.shared.claims;
-            claims.set(&name.id, State::Queued(None), own);
+            claims.set(&self.shared.names.of(claim).id, State::Queued(None), own);
+        }
+        if let Some(state) = state.get() {
+            return state.busy(claim, mode);
         }
         let left = match lock.entries.first() {
             Some(first) => self.remaining(first.lease, own.is_some()).await,
             None => std::time::Duration::ZERO,
         };
-        lock.state(|_| left).busy(claim, mode)
+        state.get_or_init(|| lock.state(|_| left)).busy(claim, mode)
     }
 }

@@ -4,7 +4,12 @@
 //! does so if its value names the group that it has joined. So clients that know no groups, such as those
 //! of version 0.1, wait until all members have released.
 
-use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    num::NonZeroU32,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use etcd_client::{Compare, CompareOp, GetResponse, TxnOp, TxnOpResponse};
 use lock_core::{
@@ -195,6 +200,16 @@ impl Snapshot {
 
     /// Returns the next step toward a grant in this mode.
     pub(crate) fn next(&self, claim: &Claim, mode: Mode) -> Step {
+        self.next_cached(claim, mode, &OnceLock::new())
+    }
+
+    /// Like [`next`](Self::next). Calls can share the `state`, whose cost grows with the number of keys.
+    pub(crate) fn next_cached(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        state: &OnceLock<LockState>,
+    ) -> Step {
         let ticket = self.ticket();
         if let Some(entry) = self.members().find(|entry| entry.has(claim)) {
             let mut entry = entry.clone();
@@ -211,7 +226,7 @@ impl Snapshot {
             return Step::Write(entry);
         }
         let own = self.entries.iter().find(|entry| entry.has(claim));
-        let state = self.state(|_| Duration::from_secs(1));
+        let state = state.get_or_init(|| self.state(|_| Duration::from_secs(1)));
         let mut value = Value::new(claim);
         value.set_mode(claim.hold, mode);
         if !state.admits(claim, mode) {
@@ -253,16 +268,39 @@ impl Snapshot {
     /// newest member still exists, so the lock was never free. Other keys may have been deleted.
     pub(crate) fn is_unchanged(&self, names: &Names, key: &LockKey) -> Vec<Compare> {
         let lock = names.lock(key);
-        let Some(member) = self.members().last() else {
+        if self.entries.is_empty() {
             let is_free = Compare::create_revision(lock, CompareOp::Equal, 0);
             return vec![is_free.with_prefix()];
-        };
-        let later = self.revision + 1;
-        vec![
-            Compare::create_revision(member.key.as_str(), CompareOp::Equal, member.created),
-            Compare::mod_revision(lock, CompareOp::Less, later).with_prefix(),
-            Compare::mod_revision(names.limit(key), CompareOp::Less, later),
-        ]
+        }
+        let mut when = self.is_same_group(names, key);
+        when.push(Compare::mod_revision(lock, CompareOp::Less, self.revision + 1).with_prefix());
+        when
+    }
+
+    /// Like [`is_unchanged`](Self::is_unchanged) for a lock with members, but keys may have been written.
+    pub(crate) fn is_same_group(&self, names: &Names, key: &LockKey) -> Vec<Compare> {
+        let exists = |it: &Entry| Compare::create_revision(&*it.key, CompareOp::Equal, it.created);
+        let limit = Compare::mod_revision(names.limit(key), CompareOp::Less, self.revision + 1);
+        let member = self.members().last().map(exists);
+        member.into_iter().chain([limit]).collect()
+    }
+
+    /// Whether the snapshot admits this waiter even if other keys have been written since. Without that, each arrival and
+    /// each other grant would defeat its write.
+    ///
+    /// The waiter's permits are reserved from the moment its key exists. Every version admits a later request only
+    /// beside all waiters ahead of it, and from a snapshot that has all earlier keys. So:
+    ///
+    /// * A later key, including an upgrade, has counted this waiter or still waits. A member's own key only gains holds
+    ///   that its permits cover.
+    /// * An earlier key was counted by this snapshot, as a member or as a waiter, and keeps its mode or lowers it.
+    /// * If a later request with a larger limit was granted meanwhile, this one counts as granted before it, at its read.
+    /// * The ticket changes only with an upgrade, or when the group ends. The remaining conditions rule out the latter.
+    ///
+    /// The hold count and release request of an explicit owner depend on its other keys, so it has no such exemption.
+    pub(crate) fn is_reserved(&self, entry: &Entry) -> bool {
+        let is_only_hold = matches!(entry.value.holds[..], [hold] if hold.as_u128() == entry.value.owner.as_u128());
+        is_only_hold && entry.is_shared() && self.waiters().any(|it| it.key == entry.key)
     }
 
     /// Updates the snapshot after a key was written.

@@ -129,15 +129,14 @@ impl Queue {
         // Members behind a waiter are not counted, so that a long queue is not read to its end.
         let members = self.keys.values().take_while(|entry| self.is_member(entry));
         let members: Vec<_> = members.map(mode).collect();
-        let mut waiters = self.keys.values().filter(|entry| !self.is_member(entry));
-        let mut next = Vec::from_iter(waiters.next());
-        for waiter in waiters.take(if members.is_empty() { 0 } else { FRONT - 1 }) {
-            let ahead = next.iter().map(|entry| mode(entry));
-            if !fits(members.iter().copied(), ahead, mode(waiter), None) {
-                break;
-            }
-            next.push(waiter);
-        }
+        let waiters = self.keys.values().filter(|entry| !self.is_member(entry));
+        let mut next = Vec::from_iter(waiters.take(if members.is_empty() { 1 } else { FRONT }));
+        // Each check adds up all members, so this is a binary search.
+        let fitting = Vec::from_iter(1..next.len()).partition_point(|&index| {
+            let ahead = next[..index].iter().map(|entry| mode(entry));
+            fits(members.iter().copied(), ahead, mode(next[index]), None)
+        });
+        next.truncate(1 + fitting);
         next
     }
 
