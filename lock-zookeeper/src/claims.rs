@@ -78,6 +78,8 @@ pub(crate) struct ClaimNode {
     pub(crate) busy: Option<Busy>,
     /// Notified when this process sees that the request can be granted.
     pub(crate) turn: Arc<Notify>,
+    /// Whether `turn` was notified since the last refusal, whose position is then outdated.
+    pub(crate) is_notified: bool,
     /// Whether the hold is moving between sessions, so that its old node may still exist.
     pub(crate) may_have_two_nodes: bool,
     /// What must happen before another attempt is worthwhile.
@@ -133,6 +135,7 @@ impl ClaimNode {
             version_if_sole_holder: None,
             busy: None,
             turn: Arc::default(),
+            is_notified: false,
             may_have_two_nodes: false,
             wait_for: None,
             expects_turn: false,
@@ -239,7 +242,8 @@ impl Claims {
 
     /// Wakes a request, if it is waiting in this process.
     pub(crate) fn notify(&self, id: &str) {
-        if let Some(Entry::Exists(claim_node)) = self.0.lock().get(id) {
+        if let Some(Entry::Exists(claim_node)) = self.0.lock().get_mut(id) {
+            claim_node.is_notified = true;
             claim_node.turn.notify_waiters();
         }
     }

@@ -8,7 +8,7 @@ use crate::{
         cleanup::CreatedLocks,
         join::{JoinRequest, NodeGrant},
         renewal::Renewing,
-        snapshot::Queue,
+        snapshot::{Queue, ReadKind},
     },
     record::Data,
 };
@@ -25,7 +25,7 @@ pub(crate) struct StoreState {
     pub(crate) created: CreatedLocks,
     pub(crate) clock: ServerClock,
     /// Batches queue reads by session ID and lock.
-    pub(crate) reads: KeyBatcher<(i64, String), (), Arc<Queue>>,
+    pub(crate) reads: KeyBatcher<(i64, String), ReadKind, Arc<Queue>>,
     /// Batches requests to join a group, by session ID and lock.
     pub(crate) joins: KeyBatcher<(i64, String), JoinRequest, Option<NodeGrant>>,
     pub(crate) renewing: Renewing,

@@ -7,7 +7,7 @@ use lock_core::Claim;
 use zookeeper_client::{Client, Error, EventType};
 
 use crate::{
-    claims::{ClaimNode, Versions, WaitFor},
+    claims::{ClaimNode, Claims, Versions, WaitFor},
     handle::StoreState,
     ops::snapshot::Queue,
     record::{claim_path, lock_path, node_id},
@@ -21,7 +21,7 @@ impl StoreState {
     pub(crate) async fn wait(&self, claim: &Claim) {
         let lock = lock_path(&self.root, &claim.key);
         let id = claim_path(&lock, claim);
-        let Some(claim_node) = self.claims.get(&id) else {
+        let Some(claim_node) = self.claims.get(&id).filter(|it| !it.is_notified) else {
             return;
         };
         let _kept = self.claims.keep_position(&id);
@@ -33,11 +33,13 @@ impl StoreState {
             self.claims.update(&id, |node| node.expects_turn = true);
         }
     }
+}
 
+impl Claims {
     /// Wakes all waiters of this process that can be granted the lock now, so that they join in one batch.
     pub(crate) fn notify_next(&self, lock: &str, queue: &Queue) {
         for next in queue.next() {
-            self.claims.notify(&node_id(lock, next.owner, next.hold));
+            self.notify(&node_id(lock, next.owner, next.hold));
         }
     }
 }
@@ -45,7 +47,7 @@ impl StoreState {
 impl ClaimNode {
     fn is_far_back(&self) -> bool {
         let position = self.busy.as_ref().and_then(|busy| busy.position);
-        !self.is_held && position.is_some_and(|position| position > FAR_BACK)
+        !self.is_held && !self.is_notified && position.is_some_and(|position| position > FAR_BACK)
     }
 
     /// Whether a waiter far back in the queue still has its node, and its predecessor is still waiting. Version 0 means

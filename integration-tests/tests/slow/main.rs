@@ -11,6 +11,7 @@ mod migration;
 mod outage;
 mod packets;
 mod proxied;
+mod queued_readers;
 mod rolling_restarts;
 mod round_trips;
 mod sale;

@@ -17,7 +17,7 @@ use crate::{
         create::{OwnNode, Purpose},
         foreign,
         join::{JoinRequest, NodeGrant},
-        snapshot::{Queue, read},
+        snapshot::{Queue, ReadKind, read},
     },
     record::{Entries, Node, claim_path, lock_path, to_bytes},
 };
@@ -56,7 +56,12 @@ impl StoreState {
                     OwnNode::Created(claim_node, Some(queue)) => (claim_node, true, queue),
                     // The session has just written, so this read is up to date.
                     OwnNode::Created(claim_node, None) => {
-                        let queue = self.read_queue(&claim_node.session, &lock).await?;
+                        let kind = if mode.is_exclusive() {
+                            ReadKind::Plain
+                        } else {
+                            ReadKind::Group
+                        };
+                        let queue = self.read_queue_as(&claim_node.session, &lock, kind).await?;
                         (claim_node, true, queue)
                     }
                     OwnNode::Existing(mut claim_node)
@@ -77,7 +82,7 @@ impl StoreState {
                         {
                             return Ok(SharedAttempt::Busy(busy));
                         }
-                        let queue = self.current_queue(&claim_node, &lock).await?;
+                        let queue = self.current_queue(&claim_node, &lock, mode).await?;
                         (claim_node, false, queue)
                     }
                 };
@@ -96,7 +101,7 @@ impl StoreState {
                 }
                 self.confirm(claim, &claim_node, &queue, is_written).await?
             } else if is_queued && queue.admits(claim, mode) {
-                self.notify_next(&lock, &queue);
+                self.claims.notify_next(&lock, &queue);
                 let joining = self.joining(claim, mode, claim_node.clone(), queue);
                 self.join_holders(&lock, joining).await?
             } else if let Some(busy) = self.busy(claim, &claim_node, &lock, &queue).await? {
@@ -167,7 +172,13 @@ impl StoreState {
         &self,
         claim_node: &ClaimNode,
         lock: &str,
+        mode: Mode,
     ) -> Result<Arc<Queue>, StoreError> {
+        if !mode.is_exclusive() {
+            return self
+                .read_queue_as(&claim_node.session, lock, ReadKind::SyncedGroup)
+                .await;
+        }
         let queue = self.read_queue(&claim_node.session, lock).await?;
         if queue.is_held_by(claim_node.name()) {
             return Ok(queue);
@@ -277,6 +288,7 @@ impl StoreState {
         };
         self.claims.update(&id, |claim_node| {
             claim_node.busy = Some(busy.clone());
+            claim_node.is_notified = false;
             claim_node.wait_for = Some(wait_for);
             claim_node.seen = (queue.version, queue.children);
         });

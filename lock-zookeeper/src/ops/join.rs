@@ -17,9 +17,9 @@ use crate::{
     handle::StoreState,
     ops::{
         admin::{read_data, token},
-        snapshot::{Queue, read},
+        snapshot::{Queue, ReadKind, read_as},
     },
-    record::{Data, Entries, to_bytes},
+    record::{Data, Entries, Node, to_bytes},
 };
 
 /// A server closes the connection after a request above `jute.maxbuffer`, just under 1 MB by default (the
@@ -106,7 +106,9 @@ async fn join_admitted(
     let mut conflicts = 0;
     loop {
         let begin = Instant::now();
-        let queue = read(session, lock).await.map_err(store_error)?;
+        let queue = read_as(session, lock, ReadKind::Group)
+            .await
+            .map_err(store_error)?;
         let is_admitted = |request: &JoinRequest| {
             let name = request.node.name();
             queue.has(name) && !queue.is_held_by(name) && queue.admits(&request.claim, request.mode)
@@ -136,21 +138,26 @@ async fn write(
     claims: &[&JoinRequest],
 ) -> Result<Vec<NodeGrant>, StoreError> {
     let holders = queue.holders();
-    let (Some(request), Some(first)) = (claims.first(), holders.first()) else {
+    let (Some(request), Some(first), Some(last)) =
+        (claims.first(), holders.first(), holders.last())
+    else {
         return Ok(Vec::new());
     };
     queue.check_writable(lock)?;
-    let first_path = format!("{lock}/{}", first.name);
-    let Some((first_data, stat)) = read_data(session, &first_path).await? else {
-        return Ok(Vec::new());
-    };
+    let read_node = async |node: &Node| read_data(session, &format!("{lock}/{}", node.name)).await;
     // An upgrade gets a new token, so that former members cannot write with the same one.
     let is_upgrade = request.mode.is_exclusive() && queue.is_shared();
-    let (created, founder) = if is_upgrade {
-        (request.node.created, request.claim.owner)
-    } else {
-        let founder = queue.founder().unwrap_or(first.owner);
-        (queue.token.unwrap_or(stat.czxid), founder)
+    let mut first_data = None;
+    let (created, founder) = match (queue.token, queue.founder().unwrap_or(first.owner)) {
+        _ if is_upgrade => (request.node.created, request.claim.owner),
+        (Some(token), founder) => (token, founder),
+        (None, founder) => match read_node(first).await? {
+            Some((data, stat)) => {
+                first_data = Some(data);
+                (stat.czxid, founder)
+            }
+            None => return Ok(Vec::new()),
+        },
     };
     let list = holder_list(queue, claims, created, founder)?;
     let mut data = Vec::with_capacity(claims.len());
@@ -159,10 +166,10 @@ async fn write(
         let own = holders
             .iter()
             .find(|node| node.owner == request.claim.owner);
-        let revocation = match own.filter(|_| !is_upgrade) {
-            None => None,
-            Some(own) if own == first => first_data.revocation.clone(),
-            Some(own) => match read_data(session, &format!("{lock}/{}", own.name)).await? {
+        let revocation = match (own.filter(|_| !is_upgrade), &first_data) {
+            (None, _) => None,
+            (Some(own), Some(data)) if own == first => data.revocation.clone(),
+            (Some(own), _) => match read_node(own).await? {
                 Some((own, _)) => own.revocation,
                 None => return Ok(Vec::new()),
             },
@@ -172,8 +179,9 @@ async fn write(
             ..request.data.clone()
         });
     }
-    // The grant lasts as long as any holder's node exists. A hold that moves needs its own.
-    let holder = request.moves_from.as_ref().unwrap_or(&first.name);
+    // The grant lasts as long as any holder's node exists, and the newest is the least likely to be released meanwhile.
+    // A hold that moves needs its own.
+    let holder = request.moves_from.as_ref().unwrap_or(&last.name);
     let nodes = claims
         .iter()
         .map(|request| request.node.path.as_str())

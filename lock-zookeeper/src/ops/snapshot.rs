@@ -288,6 +288,18 @@ fn count<'a>(nodes: impl Iterator<Item = &'a Node>) -> u32 {
     holds.len() as u32
 }
 
+/// How a queue is read. Each kind also serves the purposes of those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ReadKind {
+    /// One request, and a second round trip if the lock has a list of holders.
+    Plain,
+    /// Requests that list at once, for a lock that probably has one.
+    Group,
+    /// Also up to date on a server that lags. A session's requests are executed in order, so the read waits for a `sync`
+    /// that is sent just before it ("Consistency Guarantees" in the programmer's guide).
+    SyncedGroup,
+}
+
 impl StoreState {
     /// Like [`read`], but concurrent calls share the next read that starts.
     pub(crate) async fn read_queue(
@@ -295,24 +307,51 @@ impl StoreState {
         session: &Client,
         lock: &str,
     ) -> Result<Arc<Queue>, StoreError> {
-        let (session, lock) = (session.clone(), lock.to_owned());
+        self.read_queue_as(session, lock, ReadKind::Plain).await
+    }
+
+    /// Like [`read_queue`](Self::read_queue), with a choice of `kind`.
+    ///
+    /// Each read wakes this process's waiters that fit into the group. Their watches would wake them one after the other.
+    pub(crate) async fn read_queue_as(
+        &self,
+        session: &Client,
+        lock: &str,
+        kind: ReadKind,
+    ) -> Result<Arc<Queue>, StoreError> {
+        let (session, lock, claims) = (session.clone(), lock.to_owned(), self.claims.clone());
         let key = (session.session_id().0, lock.clone());
-        let serve = move |calls: Vec<()>| {
-            let (session, lock) = (session.clone(), lock.clone());
+        let serve = move |kinds: Vec<ReadKind>| {
+            let (session, lock, claims) = (session.clone(), lock.clone(), claims.clone());
+            let kind = kinds.iter().copied().fold(ReadKind::Plain, Ord::max);
             async move {
-                let queue = Arc::new(read(&session, &lock).await.map_err(store_error)?);
-                Ok(vec![queue; calls.len()])
+                let queue = Arc::new(read_as(&session, &lock, kind).await.map_err(store_error)?);
+                if queue.is_shared() {
+                    claims.notify_next(&lock, &queue);
+                }
+                Ok(vec![queue; kinds.len()])
             }
         };
-        self.reads.send(key, (), serve).await
+        self.reads.send(key, kind, serve).await
     }
 }
 
-/// Reads a consistent snapshot of a lock's queue. Retries if the list of holders changes between reading the children
-/// and the data. A lock without a node is free.
+/// Reads a consistent snapshot of a lock's queue. A lock without a node is free.
 pub(crate) async fn read(session: &Client, lock: &str) -> Result<Queue, Error> {
+    read_as(session, lock, ReadKind::Plain).await
+}
+
+/// Like [`read`]. Retries if the list of holders changes between reading the children and the data.
+pub(crate) async fn read_as(session: &Client, lock: &str, kind: ReadKind) -> Result<Queue, Error> {
     loop {
-        let (names, stat) = match session.get_children(lock).await {
+        // The driver sends a request when its future is created.
+        let sync = (kind == ReadKind::SyncedGroup).then(|| session.sync("/"));
+        let children = session.get_children(lock);
+        let list = (kind >= ReadKind::Group).then(|| session.get_data(lock));
+        if let Some(sync) = sync {
+            sync.await?;
+        }
+        let (names, stat) = match children.await {
             Err(Error::NoNode) => return Ok(Queue::default()),
             answer => answer?,
         };
@@ -323,7 +362,7 @@ pub(crate) async fn read(session: &Client, lock: &str) -> Result<Queue, Error> {
         if stat.data_length == 0 {
             return Ok(Queue::new(children, &Entries::default(), &stat));
         }
-        match session.get_data(lock).await {
+        match list.unwrap_or_else(|| session.get_data(lock)).await {
             Ok((data, now)) if now.mzxid == stat.mzxid => {
                 let entries = serde_json::from_slice(&data);
                 return Ok(Queue {
