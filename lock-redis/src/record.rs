@@ -7,7 +7,7 @@
 //! | --- | --- | --- | --- |
 //! | `claim` | string | The holder; absent when free | With the lease, or the claim window after a handover |
 //! | `queue` | sorted set | Waiting holds, scored by strictly increasing arrival time in Unix µs | `token_retention` after the last arrival |
-//! | `waiters` | hash | An entry per queued hold; `owner:OWNER` while that owner waits; `many:OWNER` if it had several waits at once | With `queue` |
+//! | `waiters` | hash | An entry per queued hold; `owner:OWNER` while that owner waits; `many:OWNER` if it had several waits at once; `offered`, the channel of the last handover | With `queue` |
 //! | `token` | string | The last token in decimal, followed by `+` if there may be waiters | `token_retention` after the grant |
 //! | `members` | hash | Shared locks: `token`, without which the rest is invalid; `used`, the total permits; an entry per owner | 1 s after `claim` |
 //! | `leases` | sorted set | Shared locks: owners, scored by lease expiry in Unix ms | 1 s after `claim` |
@@ -55,7 +55,9 @@
 //! * *Request release* appends `REVOCATION` if absent.
 //! * *Handover* pops the first waiter, skipping any whose channel has no subscriber (if `PUBSUB NUMSUB` is permitted).
 //!   It reserves the lock for the claim window and notifies the waiter, which must then acquire the full lease. With an
-//!   empty queue, it deletes `claim`.
+//!   empty queue, it deletes `claim`. If `claim` has expired, it first *probes* all waiters with the channel `offered`:
+//!   it notifies each and prepends `00` to its `PID`, or removes it if those zeros are already there. A waiter's next
+//!   attempt removes the zeros. `offered` is only a hint, which versions before 0.1.7 neither read nor update.
 //!
 //! # Shared locks
 //!
@@ -65,9 +67,8 @@
 //! exclusive hold counts as 2⁴⁰ permits, and a sole exclusive member is stored as an ordinary holder. A shared waiter
 //! that receives a handover converts the lock to a group.
 //!
-//! To detect a dead first waiter, a blocked shared request notifies it, prepends `00` to its `PID`, and sets `told` in
-//! `members` to `HOLD MILLIS`. The waiter's next attempt removes the zeros; if none comes within the claim window, the
-//! waiter is removed.
+//! To detect a dead first waiter, a blocked shared request probes it, and sets `told` in `members` to `HOLD MILLIS`. If no
+//! attempt comes within the claim window, the waiter is removed, and the others with its channel are probed.
 //!
 //! A member that joins while `claim` has a `REVOCATION` gets the field `request:OWNER` in `members`, which replaces it
 //! and is empty until the next release request. `REVOCATION` is replaced or removed when no member has it any longer.

@@ -8,6 +8,7 @@
 mod conformance;
 mod errors;
 mod examine;
+mod frozen;
 mod lifecycle;
 mod model;
 mod permissions;

@@ -2,13 +2,14 @@
 
 use std::{
     collections::HashMap,
+    num::NonZeroU32,
     sync::{Arc, Mutex},
     time::Instant,
 };
 
 use futures_util::future::join_all;
 use integration_tests::servers::redis::RedisServer;
-use lock_core::{LockClient, LockGuard, conformance::Subject};
+use lock_core::{DistributedLock, LockClient, LockGuard, Mode, conformance::Subject};
 
 use crate::support::*;
 
@@ -71,6 +72,36 @@ fn record_grant(used: &PermitUsage, name: &str, permits: u32, guard: &LockGuard)
     *now += permits;
     assert!(*now <= LIMIT, "{now} permits in use");
     *token = guard.token().as_u64().max(*token);
+}
+
+/// The waiters never retry, so each stays in the queue after its notification.
+#[tokio::test]
+async fn release_notifies_only_waiters_that_newly_fit() {
+    let server = RedisServer::start();
+    let (store, waiting) = (store(&server).await, store(&server).await);
+    let mode = Mode::shared(NonZeroU32::MIN, NonZeroU32::new(10).unwrap());
+    let mut members = Vec::from_iter((0..10).map(|_| claim_for("l", 600_000)));
+    for member in &members {
+        let _ = store.try_acquire_shared(member, mode).await.unwrap();
+    }
+    for _ in 0..20 {
+        let _ = waiting
+            .try_acquire_shared(&queuing("l"), mode)
+            .await
+            .unwrap();
+    }
+    server.command(&["CONFIG", "RESETSTAT"]);
+    for member in members.drain(..5) {
+        store.release_shared(&member).await.unwrap();
+    }
+    assert_eq!(server.calls("publish"), 5);
+
+    // Another request removes an expired member, whose permit no release will report.
+    let owner = members[0].owner.to_string();
+    server.command(&["ZADD", "distlock:{l}:leases", "1", &owner]);
+    let renewed = store.renew_shared(&[(members[1].clone(), mode)]).await;
+    assert!(renewed[0].is_ok());
+    assert_eq!(server.calls("publish"), 5 + 6);
 }
 
 #[tokio::test]

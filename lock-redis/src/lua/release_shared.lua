@@ -59,7 +59,8 @@ return guarded(function()
 	else
 		return -2
 	end
+	local before = member.permits
 	store_member(owner, member)
-	settle(claim, 1)
+	settle(claim, 1, before - member.permits)
 	return member.count
 end)

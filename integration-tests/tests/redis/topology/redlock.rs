@@ -16,6 +16,7 @@ use lock_core::{
 use lock_redis::RedisLock;
 
 use crate::{
+    frozen::{assert_order_behind_unpolled_waiter, assert_two_missed_turns},
     sharing::assert_readers_skip_dead_writer,
     support::{Fixture, PATIENCE, eventually, ms, queued, user},
 };
@@ -243,6 +244,20 @@ async fn readers_neither_refuse_nor_fence_each_other() {
 #[tokio::test]
 async fn dead_writer_delays_readers_briefly() {
     assert_readers_skip_dead_writer(&shared()).await;
+}
+
+#[tokio::test]
+async fn frozen_process_misses_two_turns_at_most() {
+    let subject = shared();
+    tokio::join!(
+        assert_two_missed_turns(&subject, "mutex", lock_core::Mode::Exclusive),
+        assert_two_missed_turns(&subject, "readers", lock_core::Mode::READ),
+    );
+}
+
+#[tokio::test]
+async fn unpolled_waiter_keeps_order_of_other_calls() {
+    assert_order_behind_unpolled_waiter(&shared()).await;
 }
 
 #[tokio::test]

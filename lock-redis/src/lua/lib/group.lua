@@ -20,8 +20,32 @@ local function effective_mode(permits, limit)
 	return math.min(permits, limit), limit
 end
 
-local function waiter_mode(hold)
-	return effective_mode(read_mode(redis.call('HGET', WAITERS, 'mode:' .. hold)))
+-- Iterates over the first `count` waiters, with their position, hold, permits and limit. Most callers stop early, so it
+-- reads them in growing chunks.
+local function front(count)
+	local position, offset, holds, modes = 0, 0, {}, {}
+	local text, permits, limit
+	return function()
+		if position == offset + #holds then
+			offset = position
+			holds = position < count and redis.call('ZRANGE', QUEUE, position, math.min(count, 4 * position + 4) - 1) or {}
+			if #holds == 0 then
+				return nil
+			end
+			local fields = {}
+			for index, hold in ipairs(holds) do
+				fields[index] = 'mode:' .. hold
+			end
+			modes = redis.call('HMGET', WAITERS, unpack(fields))
+		end
+		position = position + 1
+		-- Neighbors usually have the same mode.
+		if modes[position - offset] ~= text then
+			text = modes[position - offset]
+			permits, limit = effective_mode(read_mode(text))
+		end
+		return position, holds[position - offset], permits, limit
+	end
 end
 
 local function used_permits()
@@ -95,8 +119,7 @@ local function permits_ahead(hold, member)
 	if ahead > FRONT then
 		return nil
 	end
-	for _, other in ipairs(ahead > 0 and redis.call('ZRANGE', QUEUE, 0, ahead - 1) or {}) do
-		local permits, limit = waiter_mode(other)
+	for _, _, permits, limit in front(ahead) do
 		used = used + permits
 		if used > limit then
 			return nil
@@ -106,26 +129,30 @@ local function permits_ahead(hold, member)
 end
 
 -- Notifies the waiters at the front of the queue that fit into the group, starting at position `from`.
-local function notify_admissible(from)
-	local holds = redis.call('ZRANGE', QUEUE, 0, FRONT - 1)
-	if #holds == 0 then
+-- With `freed`, it skips those that already fitted before so many permits were released. Each change that lets a waiter
+-- fit must therefore notify it. Like `permits_ahead`, this counts a queued hold even if its entry is missing.
+local function notify_admissible(from, freed)
+	local length = redis.call('ZCARD', QUEUE)
+	if length == 0 then
 		-- Clear the mark, so that the next attempt skips the queue.
 		redis.call('SETRANGE', CLAIM, 0, '-')
 	end
-	local used = used_permits()
-	for position, hold in ipairs(holds) do
-		local waiter = read_waiter(redis.call('HGET', WAITERS, hold))
-		local permits, limit = waiter_mode(hold)
+	if length < from then
+		return
+	end
+	local used, is_new = used_permits(), not freed
+	for position, hold, permits, limit in front(FRONT) do
 		-- The first waiter may be a member that wants more permits.
-		local member = position == 1 and waiter and load_member(waiter.owner)
-		if used + permits - (member and member.permits or 0) > limit then
+		local waiter = position == 1 and read_waiter(redis.call('HGET', WAITERS, hold))
+		local member = waiter and load_member(waiter.owner)
+		local needed = used + permits - (member and member.permits or 0)
+		if needed > limit then
 			return
 		end
+		used, is_new = used + permits, is_new or needed + freed > limit
+		waiter = is_new and position >= from and (waiter or read_waiter(redis.call('HGET', WAITERS, hold)))
 		if waiter then
-			used = used + permits
-			if position >= from then
-				notify(waiter.channel, hold)
-			end
+			notify(waiter.channel, hold)
 		end
 	end
 end
@@ -197,6 +224,7 @@ local function live_claim()
 	if redis.call('EXISTS', LEASES) == 1 then
 		if #expired > 0 then
 			update_request(claim)
+			notify_admissible(1)
 		end
 		expire_writes()
 		return claim
@@ -223,8 +251,8 @@ local function convert_to_group(claim)
 end
 
 -- Completes a change of the members. An empty group is handed over, and a sole exclusive member becomes an ordinary
--- holder. Otherwise the waiters that fit are notified, starting at position `from`.
-local function settle(claim, from)
+-- holder. Otherwise the waiters that fit are notified; see `notify_admissible`.
+local function settle(claim, from, freed)
 	local owners = redis.call('ZRANGE', LEASES, 0, 1)
 	if #owners == 0 then
 		redis.call('DEL', MEMBERS, LEASES)
@@ -235,7 +263,7 @@ local function settle(claim, from)
 	update_request(claim)
 	local member = #owners == 1 and load_member(owners[1])
 	if not member or has_shared_hold(member) then
-		notify_admissible(from)
+		notify_admissible(from, freed)
 		return
 	end
 	local holds = {}

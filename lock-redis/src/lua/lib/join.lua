@@ -33,22 +33,23 @@ local function remove_dead_first_waiter(hold)
 	local waiter = read_waiter(redis.call('HGET', WAITERS, first))
 	local probed, probed_at = read_probe(redis.call('HGET', MEMBERS, 'told'))
 	local is_overdue = probed == first and time - probed_at >= tonumber(WINDOW)
-	if not waiter or has_subscriber(waiter.channel) == false and waiter.channel ~= '-' or is_overdue and waiter.is_probed then
+	if not waiter then
 		redis.call('ZREM', QUEUE, first)
-		delete_waiter(first, waiter and waiter.owner or '')
-		redis.call('HDEL', WAITERS, 'mode:' .. first)
-		if waiter then
-			-- The waiter may be subscribed on another server. It then rejoins at its position.
-			notify(waiter.channel, first)
+		delete_waiter(first, '', 'mode:' .. first)
+		return true
+	end
+	local has_missed_turn = is_overdue and waiter.is_probed
+	-- A waiter without a subscriber may be subscribed on another server.
+	if has_missed_turn or has_subscriber(waiter.channel) == false and waiter.channel ~= '-' then
+		remove_waiter(first, waiter)
+		if has_missed_turn then
+			missed_turn(waiter.channel, hold)
 		end
 		return true
 	end
 	if probed ~= first or is_overdue then
-		-- The waiter's next attempt rewrites its entry, which clears the flag.
-		waiter.is_probed = true
 		redis.call('HSET', MEMBERS, 'told', format_probe(first, time))
-		redis.call('HSET', WAITERS, first, format_waiter(waiter))
-		notify(waiter.channel, first)
+		probe(first, waiter)
 	end
 	return false
 end

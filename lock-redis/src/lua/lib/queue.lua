@@ -50,9 +50,9 @@ local function set_token(claim, token)
 	redis.call('SET', CLAIM, format_claim(claim), 'KEEPTTL')
 end
 
--- Deletes the fields of a waiter that has left the queue.
-local function delete_waiter(hold, owner)
-	redis.call('HDEL', WAITERS, hold, 'owner:' .. owner)
+-- Deletes the fields of a waiter that has left the queue, and any further ones.
+local function delete_waiter(hold, owner, ...)
+	redis.call('HDEL', WAITERS, hold, 'owner:' .. owner, ...)
 end
 
 -- A script may set its caller's channel. Notifications for it are collected for the reply instead of being published.
@@ -108,23 +108,60 @@ local function notify_handover(hold, holder, following, entries)
 	notify(holder.channel, message)
 end
 
+-- Notifies a waiter, and flags it until its next attempt rewrites its entry.
+local function probe(hold, waiter)
+	waiter.is_probed = true
+	-- The server may be out of memory.
+	redis.pcall('HSET', WAITERS, hold, format_waiter(waiter))
+	notify(waiter.channel, hold)
+end
+
+-- Removes a waiter that seems dead. If it is alive, it rejoins at its position.
+local function remove_waiter(hold, waiter)
+	redis.call('ZREM', QUEUE, hold)
+	delete_waiter(hold, waiter.owner, 'mode:' .. hold)
+	notify(waiter.channel, hold)
+end
+
+-- Handles a turn that a waiter with this channel has missed. Either its process is frozen, or only that call is not
+-- being polled. So the process's other waiters are probed, and keep their places. Those that are still flagged at its
+-- next missed turn have been silent for a claim window, and are removed together. `attempting` is known to be alive.
+local function missed_turn(channel, attempting)
+	local fields = redis.call('HGETALL', WAITERS)
+	for i = 1, #fields, 2 do
+		local hold, waiter = fields[i], read_waiter(fields[i + 1])
+		if waiter and waiter.channel == channel and hold ~= attempting then
+			if waiter.is_probed then
+				remove_waiter(hold, waiter)
+			else
+				probe(hold, waiter)
+			end
+		end
+	end
+end
+
 -- Grants a free lock to the first live waiter for the claim window, and notifies that waiter to request the full
 -- lease. Without waiters or a valid token, the lock stays free.
 --
--- `last_token` is optional. If `attempting` is the first waiter, it is only removed from the queue, because the
--- running script grants it the lock. Returns the first live waiter's hold, or nil.
+-- `last_token` is nil if the last grant has expired, which may be a missed turn. If `attempting` is the first waiter, it is
+-- only removed from the queue, because the running script grants it the lock. Returns the first live waiter's hold, or nil.
 local function hand_over(last_token, attempting)
+	local offered = not last_token and redis.call('HGET', WAITERS, 'offered')
+	if offered then
+		missed_turn(offered, attempting)
+	end
 	while true do
 		local hold = redis.call('ZPOPMIN', QUEUE)[1]
 		if not hold then
 			redis.call('DEL', CLAIM)
+			redis.call('HDEL', WAITERS, 'offered')
 			return nil
 		end
 		local following = redis.call('ZRANGE', QUEUE, 0, 1)
 		local entries = redis.call('HMGET', WAITERS, hold, unpack(following))
 		local waiter = read_waiter(entries[1])
 		if waiter then
-			delete_waiter(hold, waiter.owner)
+			delete_waiter(hold, waiter.owner, 'offered')
 			if hold == attempting then
 				return hold
 			end
@@ -141,6 +178,8 @@ local function hand_over(last_token, attempting)
 				if not token or grant(claim, WINDOW, #following > 0).err then
 					-- The server is out of memory, or the token key is foreign. The lock is released anyway.
 					redis.call('DEL', CLAIM)
+				elseif #following > 0 then
+					redis.pcall('HSET', WAITERS, 'offered', channel)
 				end
 				notify_handover(hold, waiter, following, entries)
 				notify_owner(waiter.owner)
