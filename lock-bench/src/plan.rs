@@ -34,7 +34,8 @@ pub enum Scenario {
     Rush,
     /// Acquire/release cycles of readers that share one key.
     Readers,
-    /// Acquire/release cycles of tasks that compete for the eight permits of a semaphore.
+    /// Acquire/release cycles of tasks that compete for the eight permits of a semaphore, and the use of a larger
+    /// one by tasks that hold their permits.
     Semaphore,
     /// Acquiring and releasing 20 free locks at once.
     LockAll,
@@ -124,7 +125,7 @@ pub struct Plan {
     pub deaths: usize,
     /// The TTL of the holders that are killed.
     pub short: Duration,
-    /// The number of idle locks, of idle waiters, and of idle clients.
+    /// The number of idle locks, of idle waiters, and of idle clients. The larger semaphore has a tenth as many permits.
     pub at_rest: usize,
     /// The TTL of idle locks.
     pub rest: Duration,

@@ -48,6 +48,8 @@ pub enum Metric {
     SmallestShare,
     /// The time of a cycle on a slow network, in round trips.
     RoundTrips,
+    /// The share of a semaphore's permits that are in use while tasks wait for them, in percent.
+    PermitsInUse,
 }
 
 impl Metric {
@@ -62,7 +64,7 @@ impl Metric {
             | Self::SalesPerSecond => "1/s",
             Self::RequestsPerHandover | Self::Connections | Self::RoundTrips => "1",
             Self::DeathToGrant | Self::LongestWait => "ms",
-            Self::FailedBuyers | Self::SmallestShare => "%",
+            Self::FailedBuyers | Self::SmallestShare | Self::PermitsInUse => "%",
             Self::ClientCpu => "ms/s",
             Self::ClientMemory => "KiB",
             Self::CpuPerRenewal | Self::AddedDelay => "us",
@@ -93,6 +95,7 @@ impl Metric {
             Self::AddedDelay => "added_delay",
             Self::SmallestShare => "smallest_share",
             Self::RoundTrips => "round_trips",
+            Self::PermitsInUse => "permits_in_use",
         }
     }
 }
@@ -219,6 +222,7 @@ mod tests {
             Metric::AddedDelay,
             Metric::SmallestShare,
             Metric::RoundTrips,
+            Metric::PermitsInUse,
         ] {
             assert_eq!(serde_json::json!(metric), metric.name());
         }

@@ -135,6 +135,9 @@ fn expected_metrics(store: &str, contender: &str) -> Vec<(&'static str, &'static
     if contender == "distributed-lock-redis" {
         metrics.push(("semaphore", "pairs_per_second"));
     }
+    if contender == "distributed-lock-redis" || contender == "distlock" && store != "redlock" {
+        metrics.push(("semaphore", "permits_in_use"));
+    }
     if is_ours || is_baseline {
         metrics.extend([("readers", "pair_latency"), ("lock_all", "pair_latency")]);
         if store != "redlock" {

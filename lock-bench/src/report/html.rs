@@ -172,6 +172,12 @@ const SECTIONS: &[Section] = &[
                 "cycles/s",
             ),
             PlotSpec::All(
+                Scenario::Semaphore,
+                Metric::PermitsInUse,
+                "Permits in use",
+                "%",
+            ),
+            PlotSpec::All(
                 Scenario::LockAll,
                 Metric::PairLatency,
                 "Twenty locks at once",

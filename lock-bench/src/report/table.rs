@@ -317,6 +317,7 @@ fn metric_heading(metric: Metric) -> &'static str {
         Metric::AddedDelay => "added delay, µs",
         Metric::SmallestShare => "smallest share, %",
         Metric::RoundTrips => "round trips",
+        Metric::PermitsInUse => "permits in use, %",
     }
 }
 
@@ -401,6 +402,9 @@ fn describe_metric(metric: Metric) -> &'static str {
             "The grants of the task that got the fewest, in percent of the mean."
         }
         Metric::RoundTrips => "The time of a cycle with replies 40 ms late, divided by that delay.",
+        Metric::PermitsInUse => {
+            "For this figure, 200 tasks in four clients compete for 100 permits instead, and hold each for 50 to 150 ms."
+        }
     }
 }
 

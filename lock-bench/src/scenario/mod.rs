@@ -5,6 +5,7 @@ mod cycles;
 mod death;
 mod idle;
 mod latency;
+mod permits;
 mod reentry;
 mod rush;
 
@@ -52,7 +53,8 @@ impl Participants<'_> {
             Scenario::Pairs => cycles::run(self, scenario, Cycle::Exclusive, &plan.tasks).await,
             Scenario::Readers => cycles::run(self, scenario, Cycle::Read, &[1, plan.sharers]).await,
             Scenario::Semaphore => {
-                cycles::run(self, scenario, Cycle::Permit, &[plan.sharers]).await
+                cycles::run(self, scenario, Cycle::Permit, &[plan.sharers]).await?;
+                permits::run(self).await
             }
             Scenario::LockAll => {
                 cycles::run(self, scenario, Cycle::All, &[1]).await?;

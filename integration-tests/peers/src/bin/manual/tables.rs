@@ -71,6 +71,7 @@ pub(crate) fn shared(run: &Run) -> String {
         ("Read cycle, µs", (Readers, 1, PairLatency)),
         ("Reads/s", (Readers, 64, PairsPerSecond)),
         ("Permits/s", (Semaphore, 64, PairsPerSecond)),
+        ("Permits in use, %", (Semaphore, 200, PermitsInUse)),
     ];
     let records = run.0.iter().filter(|it| it.contender != "floor");
     comparison(&Run(records.cloned().collect()), Readers, &columns)
