@@ -3,12 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use distlock::{Acquire, DistributedLock, GuardSet, LockClient, LockGuard, Owner, Wait};
+use distlock::{Acquire, GuardSet, LockClient, LockClientBuilder, LockGuard, Owner, Wait};
 use parking_lot::Mutex;
 
 use crate::{
     Contender, Features, Held, Kind, Locks, Result, Scenario, Target, baseline,
-    record::{MANY_CLIENTS, MUTEX},
+    record::{MANY_CLIENTS, MAX_IN_FLIGHT, MUTEX},
 };
 
 /// Returns the baseline and the distlock contenders for a kind of store.
@@ -22,6 +22,7 @@ pub fn ours(kind: Kind) -> Vec<Box<dyn Contender>> {
     }
     all.push(Box::new(Variant(kind, MUTEX, Scenario::Semaphore)));
     all.push(Box::new(Variant(kind, MANY_CLIENTS, Scenario::Rush)));
+    all.push(Box::new(Variant(kind, MAX_IN_FLIGHT, Scenario::RushMany)));
     all
 }
 
@@ -63,11 +64,14 @@ impl Contender for Distlock {
     }
 
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
-        open(distlock::open(&target.url).await?, target)
+        open(
+            LockClient::builder(distlock::open(&target.url).await?),
+            target,
+        )
     }
 }
 
-/// distlock under another name. It runs in only one scenario, which chooses a different workload for that name.
+/// distlock under another name. It runs in only one scenario, with a different workload or setting.
 struct Variant(Kind, &'static str, Scenario);
 
 #[async_trait]
@@ -85,7 +89,12 @@ impl Contender for Variant {
     }
 
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
-        Distlock(self.0).open(target).await
+        let mut client = LockClient::builder(distlock::open(&target.url).await?);
+        if self.1 == MAX_IN_FLIGHT {
+            // The manual's advice, for the sale's four clients.
+            client = client.max_in_flight(25);
+        }
+        open(client, target)
     }
 }
 
@@ -112,15 +121,15 @@ impl Contender for AsyncCommit {
         use distlock::postgres::{PostgresLock, SynchronousCommit};
         let builder = PostgresLock::builder(&target.url)?;
         let builder = builder.synchronous_commit(SynchronousCommit::Off);
-        open(Arc::new(builder.connect().await?), target)
+        open(
+            LockClient::builder(Arc::new(builder.connect().await?)),
+            target,
+        )
     }
 }
 
-fn open(store: Arc<dyn DistributedLock>, target: &Target) -> Result<Arc<dyn Locks>> {
-    let client = LockClient::builder(store)
-        .ttl(target.ttl)
-        .wait(Wait::Forever)
-        .build()?;
+fn open(client: LockClientBuilder, target: &Target) -> Result<Arc<dyn Locks>> {
+    let client = client.ttl(target.ttl).wait(Wait::Forever).build()?;
     Ok(adapt(client, &target.prefix))
 }
 

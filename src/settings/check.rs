@@ -64,6 +64,11 @@ fn check_options(config: &LockConfig) -> Result<(), InvalidSetting> {
         let message = format!("it is {renewal}; it must be shorter than `ttl`, which is {ttl}");
         return Err(InvalidSetting::new("renewal", message));
     }
+    if config.max_in_flight.is_some() && config.strict_fifo {
+        let message =
+            "it is part of admission control, which `strict_fifo` turns off; remove one of them";
+        return Err(InvalidSetting::new("max_in_flight", message));
+    }
     check_token_offset(config)?;
     check_also(config)?;
     if let Some(prefix) = &config.prefix {

@@ -181,6 +181,12 @@ pub(super) fn client_keys(config: &LockConfig) -> Vec<Key> {
             config.max_waiters,
             "Maximum number of waiters per client and lock; further calls fail with `Busy`.",
         ),
+        Key::new(
+            "max_in_flight",
+            POSITIVE,
+            config.max_in_flight,
+            "Maximum number of new lock requests in flight per client, for a rush on many locks. Excludes `strict_fifo`.",
+        ),
         Key::flag(
             "strict_fifo",
             config.strict_fifo,

@@ -100,6 +100,8 @@ macro_rules! define_config {
             pub max_holds: u32,
             /// The maximum number of waiters per client and lock; `None` for no limit.
             pub max_waiters: Option<u32>,
+            /// The maximum number of new lock requests in flight per client; `None` for no fixed limit.
+            pub max_in_flight: Option<u32>,
             /// Whether every waiter joins the store's queue at once, even in overload.
             pub strict_fifo: bool,
             /// The client name, shown by `inspect` and in the `client` metric label.
@@ -131,6 +133,7 @@ macro_rules! define_config {
                     operation_timeout: Duration::from_secs(5),
                     max_holds: 1000,
                     max_waiters: None,
+                    max_in_flight: None,
                     strict_fifo: false,
                     label: None,
                     metrics_by_key: false,
@@ -232,6 +235,9 @@ impl LockConfig {
             .metrics_by_key(self.metrics_by_key);
         if let Some(limit) = self.max_waiters {
             client = client.max_waiters(limit);
+        }
+        if let Some(limit) = self.max_in_flight {
+            client = client.max_in_flight(limit);
         }
         if let Some(limit) = self.max_hold {
             client = client.max_hold(limit);

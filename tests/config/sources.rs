@@ -38,6 +38,28 @@ fn toml_yaml_json_and_variables_load_same_config() {
     }
 }
 
+/// The server does not exist, so `connect` would fail otherwise if it tried to reach it.
+#[cfg(feature = "redis")]
+#[tokio::test]
+async fn max_in_flight_is_loaded_and_checked_before_connecting() {
+    let url = ("DISTLOCK_URL", "redis://localhost:1");
+    let mut config = variables(&[url, ("DISTLOCK_MAX_IN_FLIGHT", "4")])
+        .load()
+        .unwrap();
+    assert_eq!(config.max_in_flight, Some(4));
+    let file = load("a.toml", "url = 'redis://localhost:1'\nmax_in_flight = 4");
+    assert_eq!(file.unwrap(), config);
+
+    let zero = error_of(variables(&[url, ("DISTLOCK_MAX_IN_FLIGHT", "0")]).load());
+    assert!(zero.contains("DISTLOCK_MAX_IN_FLIGHT"), "{zero}");
+    config.strict_fifo = true;
+    let both = error_of(config.connect().await.map(|_| config.clone()));
+    assert!(
+        both.contains("max_in_flight") && both.contains("strict_fifo"),
+        "{both}"
+    );
+}
+
 #[test]
 fn later_sources_take_precedence() {
     let directory = ConfigDir::new();

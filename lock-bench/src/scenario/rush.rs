@@ -29,7 +29,8 @@ pub(super) async fn run(participants: &mut Participants<'_>, scenario: Scenario)
     let mut names = Vec::new();
     for index in participants.eligible(scenario, POOL_SIZE) {
         // Both sales need a contender that can wait with a timeout.
-        if participants.contenders[index].takes_part(Scenario::Rush, &participants.target) {
+        let contender = &participants.contenders[index];
+        if is_ours(contender.name()) || contender.takes_part(Scenario::Rush, &participants.target) {
             names.push(participants.name(index));
         }
     }

@@ -81,7 +81,7 @@ impl<'a> PendingRequest<'a> {
         let counts = self.place.request.is_none() && !self.place.attempt_in_flight;
         self.slot
             .take()
-            .or_else(|| counts.then(|| limiter.bypass(now)))
+            .or_else(|| counts.then(|| limiter.retry(now)))
     }
 
     /// Whether the call has sent a request, or inherited one.

@@ -1,17 +1,19 @@
 //! Limits a client's attempts in flight over all locks, so that a saturated store keeps answering in time.
 //!
-//! This module counts and times the attempts, and queues the calls that exceed the limit. The [`Controller`] sets it.
+//! This module counts and times the attempts, and queues the calls that exceed the limit. The [`Controller`] sets it,
+//! and `max_in_flight` caps it.
 //!
 //! | Rule | What it does |
 //! | --- | --- |
 //! | Pacing | Below a limit of one, the client pauses between attempts. Large fleets need that. A [`LULL`] ends it. |
 //! | Outage | If the store only returns errors, there is no limit, so that every call gets one promptly. |
+//! | Cap | `max_in_flight` applies from the first call on. A waiter's further attempts do not count against it, since a store may hold them back for its next batch. |
 //! | Bypass | Only a call's first attempt waits, and only if it is not reentrant and its set holds no lock. |
 //! | Newest first | Waiters are FIFO, but LIFO in [`Overload`]. One that far outlasts the others still goes first. |
 //! | Poll delay | The time between an attempt's wakeup and its poll does not count as latency, unless there is a limit. |
 //! | Expiry | An attempt counts for two [`PERIOD`]s at most, so unpolled futures cannot exhaust the limit. |
 //!
-//! Each rule has a test in the simulator's `admission/limiter.rs`.
+//! Each rule has a test in the simulator's `admission/limiter.rs` or `max_in_flight.rs`.
 
 use std::{
     collections::BTreeMap,
@@ -54,19 +56,36 @@ pub(crate) struct Limiter {
 }
 
 impl Limiter {
-    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+    pub(super) fn new(clock: Arc<dyn Clock>, max_in_flight: Option<u32>) -> Self {
         Self {
             clock,
-            state: Mutex::default(),
+            state: Mutex::new(State {
+                max_in_flight,
+                ..State::default()
+            }),
             has_waiters: Notify::new(),
         }
     }
 
-    /// Counts an attempt that never waits.
+    /// Counts a first attempt that never waits.
     pub(crate) fn bypass(self: &Arc<Self>, now: Moment) -> Slot {
         let mut state = self.state.lock();
         state.advance(now);
         Slot::new(self, state.occupy(now))
+    }
+
+    /// Counts a waiter's further attempt, which never waits either.
+    pub(crate) fn retry(self: &Arc<Self>, now: Moment) -> Slot {
+        let mut state = self.state.lock();
+        state.advance(now);
+        state.slots[0].retries += 1;
+        Slot::new(
+            self,
+            SlotInfo {
+                is_retry: true,
+                ..state.occupy(now)
+            },
+        )
     }
 
     /// Returns a slot for a call's first attempt, unless the call has to wait.
@@ -100,7 +119,9 @@ impl Limiter {
     /// call since, or else the last failure.
     pub(crate) fn diagnosis(&self, started: Moment) -> Option<Result<(), StoreError>> {
         let state = self.state.lock();
-        state.control.limit()?;
+        if state.control.limit().is_none() && state.max_in_flight.is_none() {
+            return None;
+        }
         match &state.last_error {
             Some(error) => Some(Err(error.clone())),
             None => (state.last_reply >= started).then_some(Ok(())),
@@ -305,12 +326,14 @@ struct SlotInfo {
     at: Moment,
     period: u64,
     in_flight: usize,
+    is_retry: bool,
 }
 
 /// The attempts in flight and the calls that wait. Callers pass the time.
 #[derive(Debug, Default)]
 struct State {
     control: Controller,
+    max_in_flight: Option<u32>,
     /// The number of the current [`PERIOD`].
     period: u64,
     /// The slots of the current period and of the previous one.
@@ -335,6 +358,8 @@ struct State {
 #[derive(Clone, Copy, Debug, Default)]
 struct Slots {
     occupied: usize,
+    /// How many occupied slots belong to further attempts of waiters in the store's queue.
+    retries: usize,
     /// How many occupied slots belong to waiters that have not been polled since their admission.
     unclaimed: usize,
 }
@@ -367,12 +392,24 @@ impl State {
         self.slots.iter().map(|it| it.occupied).sum()
     }
 
+    fn is_outage(&self, now: Moment) -> bool {
+        self.last_error.is_some() && now >= self.last_reply + RECENT
+    }
+
     fn has_room(&self, now: Moment) -> bool {
-        self.control.limit().is_none_or(|limit| {
-            let pause = PACING_INTERVAL.mul_f64((1.0 / limit - 1.0).max(0.0));
-            (self.in_flight() as f64) < limit.round().max(1.0)
-                && now.since(self.vacated_at) >= pause
-        })
+        let first_attempts = || {
+            self.slots
+                .iter()
+                .map(|it| it.occupied - it.retries)
+                .sum::<usize>()
+        };
+        let is_capped = |max: u32| first_attempts() >= max as usize && !self.is_outage(now);
+        !self.max_in_flight.is_some_and(is_capped)
+            && self.control.limit().is_none_or(|limit| {
+                let pause = PACING_INTERVAL.mul_f64((1.0 / limit - 1.0).max(0.0));
+                (self.in_flight() as f64) < limit.round().max(1.0)
+                    && now.since(self.vacated_at) >= pause
+            })
     }
 
     fn occupy(&mut self, now: Moment) -> SlotInfo {
@@ -381,12 +418,14 @@ impl State {
             at: now,
             period: self.period,
             in_flight: self.in_flight(),
+            is_retry: false,
         }
     }
 
     fn vacate(&mut self, sent: SlotInfo, now: Moment) {
         if let Some(slots) = self.slots_of(sent) {
             slots.occupied -= 1;
+            slots.retries -= usize::from(sent.is_retry);
             self.vacated_at = now;
         }
     }
@@ -412,7 +451,7 @@ impl State {
         self.expire(now);
         let is_overloaded = self.overload.is_active(now);
         (self.control).update(self.in_flight(), !self.waiters.is_empty(), now);
-        if self.last_error.is_some() && now >= self.last_reply + RECENT {
+        if self.is_outage(now) {
             self.control.remove_limit();
         }
         while let Some((&(oldest, _), _)) = self.waiters.first_key_value()

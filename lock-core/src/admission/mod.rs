@@ -59,6 +59,7 @@ const TICK: Duration = Duration::from_millis(10);
 pub(crate) struct Limits {
     pub(crate) strict_fifo: bool,
     pub(crate) max_waiters: Option<u32>,
+    pub(crate) max_in_flight: Option<u32>,
 }
 
 /// The gates of the locks that a client is acquiring.
@@ -99,7 +100,8 @@ impl Ticks {
 impl Admission {
     pub(crate) fn new(limits: Limits, clock: Arc<dyn Clock>, metrics: Arc<Metrics>) -> Self {
         Self {
-            limiter: (!limits.strict_fifo).then(|| Arc::new(Limiter::new(clock.clone()))),
+            limiter: (!limits.strict_fifo)
+                .then(|| Arc::new(Limiter::new(clock.clone(), limits.max_in_flight))),
             limits,
             clock,
             metrics,

@@ -155,6 +155,34 @@ impl LockClientBuilder {
         self
     }
 
+    /// Limits how many new lock requests this client has in flight, over all locks. By default there is
+    /// no limit until the store is saturated, and the minimum is 1.
+    ///
+    /// Set this if a rush on many locks can exceed what the store serves, as in a flash sale of many
+    /// items. For a nearby store, choose about 100 divided by the number of clients, but more than this
+    /// client's normal calls per second times the store's reply time in seconds. The client makes at
+    /// most `limit` new requests per reply time; further calls wait in the client, within their own wait.
+    ///
+    /// Renewals, releases, reentrant acquisitions and a `lock_all` that holds a lock are never held
+    /// back, and waiters in the store's queue do not count. The limit is suspended while the store
+    /// only returns errors. It cannot be combined with [`strict_fifo`](Self::strict_fifo).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use lock_core as distlock;
+    /// # use std::sync::Arc;
+    /// # use distlock::{LockClient, MemoryLock};
+    /// # let store = Arc::new(MemoryLock::new());
+    /// // One of 25 instances.
+    /// let locks = LockClient::builder(store).max_in_flight(4).build()?;
+    /// # Ok::<(), lock_core::Error>(())
+    /// ```
+    pub fn max_in_flight(mut self, limit: u32) -> Self {
+        self.options.limits.max_in_flight = Some(limit);
+        self
+    }
+
     /// Sets the name that operators see when they inspect a lock, which is also the `client` label
     /// of metrics.
     ///
@@ -235,10 +263,16 @@ impl LockClientBuilder {
             ("operation_timeout", options.operation_timeout.is_zero()),
             ("max_holds", options.max_holds == 0),
             ("max_waiters", options.limits.max_waiters == Some(0)),
+            ("max_in_flight", options.limits.max_in_flight == Some(0)),
         ];
         if let Some((name, _)) = zero.into_iter().find(|(_, is_zero)| *is_zero) {
             return Err(Error::InvalidConfig {
                 what: format!("{name} is zero; it must be greater than zero"),
+            });
+        }
+        if options.limits.max_in_flight.is_some() && options.limits.strict_fifo {
+            return Err(Error::InvalidConfig {
+                what: "max_in_flight is part of admission control, which strict_fifo turns off; remove one of them".into(),
             });
         }
         let asker = Asker::this_process(self.label.as_deref())?;

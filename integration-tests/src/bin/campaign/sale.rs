@@ -29,6 +29,9 @@ const MANY_ITEMS_SALE: Sale = Sale {
     window: ms(25_000),
     ..ONE_ITEM_SALE
 };
+/// The many-item sale with [`FLEET`] clients, which set `max_in_flight`.
+const FLEET_SALE: Sale = ONE_ITEM_SALE;
+const FLEET: usize = 25;
 const CALM_WINDOW: Duration = ms(3000);
 /// The number of buyers, with a free lock each, that measure the store's rate.
 const FREE_BUYERS: usize = 64;
@@ -41,6 +44,7 @@ const SECOND_LOAD: f64 = 4.0;
 /// With this TTL, the unrelated lock survives only if it is renewed during the sale.
 const UNRELATED_TTL: Duration = ms(10_000);
 const MAX_ERROR_PERCENT: f64 = 1.0;
+const MAX_FLEET_ERROR_PERCENT: f64 = 0.1;
 const MAX_RECOVERY: Duration = ms(2000);
 
 #[derive(Args)]
@@ -81,7 +85,7 @@ pub(crate) fn run(options: &Options) -> ExitCode {
                 store,
                 Deployment::Redis | Deployment::Postgres | Deployment::Etcd
             ) {
-                judge(check_many_items(options, store, 25));
+                judge(check_many_items(options, store, FLEET));
             }
         }
     }
@@ -91,7 +95,7 @@ pub(crate) fn run(options: &Options) -> ExitCode {
 #[tokio::main]
 async fn check_one_item(options: &Options, store: Deployment) -> Verdict {
     let servers = start_servers(store);
-    let shop = open_shop(&connect(options, &servers, 100).await, WORK).await;
+    let shop = open_shop(&connect(options, &servers, 100, None).await, WORK).await;
     let few = Shop {
         clients: shop.clients[..4].to_vec(),
         work: WORK,
@@ -110,14 +114,23 @@ async fn check_one_item(options: &Options, store: Deployment) -> Verdict {
         rush.sales >= calm / 3.0,
         "less than a third of the calm rate",
     );
-    Ok(sells & check_errors(rush.failed_percent))
+    Ok(sells & check_errors(rush.failed_percent, MAX_ERROR_PERCENT))
 }
 
 #[tokio::main]
 async fn check_many_items(options: &Options, store: Deployment, clients: usize) -> Verdict {
     let name = format!("{store:?}, many items, {clients} clients");
+    let (sale, max_in_flight, max_errors) = match clients {
+        // As docs/overload.md recommends.
+        FLEET => (
+            FLEET_SALE,
+            Some(100 / FLEET as u32),
+            MAX_FLEET_ERROR_PERCENT,
+        ),
+        _ => (MANY_ITEMS_SALE, None, MAX_ERROR_PERCENT),
+    };
     let servers = start_servers(store);
-    let clients = connect(options, &servers, clients).await;
+    let clients = connect(options, &servers, clients, max_in_flight).await;
     let shop = open_shop(&clients, WORK).await;
     let keys = (0..FREE_BUYERS).map(|buyer| format!("free/{buyer}"));
     let free = shop.calm(keys, CALM_WINDOW).await?;
@@ -129,7 +142,7 @@ async fn check_many_items(options: &Options, store: Deployment, clients: usize) 
         let load = (multiple * last).max(1.0) as usize;
         let unrelated = clients[0].lock(format!("leader/{step}"));
         let unrelated = unrelated.ttl(UNRELATED_TTL).await?;
-        let rush = shop.rush(&catalog, load, MANY_ITEMS_SALE).await;
+        let rush = shop.rush(&catalog, load, sale).await;
 
         // The sale has recovered when all buyers have left and the ten most popular items were locked again.
         let popular = (0..10).map(async |item| {
@@ -140,9 +153,9 @@ async fn check_many_items(options: &Options, store: Deployment, clients: usize) 
         let recovery = rush.last_arrival.elapsed();
         println!(
             "{name}, {load} buyers/s: {:.0} sales/s, {:.2}% errors ({} after {:?}), recovery {recovery:.2?}",
-            rush.sales, rush.failed_percent, rush.late_failures, MANY_ITEMS_SALE.ramp
+            rush.sales, rush.failed_percent, rush.late_failures, sale.ramp
         );
-        passed &= check_errors(rush.failed_percent);
+        passed &= check_errors(rush.failed_percent, max_errors);
         passed &= check(
             unrelated.is_held() && unrelated.release().await.is_ok(),
             "the unrelated lock was lost or not released",
@@ -157,20 +170,28 @@ async fn check_many_items(options: &Options, store: Deployment, clients: usize) 
     Ok(passed & check(last / best >= 0.5, "less than half of the best rate"))
 }
 
-async fn connect(options: &Options, servers: &Servers, count: usize) -> Vec<LockClient> {
+async fn connect(
+    options: &Options,
+    servers: &Servers,
+    count: usize,
+    max_in_flight: Option<u32>,
+) -> Vec<LockClient> {
     let mut clients = Vec::new();
     for _ in 0..count {
         let store = connected(async || distlock::open(&servers.url()).await).await;
-        let builder = LockClient::builder(store).strict_fifo(options.strict_fifo);
+        let builder = match max_in_flight.filter(|_| !options.strict_fifo) {
+            Some(limit) => LockClient::builder(store).max_in_flight(limit),
+            None => LockClient::builder(store).strict_fifo(options.strict_fifo),
+        };
         clients.push(builder.build().expect("valid options"));
     }
     clients
 }
 
-fn check_errors(percent: f64) -> bool {
+fn check_errors(percent: f64, limit: f64) -> bool {
     check(
-        percent < MAX_ERROR_PERCENT,
-        &format!("{percent:.1}% of the buyers got errors"),
+        percent < limit,
+        &format!("{percent:.2}% of the buyers got errors"),
     )
 }
 

@@ -5,7 +5,7 @@ pub const SETTINGS: &[(&str, &str)] = &[
     (
         "",
         "prefix also also_prefix move token_offset ttl wait max_hold renewal operation_timeout max_holds \
-         max_waiters strict_fifo label metrics_by_key tls.ca tls.certificate tls.key",
+         max_waiters max_in_flight strict_fifo label metrics_by_key tls.ca tls.certificate tls.key",
     ),
     (
         "redis",

@@ -2,6 +2,7 @@
 
 mod inheritance;
 mod limiter;
+mod max_in_flight;
 mod rules;
 
 use std::{cell::RefCell, rc::Rc};
