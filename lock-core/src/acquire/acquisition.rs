@@ -10,13 +10,10 @@ use std::{
 use tracing::Instrument;
 
 use crate::{
-    Asker, Busy, Claim, Error, HoldId, LockGuard, LockKey, Membership, Mode, Moment, OwnerId,
-    Result, StoreError, Ttl, Wait,
-    acquire::{
-        pending::PendingRequest,
-        retry::{Deadlines, Refusal},
-    },
-    admission::AdmissionPermit,
+    Asker, Claim, Error, HoldId, LockGuard, LockKey, Membership, Mode, Moment, OwnerId, Result,
+    StoreError, Ttl, Wait,
+    acquire::{pending::PendingRequest, retry::Deadlines},
+    admission::{AdmissionPermit, Refusal},
     backend::timeout,
     client::{Inner, reentry::Entry, shutdown::Phase},
     host::PausedTime,
@@ -92,7 +89,7 @@ impl<'a> Acquisition<'a> {
         once.holds_others = true;
         let limit = self.deadlines.first_limit(now);
         let acquired = timeout(limit, once.acquire_unrecorded(now, &mut None)).await;
-        let cut_off = |_| Err(self.refused(self.deadlines.presumed_refusal(now)));
+        let cut_off = |_| Err(self.error_after(self.deadlines.presumed_refusal(now)));
         let mut guard = acquired.unwrap_or_else(cut_off)?;
         guard.wait = self.deadlines.wait;
         record_grant(self.metrics.acquiring(&self.key), &guard);
@@ -105,8 +102,10 @@ impl<'a> Acquisition<'a> {
             return Ok(());
         }
         let error = match error {
-            Error::Busy { busy, .. } => self.refused(Some(Ok(*busy))),
-            Error::Timeout { busy, .. } => self.refused(Some(Ok(*busy.unwrap_or_default()))),
+            Error::Busy { busy, .. } => self.error_after(Some(Refusal::Busy(*busy))),
+            Error::Timeout { busy, .. } => {
+                self.error_after(Some(Refusal::Busy(*busy.unwrap_or_default())))
+            }
             error => error,
         };
         self.metrics.acquiring(&self.key).failed(&error);
@@ -157,7 +156,8 @@ impl<'a> Acquisition<'a> {
                     if wait == Wait::No && is_busy || self.until(end, pin!(changed)).await.is_none()
                     {
                         let overload = self.refusal_by_limiter().filter(|_| !is_busy);
-                        return Err(self.refused(overload.or(Some(Ok(Busy::default())))));
+                        let refusal = overload.unwrap_or_else(Refusal::busy_without_details);
+                        return Err(self.error_after(Some(refusal)));
                     }
                     now = inner.clock.now();
                     if wait == Wait::No {
@@ -289,18 +289,18 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Builds the error for a call whose wait has elapsed, from the last known refusal.
-    pub(super) fn refused(&self, last: Option<Refusal>) -> Error {
+    pub(super) fn error_after(&self, last: Option<Refusal>) -> Error {
         if let Err(closed) = self.inner.check_open(self.open_until()) {
             return closed;
         }
         let key = self.key.clone();
         let no_reply = || StoreError::transient("no reply before the wait ended");
-        match last.unwrap_or_else(|| Err(no_reply())) {
-            Ok(busy) if self.deadlines.wait == Wait::No => Error::Busy {
+        match last.unwrap_or_else(|| Refusal::Failure(no_reply())) {
+            Refusal::Busy(busy) if self.deadlines.wait == Wait::No => Error::Busy {
                 key,
                 busy: Box::new(busy),
             },
-            Ok(busy) => {
+            Refusal::Busy(busy) => {
                 let waited = self.inner.clock.now().since(self.deadlines.started);
                 Error::Timeout {
                     key,
@@ -312,7 +312,7 @@ impl<'a> Acquisition<'a> {
                     busy: Some(Box::new(busy)),
                 }
             }
-            Err(error) => self.failed(error),
+            Refusal::Failure(error) => self.failed(error),
         }
     }
 

@@ -6,10 +6,10 @@
 use std::{future::poll_fn, pin::pin, sync::Arc};
 
 use crate::{
-    Busy, Error, LockGuard, Moment, Result, StoreError, Wait,
-    acquire::{acquisition::Acquisition, pending::PendingRequest, retry::Refusal},
+    Error, LockGuard, Moment, Result, StoreError, Wait,
+    acquire::{acquisition::Acquisition, pending::PendingRequest},
     admission::{
-        AdmissionPermit, Call, InheritedPlace, Slot, Turn,
+        AdmissionPermit, Call, InheritedPlace, Refusal, Slot, Turn,
         place::{Place, RequestKind},
     },
     client::{reentry::ReentryPermit, shutdown::Activity},
@@ -49,9 +49,9 @@ impl<'a> Applicant<'a, '_> {
                 Some(Turn::Admitted) => {}
                 Some(Turn::TooMany) => {
                     self.activity = None;
-                    return Err(call.reject(self.permit.take()));
+                    return Err(call.reject_excess_waiter(self.permit.take()));
                 }
-                Some(Turn::Refused) | None => return Err(self.refuse()),
+                Some(Turn::Refused) | None => return Err(self.fail()),
             }
         }
         let Some(limiter) = call
@@ -79,7 +79,7 @@ impl<'a> Applicant<'a, '_> {
         }
         match &mut self.slot {
             Some(slot) => slot.measure(call.deadlines.first_limit(call.deadlines.started)),
-            None => return Err(self.refuse()),
+            None => return Err(self.fail()),
         }
         Ok(())
     }
@@ -138,9 +138,11 @@ impl<'a> Applicant<'a, '_> {
         refusal
     }
 
-    fn refuse(&mut self) -> Error {
+    /// Gives up, and builds the call's error.
+    fn fail(&mut self) -> Error {
         let last = self.give_up();
-        self.call.refused(self.call.explain(last, self.begin))
+        self.call
+            .error_after(self.call.refusal_to_report(last, self.begin))
     }
 
     async fn compete(&mut self, reentry_permit: Option<&ReentryPermit>) -> Result<LockGuard> {
@@ -197,7 +199,11 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Returns the refusal to report for a call that began this lock at `begin`, given the `last` one that is known.
-    pub(super) fn explain(&self, last: Option<Refusal>, begin: Moment) -> Option<Refusal> {
+    pub(super) fn refusal_to_report(
+        &self,
+        last: Option<Refusal>,
+        begin: Moment,
+    ) -> Option<Refusal> {
         last.or_else(|| self.refusal_by_limiter())
             .or_else(|| self.deadlines.presumed_refusal(begin))
     }
@@ -206,14 +212,13 @@ impl<'a> Acquisition<'a> {
     /// that does not wait must not get `Busy`.
     pub(super) fn refusal_by_limiter(&self) -> Option<Refusal> {
         let limiter = self.inner.admission.limiter.as_ref()?;
-        Some(
-            limiter
-                .diagnosis(self.deadlines.started)?
-                .and_then(|()| match self.deadlines.wait {
-                    Wait::No => Err(StoreError::transient("the store is overloaded")),
-                    _ => Ok(Busy::default()),
-                }),
-        )
+        Some(match limiter.diagnosis(self.deadlines.started)? {
+            Err(error) => Refusal::Failure(error),
+            Ok(()) if self.deadlines.wait == Wait::No => {
+                Refusal::Failure(StoreError::transient("the store is overloaded"))
+            }
+            Ok(()) => Refusal::busy_without_details(),
+        })
     }
 
     /// Whether the call would be held back as a local waiter. Never true if its owner holds the lock in this client.
@@ -232,14 +237,14 @@ impl<'a> Acquisition<'a> {
             .await;
         match turn.map(|(turn, _)| turn) {
             Some(Turn::Admitted) => Ok(Some(permit)),
-            Some(Turn::TooMany) => Err(self.reject(Some(permit))),
+            Some(Turn::TooMany) => Err(self.reject_excess_waiter(Some(permit))),
             // The acquisition then decides whether the call is still owed an attempt.
             Some(Turn::Refused) | None if !permit.is_refused() => {
                 permit.release_unused();
                 Ok(None)
             }
             Some(Turn::Refused) | None => {
-                let error = self.refused(permit.last_refusal());
+                let error = self.error_after(permit.last_refusal());
                 self.metrics.acquiring(&self.key).failed(&error);
                 Err(error)
             }
@@ -284,14 +289,14 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Builds the error for a call that exceeds `max_waiters`.
-    pub(super) fn reject(&self, permit: Option<Box<AdmissionPermit<'_>>>) -> Error {
+    pub(super) fn reject_excess_waiter(&self, permit: Option<Box<AdmissionPermit<'_>>>) -> Error {
         let last = permit.as_deref().and_then(AdmissionPermit::last_refusal);
         if let Some(permit) = permit {
             permit.reject();
         }
         Error::Busy {
             key: self.key.clone(),
-            busy: Box::new(last.and_then(Result::ok).unwrap_or_default()),
+            busy: Box::new(last.and_then(Refusal::into_busy).unwrap_or_default()),
         }
     }
 }

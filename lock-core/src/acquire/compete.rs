@@ -9,7 +9,10 @@ use crate::{
         pending::PendingRequest,
         retry::{Action, Event, Retry, WaitTarget, extra_delay, safety_retry},
     },
-    admission::place::{PlaceFuture, Wakeup},
+    admission::{
+        Refusal,
+        place::{PlaceFuture, Wakeup},
+    },
     client::reentry::ReentryPermit,
 };
 
@@ -30,7 +33,7 @@ impl<'a> Acquisition<'a> {
     ) -> Result<LockGuard> {
         let mut retry = Retry::new(self.deadlines, begin, owed_until);
         let first = match &pending.place.turn {
-            Some((busy, _)) => Event::Refused(Ok(Busy::clone(busy))),
+            Some((busy, _)) => Event::Refused(Refusal::Busy(Busy::clone(busy))),
             None if pending.has_begun() && owed_until.is_none() => Event::Due,
             None => Event::Started,
         };
@@ -66,9 +69,9 @@ impl<'a> Acquisition<'a> {
         limit: Duration,
     ) -> Error {
         let last = (retry.last_refusal.take()).or_else(|| pending.permit()?.last_refusal());
-        let last = self.explain(last, retry.begin);
+        let last = self.refusal_to_report(last, retry.begin);
         pending.give_up(limit).await;
-        self.refused(last)
+        self.error_after(last)
     }
 
     async fn attempt(
@@ -82,7 +85,7 @@ impl<'a> Acquisition<'a> {
         // Start the watchdog before the first request, so that every grant is renewed.
         if let Err(error) = self.inner.watchdog.start() {
             pending.slot = None;
-            return Ok(Reply::Other(Event::Refused(Err(error))));
+            return Ok(Reply::Other(Event::Refused(Refusal::Failure(error))));
         }
         if pending.place.request.is_none() {
             self.metrics.attempt();
@@ -118,7 +121,7 @@ impl<'a> Acquisition<'a> {
                 permit.failed(&error);
             }
         }
-        Ok(Reply::Other(Event::Refused(Err(error))))
+        Ok(Reply::Other(Event::Refused(Refusal::Failure(error))))
     }
 
     async fn busy(&self, pending: &mut PendingRequest<'_>, busy: Busy) -> Result<Event> {
@@ -129,7 +132,7 @@ impl<'a> Acquisition<'a> {
             .permit_mut()
             .is_some_and(|permit| !permit.refused(&busy))
         {
-            let error = self.reject(pending.take_permit());
+            let error = self.reject_excess_waiter(pending.take_permit());
             pending
                 .give_up(self.deadlines.limit(self.inner.clock.now()))
                 .await;
@@ -145,7 +148,7 @@ impl<'a> Acquisition<'a> {
             let key = self.key.clone();
             return Err(Error::Deadlock { key });
         }
-        Ok(Event::Refused(Ok(busy)))
+        Ok(Event::Refused(Refusal::Busy(busy)))
     }
 
     /// Whether the owner has a shared hold and requests more, while a waiter ahead of it needs that hold released.

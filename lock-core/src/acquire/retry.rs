@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::{
-    Busy, Moment, StoreError, Wait,
+    Busy, Moment, Wait,
+    admission::Refusal,
     backend::{CLAIM_WINDOW, backoff, jitter},
 };
 
@@ -20,9 +21,6 @@ const MAX_BACKOFF: Duration = Duration::from_millis(1500);
 
 /// The first pause before a request starts over with a new hold. The stores are healthy, but disagree.
 const MIN_RESTART_PAUSE: Duration = Duration::from_millis(2);
-
-/// Why an attempt was not granted: the lock is busy, or the store has a transient failure.
-pub(super) type Refusal = Result<Busy, StoreError>;
 
 /// The time limits of a call. All locks of a set share them.
 #[derive(Clone, Copy, Debug)]
@@ -96,7 +94,7 @@ impl Deadlines {
     /// If earlier locks have used up most of the wait, that is not a store failure.
     pub(super) fn presumed_refusal(self, begin: Moment) -> Option<Refusal> {
         let is_late = !self.is_short() && self.wait_end().since(begin) < SHORT_WAIT / 2;
-        is_late.then(|| Ok(Busy::default()))
+        is_late.then(Refusal::busy_without_details)
     }
 }
 
@@ -216,14 +214,13 @@ impl Retry {
     }
 
     fn refused(&mut self, refusal: Refusal, now: Moment) -> Action {
-        if refusal.is_err() && self.was_cut_off(now) {
+        if refusal.is_failure() && self.was_cut_off(now) {
             return self.give_up(now);
         }
         self.owed_until = None;
-        self.failures = if refusal.is_ok() {
-            0
-        } else {
-            self.failures + 1
+        self.failures = match refusal {
+            Refusal::Busy(_) => 0,
+            Refusal::Failure(_) => self.failures + 1,
         };
         let pause = |first| {
             Action::Wait(WaitTarget::Elapsed(backoff(
@@ -233,17 +230,19 @@ impl Retry {
             )))
         };
         let action = match &refusal {
-            Err(error) if error.requires_new_hold() => pause(MIN_RESTART_PAUSE),
+            Refusal::Failure(error) if error.requires_new_hold() => pause(MIN_RESTART_PAUSE),
             // An idle connection may have died unnoticed, and is replaced only after a request on it has failed.
-            Err(_) if self.deadlines.wait == Wait::No && self.failures == 1 => self.retry(now),
-            Err(_) if self.deadlines.outlasts_errors => pause(MIN_BACKOFF),
+            Refusal::Failure(_) if self.deadlines.wait == Wait::No && self.failures == 1 => {
+                self.retry(now)
+            }
+            Refusal::Failure(_) if self.deadlines.outlasts_errors => pause(MIN_BACKOFF),
             _ if self.deadlines.wait == Wait::No => self.give_up(now),
-            Err(_) => pause(MIN_BACKOFF),
-            Ok(busy) => Action::Wait(WaitTarget::Turn(Box::new(busy.clone()))),
+            Refusal::Failure(_) => pause(MIN_BACKOFF),
+            Refusal::Busy(busy) => Action::Wait(WaitTarget::Turn(Box::new(busy.clone()))),
         };
         let is_more_informative = match (&refusal, &self.last_refusal) {
-            (Err(error), Some(_)) if error.requires_new_hold() => false,
-            (Err(error), Some(Err(earlier))) => error.replaces(earlier),
+            (Refusal::Failure(error), Some(_)) if error.requires_new_hold() => false,
+            (Refusal::Failure(error), Some(Refusal::Failure(earlier))) => error.replaces(earlier),
             _ => true,
         };
         if is_more_informative {

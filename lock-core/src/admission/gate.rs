@@ -5,11 +5,12 @@ use std::{collections::BTreeSet, mem, time::Duration};
 use tokio::sync::oneshot;
 
 use super::{
+    Refusal,
     backlog::{Backlog, Call, CallId, Verdict},
     queued::QueuedWaiters,
     window::{SHORT_QUEUE, Window},
 };
-use crate::{Busy, Moment, OwnerId, StoreError};
+use crate::{Busy, Moment, OwnerId};
 
 /// The time between two lookups of a lock's holders, over all clients that wait for it.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
@@ -24,7 +25,7 @@ pub(super) struct Gate {
     overdue: Vec<CallId>,
     pub(super) queued: QueuedWaiters,
     /// The last refusal or failure of any call, and its time.
-    last_refusal: Option<Box<(Result<Busy, StoreError>, Moment)>>,
+    last_refusal: Option<Box<(Refusal, Moment)>>,
     has_granted: bool,
     holders: Holders,
 }
@@ -121,12 +122,12 @@ impl Gate {
 
     pub(super) fn granted(&mut self) {
         self.has_granted = true;
-        self.last_refusal.take_if(|last| last.0.is_err());
+        self.last_refusal.take_if(|last| last.0.is_failure());
     }
 
     /// Records the reply to an attempt that was not granted.
-    pub(super) fn refused(&mut self, refusal: Result<Busy, StoreError>, now: Moment) {
-        let holder = refusal.as_ref().ok().and_then(|busy| busy.holder.as_ref());
+    pub(super) fn refused(&mut self, refusal: Refusal, now: Moment) {
+        let holder = refusal.as_busy().and_then(|busy| busy.holder.as_ref());
         let owner = holder.map(|it| it.owner).filter(|it| *it != OwnerId::GROUP);
         self.last_refusal = Some(Box::new((refusal, now)));
         match owner {
@@ -136,11 +137,15 @@ impl Gate {
     }
 
     /// Returns the refusal for a call that got no reply: the last known one, or `Busy` if the store has granted a call.
-    pub(super) fn last_refusal(&self) -> Option<Result<Busy, StoreError>> {
+    pub(super) fn last_refusal(&self) -> Option<Refusal> {
         let position = None;
         match self.last_refusal.as_deref() {
-            Some((refusal, _)) => Some(refusal.clone().map(|busy| Busy { position, ..busy })),
-            None => self.has_granted.then(|| Ok(Busy::default())),
+            Some((Refusal::Busy(busy), _)) => Some(Refusal::Busy(Busy {
+                position,
+                ..busy.clone()
+            })),
+            Some((failure, _)) => Some(failure.clone()),
+            None => self.has_granted.then(Refusal::busy_without_details),
         }
     }
 
@@ -151,7 +156,7 @@ impl Gate {
         };
         let is_current = *at >= call.started || !self.queued.is_empty();
         let is_holder_check_current = call.owner.is_none() || self.holders.known_at >= call.started;
-        is_current && (refusal.is_err() || is_holder_check_current && !self.is_holder(call))
+        is_current && (refusal.is_failure() || is_holder_check_current && !self.is_holder(call))
     }
 
     /// Lets a local waiter stay beyond its deadline, until it is admitted or refused.
@@ -190,7 +195,7 @@ impl Gate {
 
     fn next_extra_place(&self) -> Option<Moment> {
         let (oldest, _) = self.backlog.oldest()?;
-        let busy = self.last_refusal.as_ref()?.0.as_ref().ok()?;
+        let busy = self.last_refusal.as_ref()?.0.as_busy()?;
         // A store without a FIFO queue reports no position, and has no order to keep.
         busy.position?;
         self.window
@@ -210,7 +215,7 @@ impl Gate {
         };
         // A client's share of the lookups equals its share of the queue, unless a call's deadline needs an earlier one.
         let shares = match self.last_refusal.as_deref() {
-            Some((Ok(busy), _)) if self.overdue.is_empty() => {
+            Some((Refusal::Busy(busy), _)) if self.overdue.is_empty() => {
                 busy.queued / self.queued.len().max(1) as u32
             }
             _ => 1,

@@ -28,6 +28,7 @@ mod permit;
 pub(crate) mod place;
 mod poll_probe;
 mod queued;
+mod refusal;
 mod window;
 
 use std::{
@@ -45,6 +46,7 @@ pub(crate) use backlog::{Call, InheritedPlace};
 use gate::Gate;
 pub(crate) use limiter::{Limiter, Slot};
 pub(crate) use permit::{AdmissionPermit, Turn};
+pub(crate) use refusal::Refusal;
 
 use crate::{
     Busy, Clock, LockKey, Mode, Moment, OwnerId,
@@ -127,7 +129,7 @@ impl Admission {
         let verdict = if is_full && !is_holder && gate.would_wait(&call) {
             gate.schedule_lookup(&call);
             self.metrics.of(key).shed(Shed::MaxWaiters);
-            let last = gate.last_refusal().and_then(Result::ok);
+            let last = gate.last_refusal().and_then(Refusal::into_busy);
             Err(Box::new(last.unwrap_or_default()))
         } else if is_holder || self.limits.strict_fifo {
             gate.calls += 1;

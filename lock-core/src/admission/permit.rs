@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::{
-    Admission,
+    Admission, Refusal,
     backlog::{Call, CallId, InheritedPlace, Verdict},
     gate::Gate,
     place::Place,
@@ -112,12 +112,7 @@ impl<'a> AdmissionPermit<'a> {
 
     /// Records that a call without a request gives up, and returns the last refusal of another call. That locks the gate
     /// once, unless the call has just inherited a place, which it then has to pass on or cancel.
-    pub(crate) fn stop_waiting(
-        &mut self,
-    ) -> (
-        Option<Result<Busy, StoreError>>,
-        Option<Box<InheritedPlace>>,
-    ) {
+    pub(crate) fn stop_waiting(&mut self) -> (Option<Refusal>, Option<Box<InheritedPlace>>) {
         let mut verdict = self.verdict.take();
         let left = self.with_gate(|gate, now| {
             let refusal = gate.last_refusal();
@@ -189,7 +184,7 @@ impl<'a> AdmissionPermit<'a> {
     }
 
     /// Returns the last refusal or failure of any of this client's calls for the lock.
-    pub(crate) fn last_refusal(&self) -> Option<Result<Busy, StoreError>> {
+    pub(crate) fn last_refusal(&self) -> Option<Refusal> {
         self.with_gate(|gate, _| gate.last_refusal()).flatten()
     }
 
@@ -207,7 +202,7 @@ impl<'a> AdmissionPermit<'a> {
         let mut fits = true;
         let rank = self.with_gate(|gate, now| {
             let rank = gate.queued.insert(self.id.1, old, position, &signals);
-            gate.refused(Ok(busy.clone()), now);
+            gate.refused(Refusal::Busy(busy.clone()), now);
             if old.is_none() {
                 // Without a queue in the store, only this client's own waiters are known.
                 let own = busy.position.map_or(gate.queued.len() as u32, |_| 0);
@@ -225,7 +220,7 @@ impl<'a> AdmissionPermit<'a> {
 
     /// Records an attempt that failed.
     pub(crate) fn failed(&self, error: &StoreError) {
-        self.with_gate(|gate, now| gate.refused(Err(error.clone()), now));
+        self.with_gate(|gate, now| gate.refused(Refusal::Failure(error.clone()), now));
     }
 
     /// Ends the call with a grant.
