@@ -7,7 +7,7 @@ use integration_tests::{
     proxy::Proxy,
     servers::{mysql::MySqlServer, mysql_pair::MySqlPair},
 };
-use lock_core::{Claim, DistributedLock, Finding, Severity};
+use lock_core::{Claim, DistributedLock, Finding, Renewal, Severity};
 use tokio::{
     net::TcpListener,
     time::{sleep, timeout},
@@ -163,16 +163,20 @@ async fn pair_recovers_from_partial_binlog_event() {
 }
 
 /// A replica reconnects immediately, so it can reach a dying primary that neither sends a handshake nor resets the
-/// connection.
+/// connection. The restarted primary commits nothing until that replica is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pair_recovers_from_half_open_replica_connection() {
+async fn lock_survives_restart_with_half_open_replica_connection() {
     let mut pair = MySqlPair::start();
+    let store = builder(&pair.url()).connect().await.unwrap();
+    let held = with_ttl(claim("k"), 600_000);
+    granted(&store, &held).await;
+
     pair.primary.kill();
     let listener = TcpListener::bind(pair.primary.address()).await.unwrap();
     let _silent = listener.accept().await.unwrap();
     drop(listener);
-
     pair.restart_primary();
-    let store = builder(&pair.url()).connect().await.unwrap();
-    granted(&store, &claim("k")).await;
+
+    let renewal = store.renew(&held).await.unwrap();
+    assert!(matches!(renewal, Renewal::Renewed { .. }), "{renewal:?}");
 }

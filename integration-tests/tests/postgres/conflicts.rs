@@ -1,4 +1,4 @@
-//! The store handles serialization failures, deadlocks and row locks of other sessions.
+//! The store handles serialization failures and row locks of other sessions.
 
 use std::{
     sync::{
@@ -77,9 +77,10 @@ async fn serialization_failures_are_retried() {
     assert!(log.contains("ERROR"), "no fault was injected");
 }
 
-/// Another session locks the rows in the opposite order. The requests succeed whichever session the server aborts.
+/// Another session locks the rows in the opposite order. The store skips a locked row instead of waiting for it, so the
+/// server has to abort neither session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deadlock_with_foreign_session_is_resolved() {
+async fn foreign_row_locks_in_opposite_order_cause_no_deadlock() {
     let fixture = Fixture::on(Arc::new(PostgresServer::with(&["deadlock_timeout=50ms"])));
     let store = fixture.store().await;
     for name in ["a", "b"] {
@@ -104,13 +105,15 @@ async fn deadlock_with_foreign_session_is_resolved() {
             async move { tokio::join!(acquire(&*store, &a), acquire(&*store, &b)) }
         });
         tokio::time::sleep(ms(100)).await;
-        let _ = foreign.execute(row("a")).await;
+        foreign.execute(row("a")).await.unwrap();
         foreign.execute("ROLLBACK").await.unwrap();
         both.await.unwrap();
         foreign.close().await.unwrap();
         store.release(&a).await.unwrap();
         store.release(&b).await.unwrap();
     }
+    let log = fixture.server.log();
+    assert!(!log.contains("deadlock detected"), "{log}");
 }
 
 async fn acquire(store: &impl DistributedLock, claim: &lock_core::Claim) {
