@@ -31,7 +31,7 @@ pub(crate) fn try_output(try_output: &TryOutput) -> String {
     table.add_row(["lock", &name(&try_output.key)]);
     table.add_row(["token", &try_output.token.to_string()]);
     table.add_row(["owner", &try_output.owner.to_string()]);
-    table.add_row(["held for", &rounded(ttl)]);
+    table.add_row(["lease left", &rounded(ttl)]);
     text(&table)
 }
 

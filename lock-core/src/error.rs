@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, error::Error as StdError, fmt, sync::Arc, time::Duration};
 
-use crate::{Busy, Fenced, InvalidKey, InvalidTtl, LockKey, LostReason};
+use crate::{Busy, Fenced, Holder, InvalidKey, InvalidTtl, LockKey, LostReason, OwnerId};
 
 /// An error from a [`LockClient`](crate::LockClient) or a [`LockGuard`](crate::LockGuard).
 ///
@@ -101,6 +101,14 @@ impl Error {
     }
 }
 
+/// Names a holder in a message. A group's asker is only its first member, which is no more to blame than the others.
+fn who(holder: &Holder) -> &dyn fmt::Display {
+    match holder.owner {
+        OwnerId::GROUP => &"readers or permit holders",
+        _ => &holder.asker,
+    }
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -112,7 +120,9 @@ impl fmt::Display for Error {
                     write!(
                         f,
                         ", held by {} for {:.0?}; its lease expires in {:.0?} unless it is renewed",
-                        holder.asker, holder.held_for, holder.remaining
+                        who(holder),
+                        holder.held_for,
+                        holder.remaining
                     )
                 })
             }
@@ -120,7 +130,7 @@ impl fmt::Display for Error {
                 write!(f, "timed out waiting for lock {key} after {waited:.3?}")?;
                 let holder = busy.as_ref().and_then(|busy| busy.holder.as_ref());
                 holder.map_or(Ok(()), |holder| {
-                    write!(f, ", held by {} (at the last attempt: for {:.0?}, with {:.0?} left on its lease)", holder.asker, holder.held_for, holder.remaining)
+                    write!(f, ", held by {} (at the last attempt: for {:.0?}, with {:.0?} left on its lease)", who(holder), holder.held_for, holder.remaining)
                 })
             }
             Self::Lost { key, reason } => write!(f, "lock {key} is lost: {reason}"),

@@ -73,6 +73,7 @@ pub(crate) enum Command {
         #[arg(value_parser = key)]
         key: LockKey,
         /// The number of permits, at least 1
+        #[arg(value_parser = limit_override)]
         limit: Option<NonZeroU32>,
         /// Remove the override, so that each client's own limit applies
         #[arg(long)]
@@ -278,6 +279,15 @@ fn token(text: &str) -> Result<FencingToken, &'static str> {
 
 pub(crate) fn key(name: &str) -> Result<LockKey, distlock::InvalidKey> {
     LockKey::new(name)
+}
+
+/// Parses the argument of `distlock limit`. Users who pass zero want to pause the semaphore.
+fn limit_override(text: &str) -> Result<NonZeroU32, String> {
+    let limit = text.parse().map_err(|error| format!("{error}"))?;
+    NonZeroU32::new(limit).ok_or_else(|| {
+        "a limit must be at least 1; to pause a semaphore, lock its key exclusively, as with `distlock run KEY -- sleep 600`"
+            .into()
+    })
 }
 
 /// Parses a duration, `forever` or `none`, like the setting `wait`.

@@ -16,6 +16,7 @@ use crate::{
     output::rounded,
     probe::refusal,
     run::procfs::Process,
+    sharing::is_shared,
 };
 
 /// Without a terminal, a short wait is silent, so that cron sends no mail.
@@ -119,12 +120,13 @@ fn describe(key: &LockKey, owner: OwnerId, info: Option<LockInfo>) -> String {
     let Some(info) = info else {
         return format!("waiting for lock {key}");
     };
-    let holder = info.holder.map_or(String::new(), |holder| {
-        format!(
-            ", held by {} for {}",
-            holder.asker,
-            rounded(holder.held_for)
-        )
+    let holder = info.holder.as_ref().map_or(String::new(), |holder| {
+        let time = rounded(holder.held_for);
+        if is_shared(&info) {
+            format!(", held by readers or permit holders for {time}")
+        } else {
+            format!(", held by {} for {time}", holder.asker)
+        }
     });
     let mut waiters = info.waiters.iter();
     let ahead = waiters.position(|waiter| waiter.owner == owner);

@@ -95,6 +95,30 @@ fn rejects_invalid_limit_and_permits() {
     }
 }
 
+#[test]
+fn full_semaphore_error_blames_no_single_process() {
+    let fixture = Fixture::new();
+    let take = "try workers --limit 1 --ttl 10m";
+    assert!(text(&fixture, take).contains("lease left"));
+    for args in [take, "try workers --limit 1 --wait 100ms"] {
+        let message = stderr(&output(&mut fixture.distlock(args)));
+        assert!(
+            message.contains("held by readers or permit holders") && !message.contains("pid"),
+            "{message}"
+        );
+    }
+}
+
+#[test]
+fn limit_of_zero_suggests_exclusive_lock_which_pauses_semaphore() {
+    let fixture = Fixture::new();
+    let message = stderr(&output(&mut fixture.distlock("limit workers 0")));
+    assert!(message.contains("to pause a semaphore"), "{message}");
+    json(&fixture, "limit workers 5");
+    json(&fixture, "try workers --ttl 10m");
+    assert_eq!(code(&mut fixture.distlock("try workers --limit 3")), 200);
+}
+
 /// Behind a queued writer, the upgrade would deadlock, so it fails immediately despite the unlimited wait.
 #[test]
 fn run_nested_in_shared_run_upgrades() {

@@ -1,4 +1,4 @@
-//! The command runs as it would without `distlock`; docs/cli.md lists the remaining differences.
+//! The command runs as it would without `distlock`; docs/jobs.md lists the remaining differences.
 
 use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 

@@ -212,7 +212,7 @@ impl LockClient {
         let limit = match limit.map(NonZeroU32::new) {
             Some(None) => {
                 return Err(Error::InvalidConfig {
-                    what: "limit is zero; it must be at least 1".into(),
+                    what: "limit is zero; it must be at least 1 (to pause a semaphore, hold its write lock)".into(),
                 });
             }
             limit => limit.flatten(),
