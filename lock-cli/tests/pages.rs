@@ -14,14 +14,11 @@ use std::{
 use support::{Fixture, output};
 
 /// The names and bodies of stubs for the programs that the scripts call.
-const STUBS: [(&str, &str); 9] = [
+const STUBS: [(&str, &str); 6] = [
     ("convert.sh", ""),
     ("deploy.sh", ""),
     ("report.sh", ""),
-    ("backup.sh", ""),
     ("reindex.sh", ""),
-    ("is-migrated.sh", "test -e migrated"),
-    ("migrate.sh", "echo > migrated"),
     ("curl", "test -n \"$DISTLOCK_TOKEN\""),
     ("jq", "sed 's/.*\"token\":\\([0-9]*\\).*/\\1/'"),
 ];
