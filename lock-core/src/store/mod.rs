@@ -41,15 +41,49 @@ pub use crate::{
     types::{id::HoldId, mode::admitted},
 };
 
-/// A lock store: a small set of atomic operations.
+/// A lock store: acquires, renews and releases locks, each in one atomic step.
 ///
 /// Applications use [`LockClient`](crate::LockClient), which adds waiting, retries, renewal and
 /// cleanup. A store decides only what must be atomic: who holds a lock, until when, with which
-/// token, and who is next. The conformance suite (feature `conformance`) checks that a store
-/// upholds distlock's guarantees. To wrap an existing store, implement [`Decorator`] instead.
+/// token, and who is next.
+///
+/// # Contract
+///
+/// Each request is a [`Claim`]. It names the lock, the *owner* that wants it, and the *hold*, which
+/// is one acquisition by that owner.
+///
+/// * **Acquire.** [`try_acquire`](Self::try_acquire) grants a lock to one owner at a time, for a
+///   lease that only the store's clock expires. Each grant of a key has a larger fencing token than
+///   all earlier ones.
+/// * **Renew.** [`renew`](Self::renew) extends the lease if the hold still exists, and otherwise
+///   reports the loss. It never recreates a lock.
+/// * **Release.** [`release`](Self::release) removes only the caller's own hold, so a late request
+///   cannot free another owner's lock.
+/// * **Reentrancy.** A new hold by the current owner is granted at once, with the same token. The lock
+///   is released when the hold count reaches zero.
+/// * **Idempotence.** A repeated request for the same hold takes effect only once.
+/// * **Order.** A store with a queue grants a lock in FIFO order, and no attempt overtakes a live waiter.
+///
+/// The conformance suite (feature `conformance`) checks this contract.
+///
+/// # Implementing a store
+///
+/// These methods are required, and all others have defaults:
+///
+/// | Purpose | Methods |
+/// | --- | --- |
+/// | Locking | [`try_acquire`](Self::try_acquire), [`renew`](Self::renew), [`release`](Self::release), [`wait`](Self::wait) |
+/// | The handle | [`capabilities`](Self::capabilities), [`dedicated`](Self::dedicated), [`close`](Self::close) |
+/// | Administration | [`inspect`](Self::inspect), [`list`](Self::list), [`force_release`](Self::force_release), [`request_release`](Self::request_release) |
 ///
 /// For a database with compare-and-swap, `RecordStore` (feature `records`) is much less work. The
-/// manual's page "Writing a store" compares the two, and lists the rules for this trait.
+/// manual's page "Writing a store" compares the two, and lists further rules for this trait. To wrap
+/// an existing store, implement [`Decorator`] instead.
+///
+/// The built-in stores implement this trait in `src/store.rs` of their crates, but you will find no
+/// `fn try_acquire` there. They implement `acquire`, `renew` and `release` once for all modes, in the
+/// internal trait `Operations`. The macro `adapt_operations!` generates this trait's exclusive and
+/// shared methods from those.
 ///
 /// # Examples
 ///
@@ -112,9 +146,6 @@ pub use crate::{
 /// [`OwnerId::GROUP`].
 #[async_trait]
 pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
-    /// Returns the store's features and guarantees under its current setup.
-    fn capabilities(&self) -> Capabilities;
-
     /// Makes one atomic attempt to acquire the lock exclusively, without waiting.
     ///
     /// Repeating a hold returns the same grant and hold count. A new hold by the current owner
@@ -122,28 +153,6 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
     /// [`Grant::ttl`](crate::Grant::ttl) from now and is never shortened. If the lock is busy and
     /// [`Claim::queue`] is set, the request joins the queue or keeps its position there.
     async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError>;
-
-    /// Makes one attempt in any mode, without queueing, for a lock that other stores have granted
-    /// with `token`.
-    ///
-    /// A new grant gets this token, or a larger one if this store has issued a larger one or may have
-    /// forgotten one. A new hold in an existing grant keeps that grant's token. If the hold is already
-    /// granted, the grant's token is raised to `token`, whatever other holds it has.
-    ///
-    /// Only [`Majority`](crate::Majority) needs this. The default implementation fails with
-    /// [`StoreErrorKind::NotSupported`].
-    async fn try_acquire_above(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        let _ = (claim, mode, token);
-        Err(StoreError::new(
-            StoreErrorKind::NotSupported,
-            "this store cannot be part of a majority lock",
-        ))
-    }
 
     /// Extends the lease of a live hold. Never recreates or shortens a lease.
     ///
@@ -174,6 +183,29 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         }
         answers
     }
+
+    /// Returns the store's features and guarantees under its current setup.
+    fn capabilities(&self) -> Capabilities;
+
+    /// Opens another handle to the same store, with separate connections, for use on another
+    /// runtime.
+    ///
+    /// The watchdog uses one so that a busy application cannot starve renewals.
+    async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError>;
+
+    /// Waits until requests start reaching a different server, for example after a failover.
+    ///
+    /// The new server may have missed the latest grants and renewals, so the watchdog renews every
+    /// lock immediately. The default implementation never completes, which is correct for a store
+    /// that cannot lose them.
+    async fn server_changed(&self) {
+        std::future::pending().await
+    }
+
+    /// Stops this handle's background tasks and closes its connections.
+    ///
+    /// Later operations fail with [`StoreErrorKind::Closed`]. Held locks are not released.
+    async fn close(&self) -> Result<(), StoreError>;
 
     /// Returns the lock's holder and waiters, or `None` if it has neither. Does not modify the
     /// lock.
@@ -270,6 +302,28 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         Err(cannot_share())
     }
 
+    /// Makes one attempt in any mode, without queueing, for a lock that other stores have granted
+    /// with `token`.
+    ///
+    /// A new grant gets this token, or a larger one if this store has issued a larger one or may have
+    /// forgotten one. A new hold in an existing grant keeps that grant's token. If the hold is already
+    /// granted, the grant's token is raised to `token`, whatever other holds it has.
+    ///
+    /// Only [`Majority`](crate::Majority) needs this. The default implementation fails with
+    /// [`StoreErrorKind::NotSupported`].
+    async fn try_acquire_above(
+        &self,
+        claim: &Claim,
+        mode: Mode,
+        token: FencingToken,
+    ) -> Result<SharedAttempt, StoreError> {
+        let _ = (claim, mode, token);
+        Err(StoreError::new(
+            StoreErrorKind::NotSupported,
+            "this store cannot be part of a majority lock",
+        ))
+    }
+
     /// Prepares a [pair](crate::Both) to renew a hold that a client of one store may have acquired.
     ///
     /// Returns `false` if the pair cannot continue the hold, which then stays as it is.
@@ -313,26 +367,6 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
     ) -> Result<bool, StoreError> {
         Ok(false)
     }
-
-    /// Opens another handle to the same store, with separate connections, for use on another
-    /// runtime.
-    ///
-    /// The watchdog uses one so that a busy application cannot starve renewals.
-    async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError>;
-
-    /// Waits until requests start reaching a different server, for example after a failover.
-    ///
-    /// The new server may have missed the latest grants and renewals, so the watchdog renews every
-    /// lock immediately. The default implementation never completes, which is correct for a store
-    /// that cannot lose them.
-    async fn server_changed(&self) {
-        std::future::pending().await
-    }
-
-    /// Stops this handle's background tasks and closes its connections.
-    ///
-    /// Later operations fail with [`StoreErrorKind::Closed`]. Held locks are not released.
-    async fn close(&self) -> Result<(), StoreError>;
 }
 
 pub(crate) fn cannot_share() -> StoreError {
