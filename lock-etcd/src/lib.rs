@@ -3,16 +3,10 @@
 //! [`EtcdLock`] keeps each lock request in a key that lives as long as its lease. The oldest key
 //! holds the lock, and the others form a FIFO queue. Leases are reused, so acquiring a free lock
 //! takes one transaction, and so does releasing it. Waiters watch the keys, and a release wakes
-//! only the next one. Renewals are keep-alives, which write nothing.
+//! only those whose turn has come. Renewals are keep-alives, which write nothing.
 //!
-//! It requires etcd 3.4 or later, with one or more members, and `protoc` to build. Requests and
-//! watches share one connection, and a client's renewals have a second one.
-//!
-//! # Connections
-//!
-//! If a member fails or is silent for 0.3 s, requests move to the next. A request that gets no answer is also repeated
-//! on a new connection, in case a firewall has dropped an idle one. The store logs in again when its auth token
-//! expires. With `builder_with`, your own etcd client selects the members.
+//! It requires etcd 3.4 or later, with one or more members, and `protoc` to build. The manual's page
+//! "etcd" covers setup, failover and limits.
 //!
 //! # Errors
 //!

@@ -7,15 +7,24 @@
 //! Leases expire by the server's clock. Waiters queue in FIFO order, and one poller per store checks
 //! whose turn it is.
 //!
-//! # Connections
+//! The manual's page "MySQL and MariaDB" covers setup, failover and limits.
 //!
-//! An uncontended acquisition, renewal or release takes one round trip. Changing a lock with several holds takes two
-//! round trips and a commit per lock. A connection that was idle for 5 s is pinged first. The sessions set
-//! `autocommit`, the lock wait timeouts and `READ COMMITTED`. Time zones, character sets and collations have no effect.
+//! # Examples
 //!
-//! The poller reads all awaited locks with one query. Its pause is an eighth of the time since the lock last changed
-//! hands, multiplied by the waiter's queue position, and normally at most the poll interval. A release by the same client
-//! wakes its next waiter immediately.
+//! ```no_run
+//! # mod distlock { pub use {lock_core::*, lock_mysql as mysql}; }
+//! use std::sync::Arc;
+//! use distlock::LockClient;
+//! use distlock::mysql::MySqlLock;
+//!
+//! # async fn example() -> lock_core::Result<()> {
+//! let store = MySqlLock::connect("mysql://app@localhost/shop").await?;
+//! let client = LockClient::new(Arc::new(store));
+//! let guard = client.acquire("orders/42").await?;
+//! // ... critical section ...
+//! guard.release().await?;
+//! # Ok(()) }
+//! ```
 
 // docs.rs shows which feature an item needs; that takes a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]

@@ -1,38 +1,15 @@
 //! The Redis and Valkey store for [distlock](https://docs.rs/distlock).
 //!
 //! [`RedisLock`] runs an uncontended acquisition, renewal or release as one script in one round
-//! trip. Waiters queue on the server in FIFO order. A release hands the lock to the first waiter
-//! and notifies only that one, so waiters do not poll. For any number of locks, a client uses one
-//! connection for commands, one for renewals and, while there are waiters, one for notifications.
-//! In a cluster, it uses these per node.
+//! trip. Waiters queue on the server in FIFO order. A release notifies only those whose turn has come,
+//! so waiters do not poll. All locks of a client share a few connections.
 //!
 //! It requires Redis 6.2 or Valkey 7.2 or later, as a single server, a master with Sentinels, a
 //! cluster or independent servers (Redlock). The guarantees after a crash, a clock step or a
 //! failover depend on the server's settings;
 //! [`capabilities`](lock_core::DistributedLock::capabilities) reports those that weaken them.
 //!
-//! # Connections
-//!
-//! * A connection that stays silent for the operation timeout is replaced. One that had been idle for as long gets 1 s,
-//!   because a firewall may have dropped it; then the command is sent on a new one.
-//! * A force-release reads the token first. With 16 requests
-//!   in flight, further ones are batched. In a cluster, renewals are pipelined instead of batched, because a script
-//!   cannot span slots.
-//! * After a broken connection or a demotion, a command is retried up to three times. A retried release that finds
-//!   nothing returns a transient error, because the first copy may have succeeded.
-//! * With Sentinels, the store asks all of them for the master, waits for a majority or 300 ms, and uses the reply with
-//!   the latest failover.
-//!
-//! # Redlock
-//!
-//! The first reachable server keeps the queue, and only the request that it grants goes on to the others. A lock is
-//! reported busy only if the others confirm it; a grant that one server has kept by mistake is bypassed after half a
-//! second. A release can arrive late, so a request that has returned a vote continues under a new hold ID. The lease is
-//! measured from before the first request, and late grants are released.
-//!
-//! Concurrent readers share one ticket. To keep it that way, a reader's release takes two round trips and reaches the
-//! first server last. If the servers keep admitting a reader with different tokens, it leaves and joins the end of the
-//! queue.
+//! The manual's pages "Redis and Valkey" and "Redlock" cover setup, failover and limits.
 //!
 //! # Errors
 //!

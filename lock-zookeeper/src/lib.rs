@@ -4,20 +4,7 @@
 //! and the first one holds the lock. Each waiter watches its predecessor, so a release wakes one
 //! process. Locks with the same TTL share sessions, which a background thread keeps alive.
 //!
-//! It requires ZooKeeper 3.5 or later.
-//!
-//! # Sessions
-//!
-//! ZooKeeper expires sessions, not individual nodes. A session is a few seconds longer than the TTL of its locks, and a
-//! live process expires each of its unrenewed locks itself. Further sessions are closed after 5 s without locks or
-//! waiters. A connection that is silent for half of the operation timeout is replaced, and the operation is repeated.
-//!
-//! A session holds at most 512 KiB of node paths, about 3,800 locks and waiters with 40-byte keys; more get another
-//! session. ZooKeeper ends a session in one transaction, and members fail if that exceeds their packet limit
-//! (ZOOKEEPER-4306).
-//!
-//! A session reconnects with its original password. If that is rejected, pending requests fail with a transient error.
-//! With a `credentials` callback, the next renewal then moves each lock to a new session with the same token.
+//! It requires ZooKeeper 3.5 or later. The manual's page "ZooKeeper" covers setup, failover and limits.
 //!
 //! # Displayed times
 //!

@@ -1,4 +1,7 @@
 //! Releasing a lock in all stores.
+//!
+//! Concurrent readers share one ticket. To keep it that way, a reader's release takes two round trips and reaches the
+//! first store last.
 
 use super::{
     Majority,

@@ -1,4 +1,7 @@
 //! The task that reads the awaited locks and sends the heartbeats. MySQL has no notifications.
+//!
+//! One query reads all awaited locks. The pause between two is an eighth of the time since the lock last changed hands,
+//! multiplied by the waiter's queue position, and normally at most the poll interval.
 
 use std::{
     sync::Arc,

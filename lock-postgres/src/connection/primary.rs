@@ -1,4 +1,7 @@
 //! Finds the primary among several hosts, and detects failovers.
+//!
+//! The last working host is tried first. An unresponsive host costs its `connect_timeout` or its share of the operation
+//! timeout, and is then tried last. A new process compares the timelines of the hosts that reply promptly.
 
 use std::{borrow::Cow, fmt, path::Path, time::Duration};
 

@@ -1,4 +1,7 @@
 //! A statement with its parameters, which are either bound or written into its text.
+//!
+//! Behind a transaction pooler, each transaction is one message with its values in the text, so a slow or paused client
+//! keeps no row locked.
 
 use std::sync::Arc;
 

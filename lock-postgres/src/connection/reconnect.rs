@@ -1,4 +1,7 @@
 //! A connection that is replaced when it breaks.
+//!
+//! A request on a closed connection is resent. A resent release that finds nothing returns a transient error, although the
+//! lock is free. A forced release or a release request reads the token first, so its copy never reaches the next holder.
 
 use std::{
     sync::{

@@ -1,4 +1,7 @@
 //! Heartbeats keep a process's waiters queued, and report which of them should retry.
+//!
+//! Their interval also bounds the cost of a lost notification. The server's downtime from a restart or a promotion does not
+//! count as a waiter's silence.
 
 use std::{mem, sync::Arc, time::Duration};
 

@@ -1,4 +1,8 @@
 //! The connection that all commands of a handle share.
+//!
+//! A command is resent after a broken connection or a demotion. A resent release that finds nothing returns a transient
+//! error, because the first copy may have succeeded. Subscriptions have their own connections: one per server while there
+//! are waiters, and one per Sentinel. Short-lived ones query Sentinels and cluster nodes, and follow `ASK`.
 
 pub(crate) mod acks;
 pub(crate) mod dial;

@@ -1,4 +1,9 @@
 //! The session pool: assigns new nodes to sessions, and closes idle sessions.
+//!
+//! ZooKeeper expires sessions, not individual nodes. A session is a few seconds longer than the TTL of its locks, and a live
+//! process expires each of its unrenewed locks itself. A session reconnects with its original password. If that is rejected,
+//! pending requests fail with a transient error. With a `credentials` callback, the next renewal then moves each lock to a new
+//! session with the same token.
 
 use std::{
     sync::{Arc, Weak},
