@@ -1,11 +1,12 @@
 //! Writes the figures of one full benchmark run into the manual and the README. `make bench` calls it from the root
 //! of the repository, with the commit as its argument.
 
+mod chart;
 mod tables;
 
 use std::{env, error::Error, fs};
 
-use lock_bench::{Kind, Metric, Record, Report, Scenario};
+use lock_bench::{Kind, Metric, Record, Scenario};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -129,20 +130,8 @@ fn main() -> Result<()> {
     update("docs/benchmarks.md", &blocks)?;
     let headlines = format!("{}\nCommit {commit} on {machine}.", tables::headlines(&run));
     update("README.md", &[("headlines", headlines)])?;
-    fs::write("docs/images/sale.svg", sale_chart(run))?;
+    fs::write("docs/images/stores.svg", chart::stores(&run))?;
     Ok(())
-}
-
-/// Plots the sale of one item over four clients, on the stores where other libraries take part.
-fn sale_chart(Run(mut records): Run) -> String {
-    records.retain(|it| {
-        matches!(it.store, Kind::Redis | Kind::Postgres) && it.contender != "distlock-many-clients"
-    });
-    let report = Report {
-        records,
-        ..Report::default()
-    };
-    report.rush_svg()
 }
 
 #[cfg(test)]

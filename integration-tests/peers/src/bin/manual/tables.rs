@@ -37,7 +37,7 @@ fn comparison(run: &Run, scenario: Scenario, columns: &[(&str, Figure)]) -> Stri
 }
 
 /// The task counts that identify the records of `Scenario::Latency` with 1 ms holds and with 5 ms holds.
-const SHORT_HOLDS: usize = 16;
+pub(crate) const SHORT_HOLDS: usize = 16;
 const LONG_HOLDS: usize = 8;
 
 pub(crate) fn contended(run: &Run) -> String {
