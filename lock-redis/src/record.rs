@@ -7,7 +7,7 @@
 //! | --- | --- | --- | --- |
 //! | `claim` | string | The holder; absent when free | With the lease, or the claim window after a handover |
 //! | `queue` | sorted set | Waiting holds, scored by strictly increasing arrival time in Unix µs | `token_retention` after the last arrival |
-//! | `waiters` | hash | An entry per queued hold; `owner:OWNER` while that owner waits; `many:OWNER` if it had several waits at once; `offered`, the channel of the last handover | With `queue` |
+//! | `waiters` | hash | An entry per queued hold; `owner:OWNER` while that owner waits; `many:OWNER` if it had several waits at once; `offered`, the channel of a handover until the waiter takes the lock | With `queue` |
 //! | `token` | string | The last token in decimal, followed by `+` if there may be waiters | `token_retention` after the grant |
 //! | `members` | hash | Shared locks: `token`, without which the rest is invalid; `used`, the total permits; an entry per owner | 1 s after `claim` |
 //! | `leases` | sorted set | Shared locks: owners, scored by lease expiry in Unix ms | 1 s after `claim` |

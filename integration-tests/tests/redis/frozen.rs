@@ -100,6 +100,33 @@ async fn frozen_process_does_not_block_free_permit() {
     .await;
 }
 
+/// The process took its turn, so it is not frozen, and its other waiters need not prove that.
+#[tokio::test]
+async fn expired_lease_is_no_missed_turn() {
+    let subject = fixture();
+    for (key, mode) in [("mutex", Mode::Exclusive), ("semaphore", permit_of(1))] {
+        let store = subject.open().await;
+        let (held, expiring) = (with_ttl(claim(key), 30_000), with_ttl(queuing(key), 1_000));
+        granted(&*store, &held).await;
+        assert!(!is_granted(&*store, &expiring, mode).await);
+        let mut waiters = Vec::new();
+        for _ in 0..CALLS {
+            waiters.push(queue(&*store, key, mode).await);
+        }
+        store.release(&held).await.unwrap();
+        assert!(is_granted(&*store, &expiring, mode).await);
+        // The first waiter misses its turn. Had the expiry counted as another, all others would be removed.
+        eventually("the second waiter gets its turn", async || {
+            let attempt = store.try_acquire_shared(&claim(key), mode).await.unwrap();
+            let SharedAttempt::Busy(busy) = attempt else {
+                panic!("{key}: the waiters were removed");
+            };
+            busy.holder.is_some_and(|it| it.owner == waiters[1])
+        })
+        .await;
+    }
+}
+
 #[tokio::test]
 async fn unpolled_waiter_keeps_order_of_other_calls() {
     assert_order_behind_unpolled_waiter(&fixture()).await;

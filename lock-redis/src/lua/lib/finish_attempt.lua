@@ -60,6 +60,7 @@ local function reenter(request, claim)
 		delete_waiter(hold, owner)
 		notify_owner(owner)
 	end
+	took_turn(claim)
 	return { 1, claim.token, hold_count(claim) }
 end
 

@@ -72,6 +72,7 @@ local function join(request)
 			return { 1, claim.token, owner, hold_count(claim), claim.reason }
 		end
 		claim = convert_to_group(claim)
+		took_turn(claim)
 	elseif not claim then
 		if permits == ALL or renews or redis.call('EXISTS', QUEUE) == 1 then
 			return refuse_member(request, claim)

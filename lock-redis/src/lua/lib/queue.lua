@@ -140,6 +140,13 @@ local function missed_turn(channel, attempting)
 	end
 end
 
+-- Records that the holder has requested its lease, so that an expiry of `claim` is no missed turn.
+local function took_turn(claim)
+	if claim.mark == '+' then
+		redis.call('HDEL', WAITERS, 'offered')
+	end
+end
+
 -- Grants a free lock to the first live waiter for the claim window, and notifies that waiter to request the full
 -- lease. Without waiters or a valid token, the lock stays free.
 --
