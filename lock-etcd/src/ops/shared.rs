@@ -162,9 +162,10 @@ impl Handle {
             self.shared.granted_ttl(claim.ttl),
         );
         for tries in 0..MAX_TRIES {
-            // The first try of a new request assumes that the lock is free.
-            let entry = match queue_if_lost(lock.next(claim, mode), claim, mode, tries > JOIN_TRIES)
-            {
+            // The first try of a new request assumes that the lock is free. Queuing takes more round trips than another
+            // try, so a single request starts no queue.
+            let has_lost = tries > JOIN_TRIES && lock.waiters().next().is_some();
+            let entry = match queue_if_lost(lock.next(claim, mode), claim, mode, has_lost) {
                 Step::Granted(entry) => entry,
                 Step::Write(entry) => {
                     self.write(&claim.key, lock, vec![entry]).await?;
