@@ -30,7 +30,7 @@ const FOOTER_HEIGHT: f64 = 34.0;
 fn durability(store: Kind) -> &'static str {
     match store {
         Kind::Redis => "no persistence",
-        Kind::Redlock => "3 servers, synced to disk",
+        Kind::Redlock => "3 servers, synced",
         Kind::ZooKeeper => "log in memory",
         _ => "synced to disk",
     }
