@@ -59,6 +59,10 @@ impl Handle {
         self.has_answered.load(Relaxed)
     }
 
+    fn has_other_requests(&self) -> bool {
+        self.other_requests.load(Relaxed) > 0
+    }
+
     fn has_failed_to_open(&self) -> bool {
         self.opened.peek().is_some_and(Result::is_err)
     }
@@ -138,8 +142,10 @@ impl<'a> Handles<'a> {
         is_waiting: impl Fn(&Arc<Handle>) -> bool,
     ) -> Option<Route> {
         let state = &mut *self.state.lock();
-        if let Some(busy) = state.main.take_if(|it| it.other_requests.load(Relaxed) > 0) {
-            state.second = Some(busy);
+        if let Some(busy) = state.main.take_if(|it| it.has_other_requests()) {
+            // The handles trade places, so that a series of short holds does not open one each.
+            let second = state.second.replace(busy);
+            state.main = second.filter(|it| !it.has_other_requests());
         }
         let main = self.get_or_open(&mut state.main);
         let is_recent = |at: Instant| at.elapsed() < ttl / SPARES_PER_TTL;

@@ -13,7 +13,7 @@ use lock_core::{
     backend::{Holds, Operations, RenewalResult, connection::reply_timeout},
     store::async_trait,
 };
-use simulation::{Engine, Fault, MS, SECOND, Server, now, run, sleep, timeout};
+use simulation::{Engine, Fault, MS, Operation, SECOND, Server, now, run, sleep, timeout};
 
 use crate::support::{assert_within, is_free};
 
@@ -41,6 +41,28 @@ fn late_renewals_of_many_locks_open_few_handles() {
             });
         }
     }
+}
+
+/// Each grant arrives so late that its renewal is due, while the release of the previous lock is still in flight.
+#[test]
+fn renewals_beside_releases_reuse_handles() {
+    run(async || {
+        let server = Server::new("s", Engine::Memory);
+        let client = LockClient::new(server.connect());
+        server.set_faults(|request| match request.operation {
+            Operation::Acquire => Some(Fault::Slow(1500 * MS)),
+            Operation::Release => Some(Fault::Slow(6 * MS)),
+            _ => None,
+        });
+        let jobs = (0..50).map(async |number| {
+            sleep(number * 10 * MS).await;
+            let lock = client.lock(format!("k{number}")).ttl(3 * SECOND);
+            let _guard = lock.await.unwrap();
+            sleep(7 * MS).await;
+        });
+        futures_util::future::join_all(jobs).await;
+        assert_eq!(server.connections(), 3);
+    });
 }
 
 /// Each connection that is used during the outage stays silent.
