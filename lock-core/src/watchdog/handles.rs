@@ -142,13 +142,17 @@ impl<'a> Handles<'a> {
         is_waiting: impl Fn(&Arc<Handle>) -> bool,
     ) -> Option<Route> {
         let state = &mut *self.state.lock();
+        let is_recent = |at: Instant| at.elapsed() < ttl / SPARES_PER_TTL;
         if let Some(busy) = state.main.take_if(|it| it.has_other_requests()) {
-            // The handles trade places, so that a series of short holds does not open one each.
+            // A new handle is better than the second one, which may be as dead as the busy one. It counts as a spare.
             let second = state.second.replace(busy);
-            state.main = second.filter(|it| !it.has_other_requests());
+            if state.spare_opened_at.is_some_and(is_recent) {
+                state.main = second.filter(|it| !it.has_other_requests());
+            } else {
+                state.spare_opened_at = Some(Instant::now());
+            }
         }
         let main = self.get_or_open(&mut state.main);
-        let is_recent = |at: Instant| at.elapsed() < ttl / SPARES_PER_TTL;
         let handle = if state.renewal_failures.falls_back() && !is_waiting(&self.fallback) {
             self.fallback.clone()
         } else if !is_waiting(&main) {

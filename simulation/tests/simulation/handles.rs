@@ -61,7 +61,8 @@ fn renewals_beside_releases_reuse_handles() {
             sleep(7 * MS).await;
         });
         futures_util::future::join_all(jobs).await;
-        assert_eq!(server.connections(), 3);
+        // The client's handle, the main one, and a spare per 200 ms of the 500 ms in which the grants arrive.
+        assert_eq!(server.connections(), 5);
     });
 }
 
@@ -282,6 +283,26 @@ fn release_on_silent_second_handle_is_repeated_on_main_handle() {
         drop(job);
         let is_released = async || is_free(&store, "second").await;
         assert_within(10 * MS, "the step's lock is released", is_released).await;
+    });
+}
+
+/// The link is so slow that the lease leaves no time for a try on another silent connection.
+#[test]
+fn renewal_beside_release_uses_new_connection_after_silent_failover() {
+    run(async || {
+        let (_, network, client) = setup();
+        let job = client.acquire("job").await.unwrap();
+        sleep(5 * SECOND).await;
+        drop(client.acquire("step").await.unwrap());
+        sleep(SECOND).await;
+        assert_eq!(network.lock().unwrap().opened, 3);
+        network.lock().unwrap().silent.extend([1, 2]);
+        drop(job);
+        sleep(MS).await;
+        let guard = client.lock("next").ttl(3 * SECOND).await.unwrap();
+        network.lock().unwrap().silent.insert(0);
+        network.lock().unwrap().delay = 1400 * MS;
+        assert_eq!(timeout(3200 * MS, guard.lost()).await, None);
     });
 }
 
