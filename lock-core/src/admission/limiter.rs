@@ -119,7 +119,8 @@ impl Limiter {
     /// call since, or else the last failure.
     pub(crate) fn diagnosis(&self, started: Moment) -> Option<Result<(), StoreError>> {
         let state = self.state.lock();
-        if state.control.limit().is_none() && state.max_in_flight.is_none() {
+        let was_capped = state.max_in_flight.is_some() && state.held_back_at >= Some(started);
+        if state.control.limit().is_none() && !was_capped {
             return None;
         }
         match &state.last_error {
@@ -347,6 +348,8 @@ struct State {
     vacated_at: Moment,
     waiters: BTreeMap<CallId, oneshot::Sender<SlotInfo>>,
     last_waiter: u64,
+    /// When there last were waiters.
+    held_back_at: Option<Moment>,
     overload: Overload,
     /// How long the last call that gave up here had waited.
     failed_wait: Duration,
@@ -453,6 +456,9 @@ impl State {
         (self.control).update(self.in_flight(), !self.waiters.is_empty(), now);
         if self.is_outage(now) {
             self.control.remove_limit();
+        }
+        if !self.waiters.is_empty() {
+            self.held_back_at = Some(now);
         }
         while let Some((&(oldest, _), _)) = self.waiters.first_key_value()
             && self.has_room(now)

@@ -112,6 +112,21 @@ fn max_in_flight_gives_timeout_or_store_error_but_never_busy() {
     });
 }
 
+/// One request gets no reply, as from a frozen shard, while the store answers another.
+#[test]
+fn max_in_flight_changes_no_error_unless_it_is_reached() {
+    run(async || {
+        let (server, client) = setup(|it| it.max_in_flight(2));
+        server.set_faults(|_| Some(Fault::RequestLost));
+        let unanswered = spawn(client.lock("a").wait(SECOND).acquire());
+        sleep(100 * MS).await;
+        server.set_faults(|_| None);
+        let _answered = client.acquire("b").await.unwrap();
+        let error = unanswered.await.unwrap().unwrap_err();
+        assert!(matches!(error, Error::Store { .. }), "{error}");
+    });
+}
+
 /// Returns when the last of 500 calls has failed with a store error.
 async fn time_to_fail(
     configure: fn(LockClientBuilder) -> LockClientBuilder,
