@@ -12,7 +12,7 @@ const SCENARIOS: &str = "pairs reentry handover handover_processes death held wa
 const METRICS: &str = "pair_latency pairs_per_second reentry_latency handover_latency \
     handovers_per_second turns_per_second requests_per_handover death_to_grant requests_per_second \
     connections client_cpu client_memory cpu_per_renewal memory_per_lock sales_per_second longest_wait \
-    failed_buyers added_delay smallest_share round_trips";
+    failed_buyers added_delay smallest_share round_trips permits_in_use";
 
 fn record() -> Value {
     json!({

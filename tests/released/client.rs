@@ -146,6 +146,13 @@ async fn a_client_has_options() {
     findings.unwrap();
 }
 
+#[test]
+fn a_client_has_max_in_flight() {
+    let builder = LockClient::builder(Arc::new(MemoryLock::new()));
+    let builder: LockClientBuilder = builder.max_in_flight(4_u32);
+    builder.build().unwrap();
+}
+
 #[tokio::test]
 async fn operators_look_and_act() {
     let client = client();

@@ -1,4 +1,4 @@
-//! Programs written against the releases, commits 6172af1 to f32ecec4. What does not compile or pass any more breaks
+//! Programs written against the releases, commits 6172af1 to e1fe02d1. What does not compile or pass any more breaks
 //! a user's program, so a check here is never changed.
 //!
 //! `.ci/api` runs cargo-semver-checks, which covers whether fields and variants exist or are added, auto traits and

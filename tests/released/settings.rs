@@ -46,6 +46,14 @@ fn settings_of_redlock_admission_and_a_move_are_read() {
 }
 
 #[test]
+fn max_in_flight_is_read_from_every_source() {
+    let mut config = LockConfig::new("redis://h");
+    assert_eq!(config.max_in_flight, None);
+    config.max_in_flight = Some(4_u32);
+    assert_read_from_every_source("max_in_flight=4", &config);
+}
+
+#[test]
 fn redis_settings_are_read() {
     let (mut config, mut section) = (LockConfig::new("rediss://h"), RedisConfig::default());
     let mut tls = TlsConfig::default();

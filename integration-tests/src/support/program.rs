@@ -27,6 +27,8 @@ pub enum Release {
     Seventh,
     /// Stores the same formats as the sixth.
     Eighth,
+    /// Stores the same formats as the sixth.
+    Ninth,
 }
 
 impl Release {
@@ -43,8 +45,9 @@ impl Release {
                 Self::Sixth,
                 Self::Seventh,
                 Self::Eighth,
+                Self::Ninth,
             ],
-            None => &[Self::Eighth],
+            None => &[Self::Ninth],
         };
         releases.iter().copied().filter(move |it| *it >= self)
     }
@@ -58,6 +61,7 @@ impl Release {
             Self::Sixth => "0.1.4",
             Self::Seventh => "0.1.5",
             Self::Eighth => "0.1.6",
+            Self::Ninth => "0.1.7",
         }
     }
 
@@ -71,6 +75,7 @@ impl Release {
             Self::Sixth => "f64f179cce03dbc59a214b5e8323a3e3c4bc94d6",
             Self::Seventh => "9b3b2e179590a88395ab88480addebc252a91dca",
             Self::Eighth => "f32ecec4f2f282eab642019d1e10c06d9276cdbc",
+            Self::Ninth => "e1fe02d158aecdc455de9300e02df70dd9bc7ddf",
         }
     }
 
