@@ -6,6 +6,7 @@
 //! | [`deployment`] | the deployments that every suite runs on, their network and their maintenance |
 //! | [`claims`] | builders for lock requests, assertions on replies, and polling |
 //! | [`proxy`] | a TCP proxy that delays or drops traffic and resets connections |
+//! | [`gate`] | stops a client at its n-th message |
 //! | [`relay`] | a stock server that imitates a hosted service or a proxy |
 //! | [`turns`] | a counter of sequential round trips through proxies |
 //! | [`outages`] | network outage scenarios |

@@ -1,6 +1,7 @@
 //! Faults to inject: in the network, in clocks and in stores.
 
 pub mod clock;
+pub mod gate;
 pub mod host;
 pub mod outages;
 pub(crate) mod preload;

@@ -3,7 +3,7 @@
 use std::{
     io,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -20,6 +20,7 @@ use tokio::{
 };
 
 use super::{Connection, Disconnect, Faults, Rewrite, Shared};
+use crate::gate::Stop;
 
 pub(super) async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     while let Ok((client, _)) = listener.accept().await {
@@ -48,6 +49,7 @@ async fn serve(client: TcpStream, shared: Arc<Shared>) {
         let _ = server.set_nodelay(true);
         let (mut from_client, to_client) = client.into_split();
         let (mut from_server, to_server) = server.into_split();
+        let detached = OnceLock::new();
         let mut disconnect = tokio::select! {
             biased; // forward nothing after a cut
             _ = cut.changed() => cut.borrow_and_update().how,
@@ -55,8 +57,8 @@ async fn serve(client: TcpStream, shared: Arc<Shared>) {
                 connection.swallow(&mut from_client).await;
                 Disconnect::Close
             }
-            disconnect = forward(&mut from_client, &to_server, Direction::Request, &shared) => disconnect,
-            disconnect = forward(&mut from_server, &to_client, Direction::Reply, &shared) => disconnect,
+            disconnect = forward(&mut from_client, &to_server, Direction::Request, &shared, &detached) => disconnect,
+            disconnect = forward(&mut from_server, &to_client, Direction::Reply, &shared, &detached) => disconnect,
         };
         // The sockets stay open, so the peers can send until the buffers are full.
         while disconnect == Disconnect::Silent {
@@ -64,17 +66,29 @@ async fn serve(client: TcpStream, shared: Arc<Shared>) {
             disconnect = cut.borrow_and_update().how;
         }
         if disconnect == Disconnect::Reset {
-            for half in [to_client, to_server] {
-                // Closing a socket with zero linger sends RST. `forget` avoids the FIN that dropping the write half
-                // would send first.
-                let _ = half.as_ref().set_zero_linger();
-                half.forget();
+            reset(to_client);
+            drop(from_client);
+            if let Some(request) = detached.get() {
+                shared.faults.gate.opened().await;
+                if write_all(&to_server, request).await.is_ok() {
+                    // Not every chunk has a reply.
+                    let reaction = from_server.read_u8();
+                    let _ = tokio::time::timeout(Duration::from_millis(100), reaction).await;
+                }
+                shared.faults.gate.delivered();
             }
+            reset(to_server);
         }
     }
     connection.is_closed.store(true, Ordering::SeqCst);
     let mut open = shared.open.lock();
     open.retain(|other| !Arc::ptr_eq(other, &connection));
+}
+
+/// Closing a socket with zero linger sends RST. `forget` avoids the FIN that dropping the write half would send first.
+fn reset(half: OwnedWriteHalf) {
+    let _ = half.as_ref().set_zero_linger();
+    half.forget();
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -89,6 +103,7 @@ async fn forward(
     to: &OwnedWriteHalf,
     direction: Direction,
     shared: &Shared,
+    detached: &OnceLock<Vec<u8>>,
 ) -> Disconnect {
     let faults = &shared.faults;
     let (chunks, mut due) = mpsc::channel::<(Instant, u64, Vec<u8>)>(1024);
@@ -143,6 +158,14 @@ async fn forward(
             while hold.load(Ordering::SeqCst) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
+            match faults.gate.arrive(direction == Direction::Request) {
+                Some(Stop::Hold) => faults.gate.opened().await,
+                Some(Stop::Detach) => {
+                    detached.get_or_init(|| chunk);
+                    return Disconnect::Reset;
+                }
+                None => {}
+            }
             if direction == Direction::Reply {
                 faults.turns.deliver(turn);
             }
@@ -159,7 +182,7 @@ async fn forward(
         // Deliver the chunks that were read before the stream closed.
         disconnect = &mut read => {
             write.await;
-            disconnect
+            if detached.get().is_some() { Disconnect::Reset } else { disconnect }
         }
     }
 }

@@ -41,7 +41,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::turns::Turns;
+use super::{gate::Gate, turns::Turns};
 
 /// A proxy in front of one server. Dropping it closes its connections.
 #[derive(Debug)]
@@ -153,6 +153,7 @@ pub struct Faults {
     replace: Mutex<Option<Replacement>>,
     replaced: AtomicU64,
     turns: Turns,
+    gate: Gate,
 }
 
 #[derive(Clone, Debug)]
@@ -405,6 +406,11 @@ impl Faults {
     /// The request/reply turns on all connections.
     pub fn turns(&self) -> &Turns {
         &self.turns
+    }
+
+    /// The gate that the chunks of all connections pass.
+    pub fn gate(&self) -> &Gate {
+        &self.gate
     }
 
     /// Clears all faults, and keeps the counters.
