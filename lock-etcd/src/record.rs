@@ -18,10 +18,11 @@
 //!
 //! # Shared locks
 //!
-//! Keys with a `group` also hold the lock. So does an exclusive key behind a shared first key, if its owner has all the
-//! preceding keys. A key gets its `group` only if no key of the lock was put since it was read, so no reader passes a
-//! writer. A shared first key without a `group` adopts that of the other members, if they have one. `PREFIX:NAME`,
-//! without a slash, stores the `set_limit` override.
+//! Keys with a `group` also hold the lock. So does an exclusive key, if all preceding keys are shared and belong to its
+//! owner. That is an upgrade, and those keys get its ticket as their `group`. Any other key gets its `group` only if no key
+//! of the lock was put since it was read, so no reader passes a writer. A shared first key without a `group` adopts that of
+//! the other members, if they have one. A reentrant hold is added to a key whose holds cover it, so no key ever takes more
+//! than it did. `PREFIX:NAME`, without a slash, stores the `set_limit` override.
 //!
 //! # Operations
 //!
@@ -36,18 +37,19 @@
 //!   reported the predecessor's deletion and the lease is known to cover the TTL.
 //! * *Renew* sends a keep-alive, then verifies key, hold and lease with a linearizable read, batching 100 keys or
 //!   `--max-txn-ops`. If the read has a later Raft term, a former leader answered and both are repeated. A longer TTL
-//!   moves the key to another lease. An unchanged key whose TTL has elapsed on its creator's clock is deleted instead.
+//!   moves the key to another lease.
 //! * *Release* deletes the key or, if it has changed, rereads it and removes the hold.
 //! * *Force-release* deletes the first key, and *request release* sets its `revocation`.
 //!
 //! # Leases
 //!
 //! A lease lasts for the TTL in whole seconds, plus one second from 10 s up, so a pooled lease refreshed within the
-//! last second needs no keep-alive. A lease serves one key at a time and returns to the pool when that key is deleted.
-//! It is revoked instead if a put using it may still be in flight, if the key was already gone, or if a key that moved
-//! to a longer lease still bears its name. Never revoke a lease attached to any of the lock's keys, because another
-//! process of the same owner may depend on it. A process that releases a key whose lease it did not create must revoke
-//! that lease.
+//! last second needs no keep-alive. A lease serves one key at a time, and the process that deletes that key returns the lease
+//! to its pool. It revokes the lease instead if another process created it, or if the key has moved to a longer one.
+//!
+//! A revocation has no condition, and deletes the key with any holds that its owner has added. So a lease is left to expire if
+//! its key was found gone, or if a put with it may still be in flight. The exception is a request whose owner no other
+//! request can know.
 //!
 //! # Batches
 //!
@@ -218,6 +220,11 @@ impl Value {
             Some(permits) => self.shared.insert(hold, permits),
             None => self.shared.remove(&hold),
         };
+    }
+
+    pub(crate) fn remove(&mut self, hold: HoldId) {
+        self.holds.retain(|other| *other != hold);
+        self.shared.remove(&hold);
     }
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {

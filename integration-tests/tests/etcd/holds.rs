@@ -44,3 +44,24 @@ async fn release_counts_hold_granted_before_renewal() {
     let released = store.release_shared(&first).await.unwrap();
     assert_eq!(released, Release::Released { holds: 1 });
 }
+
+/// Waiters of version 0.1.7 assume that a key ahead of them never takes more permits than it did.
+#[tokio::test]
+async fn reentrant_hold_is_written_to_key_that_covers_it() {
+    let cluster = EtcdCluster::one();
+    let store = store(&cluster).await;
+    let two = claim("l");
+    let [downgraded, last] = [(); 2].map(|()| again(&two));
+    assert!(is_admitted(&*store, &two, 2).await);
+    assert!(is_admitted(&*store, &downgraded, 3).await);
+    let mut renewals = store.renew_shared(&[(downgraded, permits(1))]).await;
+    let _ = renewals.remove(0).unwrap();
+    assert!(is_admitted(&*store, &last, 2).await);
+    let keys = keys(&cluster).await;
+    let key_of = |claim: &Claim| {
+        let hold = claim.hold.to_string();
+        keys.iter()
+            .position(|kv| kv.value_str().unwrap().contains(&hold))
+    };
+    assert_eq!(key_of(&last).unwrap(), key_of(&two).unwrap());
+}

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use integration_tests::servers::etcd::EtcdCluster;
+use integration_tests::{gate::Stop, servers::etcd::EtcdCluster};
 use lock_core::{DistributedLock, Error, LockClient, LockGuard, LostReason, Release, Renewal};
 use lock_etcd::EtcdLock;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::support::*;
 
@@ -498,5 +498,86 @@ async fn min_hold_lease_is_replaced_by_ttl_lease() {
         );
         guard.renew(ms(3000)).await.unwrap();
         assert!(time_to_live(&cluster, lease_of(guard).await).await <= 3);
+    }
+}
+
+/// A pooled lease was last kept alive before its grant, and has an extra second to make up for that.
+#[tokio::test]
+async fn renewal_succeeds_in_last_second_of_pooled_lease() {
+    let cluster = EtcdCluster::one();
+    let store = store(&cluster).await;
+    let [first, second] = [(); 2].map(|()| claim_for("l", 10_000));
+    granted(&*store, &first).await;
+    let kept_alive = Instant::now();
+    store.release(&first).await.unwrap();
+    sleep(ms(800)).await;
+    let promised = Instant::now() + ms(10_000);
+    granted(&*store, &second).await;
+    sleep_until(kept_alive + ms(10_050)).await;
+    let renewal = store.renew(&second).await.unwrap();
+    let is_renewed = matches!(renewal, Renewal::Renewed { .. });
+    assert!(is_renewed || Instant::now() >= promised, "{renewal:?}");
+}
+
+/// A waiter's key has become the first, and another process of its owner has entered through it.
+#[tokio::test]
+async fn close_keeps_queued_key_that_has_another_hold() {
+    let cluster = EtcdCluster::one();
+    let (closing, other) = (store(&cluster).await, store(&cluster).await);
+    let (holder, waiter) = (claim("l"), queuing("l"));
+    let entering = again(&waiter);
+    granted(&*other, &holder).await;
+    busy(&*closing, &waiter).await;
+    other.release(&holder).await.unwrap();
+    granted(&*other, &entering).await;
+    closing.close().await.unwrap();
+    busy(&*other, &claim("l")).await;
+}
+
+/// The first release of `left` was applied without this handle's knowledge, as after a lost reply. By the time of the second
+/// one, the lease of its key serves another lock.
+#[tokio::test]
+async fn repeated_release_does_not_revoke_reused_lease() {
+    let cluster = EtcdCluster::one();
+    let (store, other) = (store(&cluster).await, store(&cluster).await);
+    let (left, unrelated) = (claim("l"), claim("m"));
+    let last = again(&left);
+    granted(&*store, &left).await;
+    granted(&*store, &last).await;
+    let lease = key_of(&cluster, left.owner).await.lease();
+    other.release(&left).await.unwrap();
+    store.release(&last).await.unwrap();
+    granted(&*store, &unrelated).await;
+    assert_eq!(key_of(&cluster, unrelated.owner).await.lease(), lease);
+    assert_eq!(store.release(&left).await.unwrap(), Release::NotHeld);
+    store.close().await.unwrap(); // sends the pending revocations
+    busy(&*other, &claim("m")).await;
+}
+
+/// An attempt arrives after its cancellation, and its owner's next request enters through its key.
+#[tokio::test]
+async fn cancellation_does_not_revoke_lease_of_late_key_with_another_hold() {
+    let cluster = EtcdCluster::one();
+    let (proxy, other) = (proxy(&cluster, 0).await, store(&cluster).await);
+    let (store, gate) = (open(&proxy_url(&proxy)).await, proxy.faults().gate());
+    for passing in 0..4 {
+        let key = format!("l {passing}");
+        let (late, warm) = (claim(&key), claim("warm"));
+        granted(&store, &warm).await;
+        store.release(&warm).await.unwrap();
+        gate.close_after(passing, Stop::Hold);
+        tokio::select! {
+            () = gate.closed() => {}
+            _ = store.try_acquire(&late) => {}
+        }
+        let watchdog = store.dedicated().await.unwrap();
+        if gate.is_closed() {
+            watchdog.release(&late).await.unwrap();
+        }
+        gate.open().await;
+        holder(&store, &key).await; // follows the late request on its connection
+        granted(&*other, &again(&late)).await;
+        watchdog.close().await.unwrap(); // sends the pending revocations
+        busy(&*other, &claim(&key)).await;
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use lock_core::{Clock, Moment, SystemClock};
+use lock_core::{Claim, Clock, Moment, SystemClock};
 use parking_lot::Mutex;
 
 use crate::{
@@ -22,6 +22,17 @@ pub(crate) enum State {
     Queued(Option<Lease>),
     /// The request holds the lock.
     Held,
+}
+
+impl State {
+    /// Whether no other request can know the owner of a request in this state, and so none can add a hold to its key.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the request has not been granted"
+    )]
+    pub(crate) fn is_private(self, claim: &Claim) -> bool {
+        self != Self::Held && claim.is_only_hold()
+    }
 }
 
 /// The requests of all handles of a store, and when each was last looked up.
@@ -64,9 +75,8 @@ impl Claims {
         }
     }
 
-    pub(crate) fn forget(&self, id: &Id) -> Option<Entry> {
-        let forgotten = self.0.lock().remove(id);
-        forgotten.map(|((_, entry), _)| entry)
+    pub(crate) fn forget(&self, id: &Id) -> Option<LocalClaim> {
+        self.0.lock().remove(id).map(|(known, _)| known)
     }
 
     /// The leases of the requests that are in the queue, or may be. Forgets requests that are abandoned and
@@ -81,10 +91,10 @@ impl Claims {
         queued.map(|((_, entry), _)| entry.lease).collect()
     }
 
-    /// Forgets the requests in the queue, and returns their leases.
-    pub(crate) fn take_queued(&self) -> Vec<i64> {
+    /// Forgets the requests in the queue, and returns their keys.
+    pub(crate) fn take_queued(&self) -> Vec<Entry> {
         let mut claims = self.0.lock();
         let queued = claims.extract_if(|_, ((state, _), _)| matches!(state, State::Queued(_)));
-        queued.map(|(_, ((_, entry), _))| entry.lease).collect()
+        queued.map(|(_, ((_, entry), _))| entry).collect()
     }
 }

@@ -177,7 +177,7 @@ impl Leases {
     /// Records the reply to a put with this lease.
     pub(crate) fn answered(&self, id: i64) {
         if let Some(lease) = self.state.lock().used.get_mut(&id) {
-            lease.unanswered -= 1;
+            lease.unanswered = lease.unanswered.saturating_sub(1);
         }
     }
 
@@ -197,27 +197,32 @@ impl Leases {
         }
     }
 
-    /// Forgets a lease that is being revoked.
-    pub(crate) fn forget(&self, id: i64) {
-        self.state.lock().used.remove(&id);
-    }
-
-    /// Marks a lease for revocation, unless it belongs to another process, which may have reused it.
+    /// Marks a lease without keys for revocation, unless it belongs to another process or a put with it may be in flight.
     pub(crate) fn revoke_later(&self, id: i64) {
         let mut state = self.state.lock();
-        let to_revoke = state.used.remove(&id).map(|lease| lease.id);
-        state.to_revoke.extend(to_revoke);
+        let lease = state.used.remove(&id).filter(|it| it.unanswered == 0);
+        state.to_revoke.extend(lease.map(|lease| lease.id));
     }
 
-    /// Returns a lease without keys to the pool. Marks it for revocation instead if the pool is full or closed, or if a
-    /// put with it may still be in flight.
+    /// Marks a lease for revocation if a put with it may be in flight, and returns whether it did.
+    pub(crate) fn cancel_puts(&self, id: i64) -> bool {
+        let mut state = self.state.lock();
+        let has_puts = state.used.get(&id).is_some_and(|it| it.unanswered > 0);
+        if has_puts {
+            state.used.remove(&id);
+            state.to_revoke.push(id);
+        }
+        has_puts
+    }
+
+    /// Returns a lease without keys to the pool, or marks it for revocation if the pool is full or closed. It is left to
+    /// expire if a put with it may be in flight.
     pub(crate) fn put_back(&self, id: i64) {
         let mut state = self.visit();
         let has_room = !state.closed && state.unused.len() < self.max_idle;
         match state.used.remove(&id) {
-            Some(lease) if has_room && lease.unanswered == 0 => {
-                state.unused.push((lease, SystemClock.now()));
-            }
+            Some(lease) if lease.unanswered > 0 => {}
+            Some(lease) if has_room => state.unused.push((lease, SystemClock.now())),
             _ => state.to_revoke.push(id),
         }
     }

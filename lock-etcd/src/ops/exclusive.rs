@@ -11,6 +11,7 @@ use crate::{
     handle::{
         Handle,
         claims::{LocalClaim, State},
+        state::StoreState,
     },
     ops::{
         batcher::Change,
@@ -64,10 +65,11 @@ impl Handle {
             let needs_group = |first: &Entry| {
                 let is_own = |own: &Entry| own.key == first.key;
                 let is_granted = first.has(claim) && view.own.as_ref().is_none_or(is_own);
-                first.is_shared() || first.is_of(claim) && !is_granted
+                let is_plain = is_granted && first.value.group.is_none();
+                first.is_shared() || first.is_of(claim) && !is_plain
             };
             if view.first.as_ref().is_some_and(needs_group) {
-                // The lock may be shared, or the owner holds it through another hold's key.
+                // The lock may be shared, or the owner's hold or token may be in another key.
                 // Boxed, so that the future of every attempt stays small.
                 let attempt = Box::pin(self.attempt_in_group(claim, Mode::Exclusive)).await?;
                 return Ok(attempt.into());
@@ -121,7 +123,7 @@ impl Handle {
     /// Records whether a refused request is queued. Returns `false` if the attempt must be retried.
     fn record_waiting(&self, claim: &Claim, name: &Name, view: &View) -> bool {
         let Some(own) = &view.own else {
-            self.forget(name);
+            self.shared.claims.forget(&name.id);
             return !claim.queue && view.first.is_some();
         };
         let lease = self.shared.leases.find(own.lease);
@@ -151,10 +153,6 @@ impl Handle {
                 // A concurrent attempt was answered in the meantime, and no longer uses the lease.
                 reused.inspect(|lease| leases.answered(lease.id));
                 return Ok(None);
-            }
-            if reused.is_none() {
-                // Revoking the lease keeps an attempt in flight from putting a key.
-                self.revoke(earlier.lease).await?;
             }
         }
         let lease = match reused {
@@ -287,14 +285,11 @@ impl Handle {
             self.shared.leases.revoke_unused_later();
         }
         if has_expired || !error.error.is_transient() {
-            self.forget(name);
-        }
-    }
-
-    /// Forgets a request whose key is gone or was never put, and schedules its lease for revocation.
-    pub(crate) fn forget(&self, name: &Name) {
-        if let Some(own) = self.shared.claims.forget(&name.id) {
-            self.shared.leases.revoke_later(own.lease);
+            let StoreState { claims, leases, .. } = &*self.shared;
+            if let Some((State::Trying, own)) = claims.forget(&name.id) {
+                leases.answered(own.lease);
+                leases.revoke_later(own.lease);
+            }
         }
     }
 

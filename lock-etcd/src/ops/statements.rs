@@ -103,7 +103,7 @@ pub(crate) fn in_order() -> GetOptions {
 }
 
 /// Puts the request's key if the lock is free. Otherwise reads the lock, and with `queue` puts the key
-/// anyway.
+/// anyway. A sole holder fits any limit, so the grant depends on nothing else.
 pub(crate) fn attempt(name: &Name, entry: &Entry, queue: bool) -> Txn {
     let mut otherwise = View::reads(name, Some(entry));
     if queue {
@@ -152,6 +152,16 @@ pub(crate) fn change(entry: &Entry, operations: impl Into<Vec<TxnOp>>) -> Txn {
         .when([is_unchanged(entry)])
         .and_then(operations)
         .or_else([TxnOp::get(entry.key.as_str(), None)])
+}
+
+/// Writes keys, and deletes those without holds, if none of them has changed since it was read.
+pub(crate) fn rewrite(entries: &[Entry]) -> (Vec<Compare>, Vec<TxnOp>) {
+    let operation = |entry: &Entry| match entry.value.holds[..] {
+        [] => delete(entry),
+        _ => put(entry, None),
+    };
+    let both = |entry| (is_unchanged(entry), operation(entry));
+    entries.iter().map(both).unzip()
 }
 
 /// Writes an entry with a new lease, or with the one that its key has.
