@@ -152,6 +152,9 @@ impl Operations for PostgresLock {
         if !mode.is_exclusive() {
             self.require_sharing()?;
         }
+        if self.waiters.was_withdrawn(claim.hold) && self.is_absent(claim).await? {
+            return Ok(Release::NotHeld);
+        }
         self.release_in(claim, mode).await
     }
 }

@@ -38,6 +38,7 @@
 
 // Shows required features on docs.rs, which builds with a nightly compiler.
 #![cfg_attr(docsrs, feature(doc_cfg))]
+#![warn(clippy::disallowed_methods)]
 
 mod builder;
 pub mod config;

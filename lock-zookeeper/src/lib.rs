@@ -29,6 +29,8 @@
 //! # Ok(()) }
 //! ```
 
+#![warn(clippy::disallowed_methods)]
+
 mod builder;
 mod claims;
 pub mod config;

@@ -101,6 +101,21 @@ async fn release_of_extended_lease_or_explicit_owner_is_durable() {
     assert_eq!(commits.take().await, "on", "an explicit owner");
 }
 
+/// The owner's other hold would keep a restored one alive.
+#[tokio::test]
+async fn release_that_leaves_a_hold_is_durable() {
+    for pooler in [Pooler::None, Pooler::Transaction] {
+        let fixture = Fixture::shared();
+        let store = fixture.builder().pooler(pooler).connect().await.unwrap();
+        let commits = CommitLog::watch(&fixture).await;
+        let first = with_implicit_owner(claim_for("k", 30_000));
+        grant_of(store.try_acquire(&first).await.unwrap());
+        grant_of(store.try_acquire(&again(&first)).await.unwrap());
+        store.release(&first).await.unwrap();
+        assert_eq!(commits.take().await, "on");
+    }
+}
+
 /// The session starts before `synchronous_standby_names` is set, and no standby is connected.
 #[tokio::test]
 async fn release_and_retried_acquire_wait_for_synchronous_standby() {

@@ -1,6 +1,6 @@
 //! In a contended session, a split commit is durable before its reply.
 
-use std::sync::Arc;
+use std::{num::NonZeroU32, sync::Arc};
 
 use integration_tests::servers::{pgbouncer::PgBouncer, postgres::PostgresServer};
 use lock_core::{DistributedLock, Mode, SharedAttempt, SharedRenewal};
@@ -154,4 +154,35 @@ async fn split_commit_waits_for_synchronous_standby() {
             require_standby("");
         }
     }
+}
+
+/// A statement keeps its snapshot of the overrides while it waits for another lock's latch.
+#[tokio::test]
+async fn merged_join_obeys_limit_set_during_wait_for_latch() {
+    let fixture = Fixture::shared();
+    let slow = fixture.builder().operation_timeout(secs(60));
+    let (slow, other) = (slow.connect().await.unwrap(), fixture.store().await);
+    let joins = async |store: &PostgresLock, name| {
+        let one_of_five = Mode::shared(NonZeroU32::MIN, NonZeroU32::new(5).unwrap());
+        let claim = claim_for(name, 600_000);
+        let attempt = store.try_acquire_shared(&claim, one_of_five).await;
+        matches!(attempt.unwrap(), SharedAttempt::Admitted(_))
+    };
+    assert!(joins(&other, "a").await && joins(&other, "k").await);
+    let latch = take_latch(&fixture, "a").await;
+    let is_waiting = format!(
+        "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'advisory' AND query LIKE '%{}%')",
+        fixture.schema
+    );
+    let overtaking = async {
+        until(secs(60), async || fixture.server.value(&is_waiting).await).await;
+        let limit = NonZeroU32::new(2);
+        other.set_limit(&key("k"), limit).await.unwrap();
+        let has_joined = joins(&other, "k").await;
+        latch.close().await.unwrap();
+        has_joined
+    };
+    // On a single-threaded runtime, the first two requests share a statement.
+    let (_, late, early) = tokio::join!(joins(&slow, "a"), joins(&slow, "k"), overtaking);
+    assert_eq!((early, late), (true, false));
 }

@@ -2,7 +2,10 @@
 
 use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
 
-use integration_tests::servers::postgres::PostgresServer;
+use integration_tests::{
+    claims::{again, free, with_ttl},
+    servers::postgres::PostgresServer,
+};
 use lock_core::{
     DistributedLock, Error, FencingToken, LockClient, LostReason, OwnerId, Ticket, Wait,
 };
@@ -630,4 +633,45 @@ impl PostgresLockFor<'_> {
         let builder = lock_postgres::PostgresLock::builder_for(self.1);
         Arc::new(builder.schema(&self.0.schema).connect().await.unwrap())
     }
+}
+
+/// A reentrant grant extends the lease just before its end, and is still committing when that end has passed.
+#[tokio::test]
+async fn lock_in_transaction_waits_for_uncommitted_extension() {
+    let fixture = Fixture::on(Arc::new(PostgresServer::start()));
+    let slow = fixture.builder().operation_timeout(secs(60));
+    let (slow, store) = (slow.connect().await.unwrap(), fixture.store().await);
+    let (stall, locks) = (fixture.table("stall"), fixture.table("lock"));
+    let sql = format!(
+        "CREATE FUNCTION {stall}() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS $$
+            BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NULL; END $$;
+         CREATE CONSTRAINT TRIGGER stall AFTER UPDATE ON {locks} INITIALLY DEFERRED
+            FOR EACH ROW WHEN (cardinality(NEW.holds) = 2) EXECUTE FUNCTION {stall}()"
+    );
+    fixture.server.sql(&sql).await;
+    let (mut stalling, mut application) = (connection(&fixture).await, connection(&fixture).await);
+    let stalled = sqlx::raw_sql("SELECT pg_advisory_lock(7)").execute(&mut stalling);
+    stalled.await.unwrap();
+
+    let first = claim_for("k", 3000);
+    let second = with_ttl(again(&first), 600_000);
+    grant_of(slow.try_acquire(&first).await.unwrap());
+    let mut transaction = application.begin().await.unwrap();
+    let locking = async {
+        free(&*store, "k").await;
+        let mut locking = pin!(store.lock_in_transaction(&mut transaction, &first.key));
+        let both_wait = "SELECT count(*) = 2 FROM pg_locks WHERE NOT granted";
+        let locked = tokio::select! {
+            locked = &mut locking => Some(locked),
+            () = until(secs(60), async || fixture.server.value(both_wait).await) => None,
+        };
+        stalling.close().await.unwrap();
+        match locked {
+            Some(locked) => locked,
+            None => locking.await,
+        }
+    };
+    let (attempt, locked) = tokio::join!(slow.try_acquire(&second), locking);
+    grant_of(attempt.unwrap());
+    assert!(matches!(locked, Err(Error::Busy { .. })), "{locked:?}");
 }

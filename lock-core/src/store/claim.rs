@@ -47,15 +47,22 @@ impl Claim {
         }
     }
 
-    /// Returns whether this is certainly its owner's only hold.
+    /// Returns whether this is certainly its owner's only hold, **until it is granted.**
     ///
     /// A client that creates an owner for a single acquisition gives both the same ID. Such a
-    /// request is never reentrant, so a store need not look for the owner's other holds.
+    /// request is never reentrant, so its attempts need not look for the owner's other holds.
+    ///
+    /// Do not rely on this in a renewal or a release. It stays `true` when the application passes
+    /// [`LockGuard::owner`](crate::LockGuard::owner) to further requests.
     pub fn is_only_hold(&self) -> bool {
         self.owner.as_u128() == self.hold.as_u128()
     }
 
     /// Returns the request that replaces this one once a release of it may be in flight. A store can predict it.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the request has not been granted"
+    )]
     pub(crate) fn successor(&self) -> Self {
         let hold = self.hold.as_u128().wrapping_add(1);
         let mut next = self.clone();

@@ -46,6 +46,7 @@ impl UnconfirmedReleases {
     }
 
     /// Returns the releases that an attempt must wait for, if any.
+    #[expect(clippy::disallowed_methods, reason = "the request has not been sent")]
     pub(super) fn before(&self, claim: &Claim, mode: Mode) -> Option<PriorReleases> {
         if self.releases.is_empty() {
             return None;

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use sqlx::postgres::PgRow;
 
 use super::{
-    Connector, Query, Session, commit, latch,
+    Connector, Query, Session,
+    commit::{self, MAY_BE_LOST},
+    latch,
     request::{Columns, Reply, Request},
     uncontended::Uncontended,
 };
@@ -22,7 +24,7 @@ impl Statements {
     pub(super) fn new(names: &Names, version: i32, is_pooled: bool) -> Self {
         let function = schema::run(version);
         let defers = format!(
-            "$12 AND bool_and(answer <> 'granted') OVER () AND {} AND NOT EXISTS (
+            "$12 AND bool_and({MAY_BE_LOST}) OVER () AND {} AND NOT EXISTS (
                 SELECT FROM unnest($3::text[], $4::text[], $5::uuid[]) request (operation, key, owner)
                 WHERE request.operation = 'release' AND {})",
             commit::HAS_NO_STANDBY,

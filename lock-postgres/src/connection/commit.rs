@@ -26,15 +26,24 @@ const MAX_LEASE: Duration = Duration::from_secs(60);
 pub(crate) const DEFER: &str = "set_config('synchronous_commit', 'off', true)";
 
 /// Whether a request allows a deferred commit, as far as the client can tell.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "`MAY_BE_LOST` checks for other holds"
+)]
 pub(super) fn may_defer(request: &Request) -> bool {
     match request {
         Request::Acquire(_) | Request::Heartbeat | Request::Prune(_) => true,
-        // An owner that acquires the lock again would keep a restored hold alive. A renewal with the TTL may be
-        // in flight.
+        // A named owner is likely to acquire the lock again, and would keep a restored hold alive. A renewal with the TTL
+        // may be in flight.
         Request::Release(claim) => claim.is_only_hold() && claim.ttl.as_duration() <= MAX_LEASE,
         Request::Renew(_) | Request::ForceRelease(..) | Request::AskToRelease(..) => false,
     }
 }
+
+/// A condition on a reply of `distlock_run`: whether a crash may undo it. The owner's remaining holds would keep a restored
+/// one alive.
+pub(super) const MAY_BE_LOST: &str =
+    "answer <> 'granted' AND (answer <> 'released' OR r_holds = 0)";
 
 /// A condition: whether the server allows a deferred commit.
 pub(crate) const HAS_NO_STANDBY: &str = "current_setting('synchronous_standby_names') = ''";

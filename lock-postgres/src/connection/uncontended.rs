@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::{
     Connector, Query,
-    commit::{self, DEFER, HAS_NO_STANDBY},
+    commit::{self, DEFER, HAS_NO_STANDBY, MAY_BE_LOST},
     latch,
     request::{Answer, Request},
 };
@@ -58,7 +58,7 @@ impl Uncontended {
             latch::try_one("$4")
         );
         let defers = format!(
-            "{may_defer} AND answer <> 'granted' AND ($3 <> 'release' OR {} IS NOT TRUE)",
+            "{may_defer} AND {MAY_BE_LOST} AND ($3 <> 'release' OR {} IS NOT TRUE)",
             commit::has_long_lease("$4", "$5")
         );
         Self(names.sql(&format!(

@@ -1,4 +1,4 @@
-//! Finds out whether a canceled request has left anything behind.
+//! Finds out whether a request has left anything behind, in the queue or among the holders.
 //!
 //! The client repeats a cancellation in case an attempt is applied late. Unlike a release, this read does not compete for
 //! the lock's latch, and all concurrent ones share a statement.
@@ -34,10 +34,16 @@ struct Absence(Vec<Claim>);
 #[async_trait]
 impl Statement for Absence {
     async fn send(&self, session: &mut Session, names: &Names) -> Result<Vec<PgRow>, sqlx::Error> {
-        let waiter = schema::waiter(session.facts.version.unwrap_or_default());
+        let version = session.facts.version.unwrap_or_default();
+        let is_member = if schema::can_share(version) {
+            "l.owner = 'ffffffff-ffff-ffff-ffff-ffffffffffff' AND strpos(l.members, replace(asked.its_hold::text, '-', '')) > 0"
+        } else {
+            "false"
+        };
+        let waiter = schema::waiter(version);
         let sql = format!(
             "SELECT NOT EXISTS (SELECT FROM public.distlock_queue WHERE {} OFFSET 0)
-                AND (SELECT l.owner IN (asked.its_owner, 'ffffffff-ffff-ffff-ffff-ffffffffffff') FROM public.distlock_lock l
+                AND (SELECT l.owner = asked.its_owner OR {is_member} FROM public.distlock_lock l
                     WHERE l.key >= asked.its_key AND l.key <= asked.its_key ORDER BY l.key DESC LIMIT 1) IS NOT TRUE AS is_absent
             FROM unnest($1::text[], $2::uuid[], $3::uuid[]) WITH ORDINALITY asked (its_key, its_hold, its_owner, n)
             ORDER BY asked.n",

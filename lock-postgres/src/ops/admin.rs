@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use crate::{
     connection::{
-        Query, Session,
+        Query, Session, latch,
         request::{Answer, Request, unexpected_reply},
         session::Statement,
     },
@@ -112,6 +112,8 @@ pub(crate) enum View {
         key: LockKey,
         proof: i64,
     },
+    /// Nothing, once the statements that are writing this key have committed.
+    Settled(LockKey),
     /// Keys with this prefix, after `after`, at most `limit`.
     Prefix {
         prefix: String,
@@ -168,7 +170,8 @@ impl Statement for View {
             Self::Pinned { key, proof } => {
                 // A single statement, so that a pooler cannot split it across servers.
                 let sql = format!(
-                    "SELECT info.*, pin.is_free, pin.lock_table
+                    "SELECT info.*, pin.is_free, pin.lock_table,
+                        (SELECT expires::text FROM {ONE_LOCK} l WHERE owner IS NOT NULL) AS lease
                      FROM (SELECT pg_try_advisory_xact_lock($2) AS is_free,
                             'public.distlock_lock'::regclass::oid::bigint AS lock_table OFFSET 0) pin
                      LEFT JOIN ({INSPECT}) info ON true"
@@ -176,6 +179,10 @@ impl Statement for View {
                 let sql = expand(&sql.replace("LOCKS", ONE_LOCK), session, names);
                 let query = Query::new(sql).bind(key.as_str()).bind(*proof);
                 session.rows(query).await
+            }
+            Self::Settled(key) => {
+                let sql = names.sql(&format!("SELECT {}", latch::after_one("$1", "true")));
+                session.rows(Query::new(sql).bind(key.as_str())).await
             }
             Self::Prefix {
                 prefix,
@@ -212,6 +219,8 @@ pub(crate) struct PinReply {
     /// The OID of the lock table, which seeds the advisory lock IDs.
     pub(crate) table: u32,
     pub(crate) info: Option<LockInfo>,
+    /// The end of the last lease, unless that was released.
+    pub(crate) lease: Option<String>,
 }
 
 impl PinReply {
@@ -221,6 +230,7 @@ impl PinReply {
             is_same_database: !row.try_get::<bool, _>("is_free")?,
             table: u32::try_from(row.try_get::<i64, _>("lock_table")?).unwrap_or_default(),
             info: key.map(|_| info(row)).transpose()?,
+            lease: row.try_get("lease")?,
         })
     }
 }

@@ -33,9 +33,6 @@ impl PostgresLock {
     }
 
     pub(crate) async fn release_or_withdraw(&self, claim: &Claim) -> Result<Release, StoreError> {
-        if self.waiters.was_withdrawn(claim.hold) && self.is_absent(claim).await? {
-            return Ok(Release::NotHeld);
-        }
         let request = Request::Release(claim.clone());
         let answer = self.task.request(request, Delay::None).await?;
         if claim.queue
@@ -59,7 +56,7 @@ impl PostgresLock {
         }
     }
 
-    async fn is_absent(&self, claim: &Claim) -> Result<bool, StoreError> {
+    pub(crate) async fn is_absent(&self, claim: &Claim) -> Result<bool, StoreError> {
         let task = self.task.clone();
         let serve = move |claims| are_absent(task.clone(), claims);
         self.absences.send((), claim.clone(), serve).await

@@ -19,7 +19,8 @@ use crate::record::Version;
 /// ("SELECT List" in Postgres' reference for `SELECT`).
 ///
 /// The statement writes the [`MERGED`] group if there is one. Otherwise it writes the client's group, which requires a
-/// row with the same version, or with the same holders if only the queue has changed.
+/// row with the same version, or with the same holders if only the queue has changed. To keep the token, it also
+/// requires a live lease: an expiry changes no row, but lets `lock_in_transaction` take the lock.
 ///
 /// A member that joins a different group than it loaded gets `changed`, so that its retry reads the right token.
 /// Waiters may have queued since the load, so a write to a changed row also notifies the first waiter (which notifies
@@ -40,12 +41,13 @@ pub(super) const WRITE: &str = r#"
                 holds uuid[], members text, label text, host text, pid bigint, since bigint, expires bigint,
                 revocation text, entered uuid[], notified uuid[], holders bigint, joined uuid[], patch jsonb,
                 only_joins boolean, old_token bigint, old_revocation text, new_revocation text, max_permits bigint,
-                max_waiters integer)
+                max_waiters integer, old_limit bigint)
             ORDER BY w.key COLLATE "C" OFFSET 0) w
         LEFT JOIN LATERAL (CURRENT_ROW) l ON true
         CROSS JOIN LATERAL (
             SELECT false AS is_merged,
-                CASE WHEN l.version <> w.was AND l.owner IS NOT NULL AND l.expires > clock_timestamp()
+                CASE WHEN l.token = w.token AND l.expires <= clock_timestamp() THEN '(0,1)0' -- the version of no row
+                    WHEN l.version <> w.was AND l.owner IS NOT NULL AND l.expires > clock_timestamp()
                     AND coalesce(l.waiters <= w.max_waiters, true) AND HOLDERS = w.holders
                     THEN l.version ELSE w.was END AS was,
                 w.token, w.owner, w.holds, w.members, w.label, w.host, w.pid, w.since, w.expires, w.revocation
@@ -59,6 +61,10 @@ pub(super) const WRITE: &str = r#"
 ///
 /// Members whose lease has ended are dropped, and the others keep the longer lease. The permits of a member with an
 /// exclusive hold are NULL.
+///
+/// Added permits assume the override that the client has loaded. The subqueries have the statement's snapshot, from before
+/// its wait for the latches. They show that the override was unchanged then, and that [`SetLimit`](super::statements::SetLimit)
+/// has not moved `since` afterward.
 pub(super) const MERGED: &str = "
     SELECT true, l.version, l.token, CASE WHEN merged.members IS NOT NULL THEN l.owner END, l.holds,
         jsonb_set(stored.record, '{members}', merged.members)::text,
@@ -71,6 +77,10 @@ pub(super) const MERGED: &str = "
             AND l.revocation IS NOT DISTINCT FROM w.old_revocation
             AND (w.only_joins OR w.old_token = l.token)
             AND coalesce(l.waiters <= w.max_waiters, true)
+            AND (w.max_permits IS NULL
+                OR w.old_limit IS NOT DISTINCT FROM (SELECT permits FROM public.distlock_limit WHERE key = w.key)
+                AND l.since = (SELECT since FROM public.distlock_lock
+                    WHERE key >= w.key AND key <= w.key ORDER BY key DESC LIMIT 1))
         OFFSET 0) stored
     CROSS JOIN LATERAL (
         SELECT jsonb_agg(m.record ORDER BY m.n, m.rank) FILTER (WHERE m.record IS NOT NULL) AS members,
@@ -146,6 +156,7 @@ pub(super) fn fields(was: &Version, update: &Update<'_>) -> serde_json::Result<V
         let holds = grown.iter().flat_map(|member| &member.holds);
         let limits = holds.filter_map(|(_, mode)| limit(*mode, update));
         fields["max_permits"] = limits.min().into();
+        fields["old_limit"] = update.state.limit.map(u32::from).into();
         fields["max_waiters"] = max_waiters(was, update).into();
     }
     fields["patch"] = patch.into();

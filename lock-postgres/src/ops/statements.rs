@@ -26,7 +26,8 @@ const CURRENT_ROW: &str = "SELECT *, ctid::text || xmin::text AS version FROM pu
 
 /// A hash of the holders of the lock `l`.
 const HOLDERS: &str = "hashtextextended(
-    ROW(l.token, l.owner, l.holds, extract(epoch FROM l.expires), l.revocation, l.members)::text, 0)";
+    ROW(l.token, l.owner, l.holds, extract(epoch FROM l.since), extract(epoch FROM l.expires), l.revocation,
+        l.members)::text, 0)";
 
 /// The last heartbeat of the waiter `q`.
 const HEARTBEAT: &str = "(SELECT p.alive FROM public.distlock_process p
@@ -218,7 +219,8 @@ impl Statement for SetModes {
     }
 }
 
-/// Sets or clears a lock's limit override.
+/// Sets or clears a lock's limit override. A second transaction then moves the start of the lock's grant, so that no write
+/// that has missed the override is [merged](merge::MERGED).
 pub(crate) struct SetLimit(pub(crate) LockKey, pub(crate) Option<NonZeroU32>);
 
 #[async_trait]
@@ -237,6 +239,13 @@ impl Statement for SetLimit {
             Some(limit) => query.bind(i64::from(limit.get())),
             None => query,
         };
+        session.rows(query).await?;
+        let sql = format!(
+            "UPDATE public.distlock_lock SET since = since - interval '1 ms'
+            WHERE key = $1 AND owner IS NOT NULL AND (SELECT {})",
+            latch::after_one("$1", "true")
+        );
+        let query = Query::new(names.sql(&sql)).bind(key.as_str());
         session.rows(query).await
     }
 }

@@ -216,15 +216,7 @@ impl PostgresLock {
             let proof = catch::run(transaction, before, &statement).await?;
             let proof = proof.and_then(|proof| proof.parse().ok());
             // New grants are now blocked, so check for an existing holder.
-            let view = View::Pinned {
-                key: key.clone(),
-                proof: proof.unwrap_or(number),
-            };
-            let rows = self.task.view(view).await?;
-            let row = rows
-                .first()
-                .ok_or_else(|| StoreError::permanent("the server returned no row"))?;
-            let pinned = PinReply::read(row).map_err(store_error)?;
+            let pinned = self.read_pinned(key, proof.unwrap_or(number)).await?;
             if !pinned.is_same_database {
                 return Err(StoreError::permanent(
                     "the transaction is in another database than the store, or has ended",
@@ -240,5 +232,29 @@ impl PostgresLock {
         Err(StoreError::transient(
             "the lock tables were recreated repeatedly during this call",
         ))
+    }
+
+    /// Reads a lock for which no new grant can begin. A lease that seems to have ended may have been extended just before,
+    /// by a statement that is still committing, so it is read again after that.
+    async fn read_pinned(&self, key: &LockKey, proof: i64) -> Result<PinReply, StoreError> {
+        let mut settled = None;
+        loop {
+            let rows = self
+                .task
+                .view(View::Pinned {
+                    key: key.clone(),
+                    proof,
+                })
+                .await?;
+            let row = rows
+                .first()
+                .ok_or_else(|| StoreError::permanent("the server returned no row"))?;
+            let pinned = PinReply::read(row).map_err(store_error)?;
+            if pinned.info.is_some() || pinned.lease == settled {
+                return Ok(pinned);
+            }
+            self.task.view(View::Settled(key.clone())).await?;
+            settled = pinned.lease;
+        }
     }
 }

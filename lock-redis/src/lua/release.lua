@@ -7,6 +7,7 @@
 --   0, 1, …     released; the remaining hold count
 --   -1          removed from the queue
 --   -2          neither a live hold nor a waiter
+--   -3          the same, but the lock's group may have the hold
 --   {…, text}   the same, with a notification for the caller's channel
 --   DISTLOCK …  the claim key has a foreign value
 
@@ -47,7 +48,8 @@ if claim and claim.owner == owner and has_hold(claim, hold) then
 	return reply(#remaining)
 end
 
-local answer = -2
+-- A hold that was ever exclusive belongs to its group's first member, since an upgrade founds a new group.
+local answer = claim and claim.owner == GROUP and claim.holds == owner and -3 or -2
 local waiter = read_waiter(redis.call('HGET', WAITERS, hold))
 if waiter and waiter.owner == owner then
 	redis.call('ZREM', QUEUE, hold)

@@ -126,7 +126,11 @@ impl Node {
         answer.unwrap_or_else(|| Err(unexpected_reply(&Value::Nil).into()))
     }
 
-    pub(crate) async fn release_or_withdraw(&self, claim: &Claim) -> Result<Release, Failure> {
+    /// Returns `None` if the lock's group may have the hold.
+    pub(crate) async fn release_or_withdraw(
+        &self,
+        claim: &Claim,
+    ) -> Result<Option<Release>, Failure> {
         let batcher = &self.batcher;
         let request = Request {
             claim: claim.clone(),
@@ -157,7 +161,8 @@ impl Node {
         if let Some(notification) = notification {
             self.wakeup.on_notification(notification);
         }
-        Ok(reply::release(answer, reply.resent)?)
+        let release = reply::release(answer, reply.resent)?;
+        Ok((!reply::may_be_member(answer)).then_some(release))
     }
 
     /// Renews exclusive holds that are in no group. The results are in the order of `claims`.

@@ -19,6 +19,7 @@ const GRANTED: i64 = 1;
 const TAKEN_OVER: i64 = 2;
 const WITHDRAWN: i64 = -1;
 const NOT_HELD: i64 = -2;
+const MAY_BE_MEMBER: i64 = -3;
 
 /// Parses the reply of acquire.lua.
 pub(crate) fn attempt(reply: &Value, ttl: Ttl) -> Option<Attempt> {
@@ -94,15 +95,20 @@ pub(crate) fn release(reply: &Value, was_resent: bool) -> Result<Release, StoreE
     match int(reply) {
         Some(WITHDRAWN) => Ok(Release::Withdrawn),
         // The first request may have released it.
-        Some(NOT_HELD) if was_resent => Err(StoreError::transient(
+        Some(NOT_HELD | MAY_BE_MEMBER) if was_resent => Err(StoreError::transient(
             "the connection broke during the release, which may have been applied",
         )),
-        Some(NOT_HELD) => Ok(Release::NotHeld),
+        Some(NOT_HELD | MAY_BE_MEMBER) => Ok(Release::NotHeld),
         Some(holds) if holds >= 0 => Ok(Release::Released {
             holds: holds as u32,
         }),
         _ => Err(unexpected_reply(reply)),
     }
+}
+
+/// Whether the reply of release.lua says that the lock's group may have the hold.
+pub(crate) fn may_be_member(reply: &Value) -> bool {
+    int(reply) == Some(MAY_BE_MEMBER)
 }
 
 /// When an owner joined the group, from the reply of members.lua.

@@ -54,9 +54,9 @@ impl Modes for Node {
     }
 
     /// A canceled request may have blocked others, which are then notified.
-    async fn release_exclusive(&self, claim: &Claim) -> Result<Release, Failure> {
+    async fn release_exclusive(&self, claim: &Claim) -> Result<Option<Release>, Failure> {
         let answer = self.release_or_withdraw(claim).await?;
-        if answer == Release::Withdrawn && self.shares.load(Ordering::Relaxed) {
+        if answer == Some(Release::Withdrawn) && self.shares.load(Ordering::Relaxed) {
             let batcher = &self.batcher;
             let notified = batcher.run(&batcher.scripts.notify, &claim.key, &Part::GROUP, |_| ());
             if let Err(error) = notified.await {
@@ -101,13 +101,12 @@ impl Modes for Node {
 
     /// A client that has not shared a lock reads the holder first: it needs the permissions for a group's keys
     /// only if there is a group.
-    async fn possible_holder(&self, claim: &Claim) -> Result<Option<OwnerId>, Failure> {
+    async fn may_be_member(&self, claim: &Claim) -> Result<bool, Failure> {
         if self.shares.load(Ordering::Relaxed) {
-            return Ok(Some(OwnerId::GROUP));
+            return Ok(true);
         }
         let holder = self.inspect(&claim.key).await?.and_then(|info| info.holder);
-        let owner = holder.map(|holder| holder.owner);
-        Ok(owner.filter(|owner| [OwnerId::GROUP, claim.owner].contains(owner)))
+        Ok(holder.is_some_and(|holder| [OwnerId::GROUP, claim.owner].contains(&holder.owner)))
     }
 }
 

@@ -231,8 +231,9 @@ impl Modes for SqliteLock {
         self.attempt(claim).await
     }
 
-    async fn release_exclusive(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.release_or_withdraw(claim).await
+    async fn release_exclusive(&self, claim: &Claim) -> Result<Option<Release>, StoreError> {
+        let release = self.release_or_withdraw(claim).await?;
+        Ok((release != Release::NotHeld).then_some(release))
     }
 
     async fn acquire_member(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
@@ -272,13 +273,12 @@ impl Modes for SqliteLock {
         Ok(release)
     }
 
-    async fn possible_holder(&self, claim: &Claim) -> Result<Option<OwnerId>, StoreError> {
+    async fn may_be_member(&self, claim: &Claim) -> Result<bool, StoreError> {
         let statement = query(IN_GROUP)
             .bind(claim.key.as_str().to_owned())
             .bind(claim.hold.to_string())
             .bind(claim.owner.to_string());
-        // The engine finds the hold even if its group has just ended.
-        Ok(self.reader.row(statement).await?.map(|_| OwnerId::GROUP))
+        Ok(self.reader.row(statement).await?.is_some())
     }
 }
 

@@ -10,7 +10,8 @@ use integration_tests::{
     servers::{Shared, redis::RedisServer},
 };
 use lock_core::{
-    DistributedLock, Error, FenceGate, FencingToken, LockClient, Mode, Severity,
+    Claim, DistributedLock, Error, FenceGate, FencingToken, HoldId, LockClient, Mode, Renewal,
+    Severity,
     conformance::{BEHAVIOURS, Subject},
 };
 use lock_redis::RedisLock;
@@ -315,6 +316,38 @@ async fn restored_vote_keeps_original_ticket() {
         assert!(granted(&*first, &rival).await.token > larger);
     }
     drop(founder);
+}
+
+/// The writer has the default owner, and the server that lacks its vote still has that owner's read.
+#[tokio::test]
+async fn write_vote_is_restored_beside_read_of_its_owner() {
+    let servers = durable_servers();
+    let (store, first) = (
+        open_store(&servers).await,
+        single_server_store(&servers[0]).await,
+    );
+    let read = claim("l");
+    let write = Claim {
+        hold: HoldId::from_u128(read.owner.as_u128()),
+        ..read.clone()
+    };
+    let holds = async || {
+        let members = first.inspect_group(&read.key).await.unwrap().members;
+        members.first().map(|member| member.holds)
+    };
+    granted(&*store, &write).await;
+    drop(store.try_acquire_shared(&read, Mode::READ).await.unwrap());
+    eventually("the server has both holds", async || {
+        holds().await == Some(2)
+    })
+    .await;
+    first.release_shared(&write).await.unwrap();
+    eventually("the vote is restored", async || {
+        let renewal = store.renew(&write).await.unwrap();
+        assert!(matches!(renewal, Renewal::Renewed { .. }), "{renewal:?}");
+        holds().await == Some(2)
+    })
+    .await;
 }
 
 /// An earlier hold has a different token on each server.

@@ -2,6 +2,7 @@
 
 mod conformance;
 mod failures;
+mod handoffs;
 mod joining;
 mod moves;
 

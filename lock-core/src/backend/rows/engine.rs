@@ -299,6 +299,10 @@ impl Focus {
     }
 
     /// Selects the waiters needed to decide these lock requests.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "it only selects waiters to notify"
+    )]
     pub fn on<'a>(claims: impl Iterator<Item = &'a Claim> + Clone) -> Self {
         let reentrant = claims.clone().filter(|claim| !claim.is_only_hold());
         Self {

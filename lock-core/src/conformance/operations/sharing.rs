@@ -159,18 +159,24 @@ pub async fn an_abandoned_write_hold_of_a_reader_expires(subject: &dyn Subject) 
 /// A write hold can still be renewed and released after its owner has acquired a read hold on another handle. Clause 3.
 pub async fn a_writer_keeps_its_hold_beside_its_own_reader(subject: &dyn Subject) {
     needs!(subject, Readers);
-    let key = key("read-in-write");
-    let write = Actor::open(subject, &key, "write").await;
-    let [here, there] = [
-        write.on_new_handle(subject).await,
-        write.on_new_handle(subject).await,
-    ];
-    let read = write.second_hold("read").on_new_handle(subject).await;
-    write.expect_grant().await;
-    read.sharing(Mode::READ).expect_grant().await;
-    here.expect_renewal().await;
-    assert_eq!(there.expect_release().await, 1);
-    reader(subject, &key, "other").await.expect_grant().await;
+    // An owner that the client has made up can be reused too, through `LockGuard::owner`.
+    for is_made_up in [false, true] {
+        let key = key("read-in-write");
+        let mut write = Actor::open(subject, &key, "write").await;
+        if is_made_up {
+            write.claim.owner = OwnerId::from_u128(write.claim.hold.as_u128());
+        }
+        let [here, there] = [
+            write.on_new_handle(subject).await,
+            write.on_new_handle(subject).await,
+        ];
+        let read = write.second_hold("read").on_new_handle(subject).await;
+        write.expect_grant().await;
+        read.sharing(Mode::READ).expect_grant().await;
+        here.expect_renewal().await;
+        assert_eq!(there.expect_release().await, 1);
+        reader(subject, &key, "other").await.expect_grant().await;
+    }
 }
 
 /// A renewal extends the lease of a write hold whose owner also reads, and never shortens it. Clause 5.
