@@ -48,7 +48,7 @@
 //! to its pool. It revokes the lease instead if another process created it, or if the key has moved to a longer one.
 //!
 //! A revocation has no condition, and deletes the key with any holds that its owner has added. So a lease is left to expire if
-//! its key was found gone, or if a put with it may still be in flight. The exception is a request whose owner no other
+//! its key was found gone, or if a put with it may still be in flight. The exception is a waiter whose owner no other
 //! request can know.
 //!
 //! # Batches

@@ -581,3 +581,25 @@ async fn cancellation_does_not_revoke_lease_of_late_key_with_another_hold() {
         busy(&*other, &claim(&key)).await;
     }
 }
+
+/// Both releases share a batch, and both succeed.
+#[tokio::test]
+async fn concurrent_releases_of_one_hold_do_not_revoke_reused_lease() {
+    let cluster = EtcdCluster::one();
+    let (store, other) = (store(&cluster).await, store(&cluster).await);
+    let [first, second, twice] = ["a", "b", "c"].map(claim);
+    // The first two requests are sent alone.
+    let crowd = [&first, &second, &twice, &twice];
+    for claim in crowd {
+        granted(&*store, claim).await;
+    }
+    join_all(crowd.map(|claim| store.release(claim))).await;
+    let unrelated = ["m", "n", "o"].map(claim);
+    for claim in &unrelated {
+        granted(&*store, claim).await;
+    }
+    store.close().await.unwrap(); // sends the pending revocations
+    for held in &unrelated {
+        busy(&*other, &claim(held.key.as_str())).await;
+    }
+}

@@ -302,3 +302,16 @@ async fn rejected_request_does_not_fail_its_batch() {
     done.store(true, Ordering::Relaxed);
     assert!(poisoner.await.unwrap() > 0);
 }
+
+#[tokio::test]
+async fn set_limit_succeeds_while_another_transaction_has_locked_the_row() {
+    let fixture = Fixture::shared();
+    let (store, holder) = (fixture.store().await, claim_for("k", 600_000));
+    grant_of(store.try_acquire(&holder).await.unwrap());
+    let mut session = fixture.server.admin().await;
+    let lock = format!("BEGIN; SELECT FROM {} FOR UPDATE", fixture.table("lock"));
+    session.execute(sqlx::AssertSqlSafe(lock)).await.unwrap();
+    let limit = std::num::NonZeroU32::new(2);
+    store.set_limit(&holder.key, limit).await.unwrap();
+    assert_eq!(store.inspect_group(&holder.key).await.unwrap().limit, limit);
+}

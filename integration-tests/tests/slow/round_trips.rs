@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use distlock::LockClient;
 use integration_tests::{
+    claims::{claim, granted},
     deployment::{Deployment, Network},
     servers::mysql::MySqlServer,
     test_deployments,
@@ -48,6 +49,25 @@ test_deployments! {
     operations_stay_within_round_trip_limits,
         except Sqlite: "it has no network",
         except Sentinel | Pair | MysqlPair | Etcd3: "once connected, it sends the same requests as to a single server";
+    lost_locks_do_not_delay_a_batch_of_renewals,
+        except Sqlite: "it has no network",
+        except Sentinel | Pair | MysqlPair | Etcd3: "once connected, it sends the same requests as to a single server";
+}
+
+/// With a round trip for each lost lock, the others in the batch could miss their deadlines.
+#[tokio::main(flavor = "current_thread")]
+async fn lost_locks_do_not_delay_a_batch_of_renewals(deployment: Deployment) {
+    let servers = deployment.shared();
+    let network = Network::to(&servers).await;
+    let store = distlock::open(network.url()).await.unwrap();
+    let lost = [(); 100].map(|()| claim(&Uuid::new_v4().to_string()));
+    for taken in &lost[..50] {
+        granted(&*store, &claim(taken.key.as_str())).await;
+    }
+    network.faults().delay_replies(Duration::from_millis(50));
+    let (renewals, count) = network.round_trips(store.renew_all(&lost)).await;
+    assert!(renewals.iter().all(Result::is_ok), "{renewals:?}");
+    assert!(count < 50, "{count} round trips");
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -25,13 +25,14 @@ pub(crate) enum State {
 }
 
 impl State {
-    /// Whether no other request can know the owner of a request in this state, and so none can add a hold to its key.
+    /// Whether no other request can know the owner of a request in this state, and so none can add a hold to its key. A
+    /// request that does not queue may be copying a grant from another store.
     #[expect(
         clippy::disallowed_methods,
         reason = "the request has not been granted"
     )]
     pub(crate) fn is_private(self, claim: &Claim) -> bool {
-        self != Self::Held && claim.is_only_hold()
+        self != Self::Held && claim.queue && claim.is_only_hold()
     }
 }
 

@@ -90,6 +90,10 @@ impl Wakeup {
     }
 
     /// Returns the current state of `own`, if the watch proves that it is the first key.
+    ///
+    /// A grant without a read assumes that no key ahead was missed, which [`Queue::is_complete_for`] checks, and that the lease
+    /// is alive, which `confirm_hold` checks. The grant began when the key became the first, so a forced release that the watch
+    /// has not reported yet comes after it.
     pub(crate) fn proven_first(&self, lock: &str, own: &Entry) -> Option<Entry> {
         let state = self.state.lock();
         let queue = &state.locks.get(lock)?.queue;

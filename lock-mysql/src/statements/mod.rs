@@ -104,7 +104,8 @@ impl Statements {
         }
     }
 
-    /// Grants those locks that have neither holders nor waiters.
+    /// Grants those locks that have neither holders nor waiters. The statement checks both, and a sole holder fits any
+    /// limit.
     ///
     /// No assignment reads a column that an earlier one has set, so MariaDB's `SIMULTANEOUS_ASSIGNMENT` changes
     /// nothing.

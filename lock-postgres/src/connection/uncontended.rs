@@ -1,8 +1,8 @@
 //! A cheaper statement for a single request. **This is a second path to a grant.**
 //!
 //! Most of the server's work in `distlock_run` goes into starting its statements. So a plain `UPDATE` acquires a lock that
-//! was released and has no waiters, or releases its only hold. In any other state it changes nothing, and the same
-//! statement calls the function, so a miss costs no round trip.
+//! was released and has no waiters, or releases its only hold. It checks that on the locked row, and a grant also takes the
+//! advisory lock. In any other state it changes nothing, and the same statement calls the function, so a miss costs no round trip.
 //!
 //! A new key is left to the function, which reads the token floor again after it has inserted the row. A single
 //! statement cannot, and might miss that the sweeper has raised the floor.

@@ -1,7 +1,8 @@
 //! Finds out whether a request has left anything behind, in the queue or among the holders.
 //!
 //! The client repeats a cancellation in case an attempt is applied late. Unlike a release, this read does not compete for
-//! the lock's latch, and all concurrent ones share a statement.
+//! the lock's latch, and all concurrent ones share a statement. It assumes nothing: an attempt that is applied after its
+//! snapshot is left to the next repetition.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
 //! Renews members' leases in one statement that cannot conflict with other members' changes.
+//!
+//! It assumes that the member's lease is live and that it has the hold in this mode, and checks both on the locked row.
 
 use std::{
     collections::{BTreeMap, HashMap},

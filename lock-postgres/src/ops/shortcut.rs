@@ -1,6 +1,7 @@
 //! Saves a round trip for a group with a single member: the statement that loads the lock also writes the result.
 //!
-//! The statement checks that the lock is in the one state for which the result is known in advance. The engine then
+//! The statement checks that the lock is in the one state for which the result is known in advance: free or with only this
+//! hold, and without waiters. Its write requires that version of the row, and a sole holder fits any limit. The engine then
 //! decides as always, from the row as it was loaded, and its write is skipped.
 
 use lock_core::{

@@ -240,12 +240,16 @@ impl Statement for SetLimit {
             None => query,
         };
         session.rows(query).await?;
+        // Neither another program's lock on the row nor a role that may only set limits must make this fail.
         let sql = format!(
-            "UPDATE public.distlock_lock SET since = since - interval '1 ms'
-            WHERE key = $1 AND owner IS NOT NULL AND (SELECT {})",
+            "UPDATE public.distlock_lock SET since = since - interval '1 ms' WHERE key = $1 AND owner IS NOT NULL
+                AND (SELECT true FROM public.distlock_lock WHERE key = $1 AND (SELECT {}) FOR UPDATE SKIP LOCKED)",
             latch::after_one("$1", "true")
         );
         let query = Query::new(names.sql(&sql)).bind(key.as_str());
-        session.rows(query).await
+        match session.rows(query).await {
+            Err(error) if sqlstate(&error).as_deref() == Some("42501") => Ok(Vec::new()),
+            moved => moved,
+        }
     }
 }

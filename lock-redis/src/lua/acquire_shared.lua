@@ -35,6 +35,7 @@ local function read_request()
 end
 
 -- Fast path: adds a new member to a lock without waiters or a release request. Returns nil in every other case.
+-- The claim's mark shows the waiters. Expired members still count against the limit, so the general path decides then.
 local function join_uncontended(request)
 	local owner, hold, ttl, asker = request.owner, request.hold, request.ttl, request.asker
 	local permits, limit = request.permits, request.limit

@@ -10,6 +10,9 @@
 --   1       released; the lock is free
 --   0       nothing was done: this request must be sent unbatched
 --
+-- A release requires the claim to begin with exactly this hold and the mark for no waiters. An attempt requires a missing
+-- claim, and a token key without that mark and below the clock.
+--
 -- Each argument costs time, so there are as few as possible. Releases come first, because a server that is out of
 -- memory refuses a script at its first write, unless that write frees memory.
 

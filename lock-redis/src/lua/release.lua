@@ -7,11 +7,11 @@
 --   0, 1, …     released; the remaining hold count
 --   -1          removed from the queue
 --   -2          neither a live hold nor a waiter
---   -3          the same, but the lock's group may have the hold
+--   -3, -4      as -1 and -2, but the lock's group may have the hold
 --   {…, text}   the same, with a notification for the caller's channel
 --   DISTLOCK …  the claim key has a foreign value
 
--- An uncontended release ends here: with waiters, the claim would begin with "+".
+-- An uncontended release ends here. The prefix checks for waiters, with which the claim would begin with "+", and for other holds.
 local id, value = ARGV[1], redis.call('GET', KEYS[1])
 if value and string.sub(value, 1, 67) == id then
 	redis.call('DEL', KEYS[1])
@@ -48,8 +48,7 @@ if claim and claim.owner == owner and has_hold(claim, hold) then
 	return reply(#remaining)
 end
 
--- A hold that was ever exclusive belongs to its group's first member, since an upgrade founds a new group.
-local answer = claim and claim.owner == GROUP and claim.holds == owner and -3 or -2
+local answer = -2
 local waiter = read_waiter(redis.call('HGET', WAITERS, hold))
 if waiter and waiter.owner == owner then
 	redis.call('ZREM', QUEUE, hold)
@@ -58,5 +57,8 @@ if waiter and waiter.owner == owner then
 end
 if not claim then
 	hand_over()
+elseif claim.owner == GROUP and claim.holds == owner then
+	-- A hold that was ever exclusive belongs to its group's first member, since an upgrade founds a new group.
+	answer = answer - 2
 end
 return reply(answer)

@@ -12,6 +12,7 @@
 --include lib/record.lua
 
 -- Releases a member's only hold in a lock without waiters or a release request. Returns nil in every other case.
+-- It checks the member's stored holds, and that the claim's expiry belongs to another member or ends with this one.
 local function release_uncontended(owner, hold)
 	local claim = read_claim(redis.call('GET', KEYS[1]))
 	if is_uncontended_group(claim) then

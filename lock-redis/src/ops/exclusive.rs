@@ -126,11 +126,11 @@ impl Node {
         answer.unwrap_or_else(|| Err(unexpected_reply(&Value::Nil).into()))
     }
 
-    /// Returns `None` if the lock's group may have the hold.
+    /// Also returns whether the lock's group may have the hold.
     pub(crate) async fn release_or_withdraw(
         &self,
         claim: &Claim,
-    ) -> Result<Option<Release>, Failure> {
+    ) -> Result<(Release, bool), Failure> {
         let batcher = &self.batcher;
         let request = Request {
             claim: claim.clone(),
@@ -162,7 +162,7 @@ impl Node {
             self.wakeup.on_notification(notification);
         }
         let release = reply::release(answer, reply.resent)?;
-        Ok((!reply::may_be_member(answer)).then_some(release))
+        Ok((release, reply::may_be_member(answer)))
     }
 
     /// Renews exclusive holds that are in no group. The results are in the order of `claims`.

@@ -19,7 +19,8 @@ const GRANTED: i64 = 1;
 const TAKEN_OVER: i64 = 2;
 const WITHDRAWN: i64 = -1;
 const NOT_HELD: i64 = -2;
-const MAY_BE_MEMBER: i64 = -3;
+const WITHDRAWN_BESIDE_GROUP: i64 = -3;
+const NOT_HELD_BESIDE_GROUP: i64 = -4;
 
 /// Parses the reply of acquire.lua.
 pub(crate) fn attempt(reply: &Value, ttl: Ttl) -> Option<Attempt> {
@@ -93,12 +94,12 @@ pub(crate) fn busy(reply: &Value) -> Option<Busy> {
 /// Parses the reply of release.lua and release_shared.lua, without its notification.
 pub(crate) fn release(reply: &Value, was_resent: bool) -> Result<Release, StoreError> {
     match int(reply) {
-        Some(WITHDRAWN) => Ok(Release::Withdrawn),
+        Some(WITHDRAWN | WITHDRAWN_BESIDE_GROUP) => Ok(Release::Withdrawn),
         // The first request may have released it.
-        Some(NOT_HELD | MAY_BE_MEMBER) if was_resent => Err(StoreError::transient(
+        Some(NOT_HELD | NOT_HELD_BESIDE_GROUP) if was_resent => Err(StoreError::transient(
             "the connection broke during the release, which may have been applied",
         )),
-        Some(NOT_HELD | MAY_BE_MEMBER) => Ok(Release::NotHeld),
+        Some(NOT_HELD | NOT_HELD_BESIDE_GROUP) => Ok(Release::NotHeld),
         Some(holds) if holds >= 0 => Ok(Release::Released {
             holds: holds as u32,
         }),
@@ -108,7 +109,10 @@ pub(crate) fn release(reply: &Value, was_resent: bool) -> Result<Release, StoreE
 
 /// Whether the reply of release.lua says that the lock's group may have the hold.
 pub(crate) fn may_be_member(reply: &Value) -> bool {
-    int(reply) == Some(MAY_BE_MEMBER)
+    matches!(
+        int(reply),
+        Some(WITHDRAWN_BESIDE_GROUP | NOT_HELD_BESIDE_GROUP)
+    )
 }
 
 /// When an owner joined the group, from the reply of members.lua.

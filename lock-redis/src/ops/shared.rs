@@ -2,7 +2,7 @@
 
 use std::{num::NonZeroU32, sync::atomic::Ordering};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use lock_core::{
     Attempt, Busy, Claim, FencingToken, GroupInfo, HoldId, LockKey, Membership, Mode, OwnerId,
     Release, Renewal, SharedAttempt, SharedRenewal, Ticket,
@@ -55,15 +55,24 @@ impl Modes for Node {
 
     /// A canceled request may have blocked others, which are then notified.
     async fn release_exclusive(&self, claim: &Claim) -> Result<Option<Release>, Failure> {
-        let answer = self.release_or_withdraw(claim).await?;
-        if answer == Some(Release::Withdrawn) && self.shares.load(Ordering::Relaxed) {
+        let (answer, may_be_member) = self.release_or_withdraw(claim).await?;
+        if answer == Release::NotHeld {
+            return Ok((!may_be_member).then_some(answer));
+        }
+        // A late copy of an attempt queues a hold that is in the group already.
+        if may_be_member
+            && let released @ Release::Released { .. } = self.release_member(claim).await?
+        {
+            return Ok(Some(released));
+        }
+        if answer == Release::Withdrawn && self.shares.load(Ordering::Relaxed) {
             let batcher = &self.batcher;
             let notified = batcher.run(&batcher.scripts.notify, &claim.key, &Part::GROUP, |_| ());
             if let Err(error) = notified.await {
                 tracing::debug!(error = %error.error, "waiters were not notified; they poll");
             }
         }
-        Ok(answer)
+        Ok(Some(answer))
     }
 
     async fn acquire_member(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, Failure> {
@@ -279,11 +288,18 @@ impl Node {
     /// Renews exclusive holds. The results are in the order of the claims.
     pub(crate) async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, Failure>> {
         let mut results: Vec<_> = self.renew_exclusive(claims).await.collect();
-        for (result, claim) in results.iter_mut().zip(claims) {
-            if let Ok(renewal) = result {
-                *result = self.complete_renewal(claim, renewal.clone()).await;
-            }
-        }
+        // To the script, a group is another owner.
+        let missed = results
+            .iter_mut()
+            .zip(claims)
+            .filter_map(|(result, claim)| {
+                let gone @ Ok(Renewal::Gone { taken_over: true }) = result else {
+                    return None;
+                };
+                let completed = self.complete_renewal(claim, Renewal::Gone { taken_over: true });
+                Some(async { *gone = completed.await })
+            });
+        join_all(Vec::from_iter(missed)).await;
         results
     }
 

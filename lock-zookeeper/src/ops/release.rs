@@ -64,6 +64,7 @@ impl StoreState {
         };
         let bypass = self.sessions.bypass_of(&claim_node.session);
         let session = bypass.as_ref().unwrap_or(&claim_node.session);
+        // Without a read, the hold count assumes that no request has joined. The list's version checks that.
         if let Some(version) = claim_node.version_if_sole_holder {
             let mut transaction = session.new_multi_writer();
             let added = transaction.add_check_version(&lock, version);
