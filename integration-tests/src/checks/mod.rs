@@ -1,7 +1,6 @@
 //! Checks of histories and of fenced data.
 
 pub mod checker;
-pub mod concurrent_model;
 pub mod fenced;
 pub mod history;
 pub mod model;

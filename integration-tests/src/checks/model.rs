@@ -59,11 +59,16 @@ pub async fn compare(
 }
 
 /// The environment variable with the first seed. The default is 0.
-const FIRST_SEED: &str = "DISTLOCK_TEST_FIRST_SEED";
+pub const FIRST_SEED: &str = "DISTLOCK_TEST_FIRST_SEED";
 /// The environment variable that overrides each test's number of histories.
 const HISTORIES: &str = "DISTLOCK_TEST_HISTORIES";
 
-fn number_from_env(name: &str) -> Option<u64> {
+/// Reads a number from an environment variable, if that is set.
+///
+/// # Panics
+///
+/// When it is no number.
+pub fn number_from_env(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(
         text.parse()

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use integration_tests::{
-    concurrent_model,
     model::{Handover, compare},
     servers::mysql::MySqlServer,
     shared_model,
@@ -40,11 +39,4 @@ async fn exclusive_locks_match_model() {
 async fn shared_locks_match_model() {
     let fixture = Fixture::shared();
     shared_model::compare(&fixture.store().await, 12, 3).await;
-}
-
-#[tokio::test]
-async fn concurrent_group_changes_match_model() {
-    let fixture = Fixture::shared();
-    let (store, other) = (fixture.store().await, fixture.store().await);
-    concurrent_model::check([&store, &other], 12).await;
 }

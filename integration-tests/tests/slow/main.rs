@@ -12,6 +12,7 @@ mod outage;
 mod packets;
 mod proxied;
 mod queued_readers;
+mod races;
 mod rolling_restarts;
 mod round_trips;
 mod sale;

@@ -1,7 +1,6 @@
 //! Runs the same random history against the in-memory store and SQLite.
 
 use integration_tests::{
-    concurrent_model,
     model::{Handover, compare},
     shared_model,
 };
@@ -20,11 +19,4 @@ async fn exclusive_locks_match_model() {
 async fn shared_locks_match_model() {
     let file = TempDb::new();
     shared_model::compare(&file.store().await, 20, 1).await;
-}
-
-#[tokio::test]
-async fn concurrent_group_changes_match_model() {
-    let file = TempDb::new();
-    let (store, other) = (file.store().await, file.store().await);
-    concurrent_model::check([&store, &other], 12).await;
 }
