@@ -10,7 +10,11 @@ use clap::ValueEnum;
 use lock_core::{Durability, Sharing, TokenSource};
 use serde::{Deserialize, Serialize};
 
-pub use self::{maintenance::Maintenance, network::Network, servers::Servers};
+pub use self::{
+    maintenance::{LostVotes, Maintenance},
+    network::Network,
+    servers::Servers,
+};
 use crate::servers::{
     Shared,
     cluster::RedisCluster,

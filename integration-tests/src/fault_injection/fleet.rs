@@ -24,6 +24,8 @@ pub(super) struct EventLog {
     pub(super) refusals: BTreeMap<String, u64>,
     /// The number of finished holds, by outcome.
     pub(super) endings: BTreeMap<String, u64>,
+    /// For each hold that has lost its lock: its owner, when it was requested, and when it ended.
+    pub(super) lost: Vec<(String, [u64; 2])>,
     /// The number of holds during which the resource rejected an access.
     pub(super) stale: u64,
     /// The number of acquires and holds whose process was killed.
@@ -93,9 +95,12 @@ impl EventLog {
                 refused,
             } => {
                 let over = if how == "released" { at } else { u64::MAX };
-                if let Some(open) = self.open.remove(&(process, id)) {
-                    self.holds.extend(open.hold(process, held_until, over));
+                let open = self.open.remove(&(process, id));
+                let hold = open.and_then(|open| open.hold(process, held_until, over));
+                if let Some(hold) = hold.as_ref().filter(|_| how.starts_with("lost")) {
+                    self.lost.push((hold.owner.clone(), [hold.asked, at]));
                 }
+                self.holds.extend(hold);
                 self.stale += u64::from(refused > 0);
                 *self.endings.entry(how).or_default() += 1;
             }
@@ -119,15 +124,6 @@ impl EventLog {
     pub(super) fn grants(&self) -> usize {
         let open = self.open.values().filter(|open| open.granted.is_some());
         self.holds.len() + open.count()
-    }
-
-    /// How many holds ended with the loss of their lock.
-    pub(super) fn lost(&self) -> u64 {
-        let endings = self.endings.iter();
-        endings
-            .filter(|(how, _)| how.starts_with("lost"))
-            .map(|(_, count)| count)
-            .sum()
     }
 
     /// Counts the acquires and holds whose end was never reported.

@@ -1,6 +1,7 @@
 //! Rounds of maintenance under load, with stock servers and default client settings.
 //!
-//! No fault is injected, so any second holder or lost lock is a violation.
+//! No fault is injected, so any second holder is a violation. So is a lost lock, unless a Redlock server has lost a vote
+//! that its majority needed.
 
 use std::{
     collections::BTreeMap,
@@ -66,7 +67,9 @@ pub struct Report {
     rounds: usize,
     duration: Duration,
     grants: usize,
-    lost: u64,
+    /// The lost locks, without the expected ones.
+    lost: usize,
+    expected_losses: usize,
     /// Failed acquisitions and releases, by error.
     errors: BTreeMap<String, u64>,
     /// When each round began.
@@ -99,12 +102,12 @@ pub fn run(options: &Options, maintenance: Maintenance, program: &Path) -> Repor
     let mut load = Load::start(program, &url, &resource);
 
     let begin = Instant::now();
-    let mut starts = Vec::new();
+    let (mut starts, mut lost_votes) = (Vec::new(), Vec::new());
     while starts.len() < options.rounds && !load.is_stuck {
         configure(&servers, &options.redis_config);
         let round = starts.len();
         starts.push(now());
-        servers.maintain(maintenance, round, &mut || load.confirm("confirm", 1));
+        lost_votes.extend(servers.maintain(maintenance, round, &mut || load.confirm("confirm", 1)));
         for (name, address) in names.iter().zip(servers.addresses()) {
             name.retarget(address);
         }
@@ -125,12 +128,16 @@ pub fn run(options: &Options, maintenance: Maintenance, program: &Path) -> Repor
     for (outcome, count) in outcomes.filter(|(outcome, _)| outcome.contains(':')) {
         *errors.entry(outcome.clone()).or_default() += count;
     }
+    let is_expected =
+        |(owner, times): &&(String, _)| lost_votes.iter().any(|it| it.explains(owner, *times));
+    let expected_losses = log.lost.iter().filter(is_expected).count();
     Report {
         title,
         rounds: options.rounds,
         duration,
         grants: log.grants(),
-        lost: log.lost(),
+        lost: log.lost.len() - expected_losses,
+        expected_losses,
         errors,
         starts,
         violations,
@@ -260,7 +267,7 @@ impl Load {
 }
 
 impl Report {
-    /// Whether all rounds passed without a violation or a lost lock.
+    /// Whether all rounds passed without a violation or an unexpected loss.
     pub fn passed(&self) -> bool {
         self.violations.is_empty() && self.lost == 0
     }
@@ -272,6 +279,7 @@ impl Report {
             "grants": self.grants,
             "second_holders": self.second_holders().len(),
             "lost": self.lost,
+            "expected_losses": self.expected_losses,
         })
     }
 
@@ -304,7 +312,7 @@ impl fmt::Display for Report {
         let second_holders = self.second_holders();
         write!(
             f,
-            "{}: {}: {} of {} rounds in {:.0?}, {} grants, {} second holders, {} lost locks, {} other violations",
+            "{}: {}: {} of {} rounds in {:.0?}, {} grants, {} second holders, {} lost locks, {} expected losses, {} other violations",
             if self.passed() { "ok" } else { "FAILED" },
             self.title,
             self.starts.len(),
@@ -313,6 +321,7 @@ impl fmt::Display for Report {
             self.grants,
             second_holders.len(),
             self.lost,
+            self.expected_losses,
             self.violations.len() - second_holders.len(),
         )?;
         let mut windows = BTreeMap::new();

@@ -12,6 +12,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use sqlx::Connection;
 
+pub use self::redlock::LostVotes;
 use super::{Deployment, Servers};
 use crate::servers::redis::RedisServer;
 
@@ -103,12 +104,17 @@ impl Servers {
     }
 
     /// Does one round of maintenance and returns when the deployment is healthy again. `round` selects the shard or
-    /// member. Call it outside a runtime.
+    /// member. Call it outside a runtime. Returns the restarts in which a Redlock server has lost its votes.
     ///
     /// # Panics
     ///
     /// When a step fails, or the maintenance does not apply.
-    pub fn maintain(&mut self, maintenance: Maintenance, round: usize, checkpoint: Checkpoint<'_>) {
+    pub fn maintain(
+        &mut self,
+        maintenance: Maintenance,
+        round: usize,
+        checkpoint: Checkpoint<'_>,
+    ) -> Vec<LostVotes> {
         use Maintenance::{Defragment, RollingRestart};
         match (&mut *self, maintenance) {
             (Self::Sentinel(deployment), _) => {
@@ -122,7 +128,7 @@ impl Servers {
             }
             (Self::Redis(server), RollingRestart) => restart(server, &mut || {}),
             (Self::Redlock(servers), _) => {
-                redlock::maintain(servers, maintenance, round, checkpoint)
+                return redlock::maintain(servers, maintenance, round, checkpoint);
             }
             (Self::Zookeeper(members), _) => {
                 zookeeper::maintain(members, maintenance, round, checkpoint)
@@ -149,6 +155,7 @@ impl Servers {
             }),
             _ => unsupported(maintenance),
         }
+        Vec::new()
     }
 }
 
