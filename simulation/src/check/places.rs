@@ -48,6 +48,9 @@ pub(crate) fn inherited(key: &str, from: Option<&str>, heir: Option<&str>) {
             count("inherited places under faults");
         }
         let key = history.key(key);
+        if let Some(at) = key.acquisitions.get(&from).copied() {
+            key.acquisitions.insert(heir, at);
+        }
         if let Some(at) = key.ended_grants.get(&from).copied() {
             key.ended_grants.insert(heir, at);
         }
