@@ -23,7 +23,7 @@ type Store<'a> = &'a dyn DistributedLock;
 const WAITER_LIFE: Duration = ms(1000);
 
 /// Stores may round the remaining lease down to seconds.
-const ROUNDING: Duration = ms(1500);
+pub(super) const ROUNDING: Duration = ms(1500);
 
 #[derive(Debug)]
 pub(super) struct History {
@@ -117,6 +117,10 @@ impl Request {
     }
 }
 
+fn is_redlock(store: Store<'_>) -> bool {
+    store.capabilities().sharing == Sharing::Readers
+}
+
 fn limit_of(mode: Mode) -> NonZeroU32 {
     match mode {
         Mode::Shared { limit, .. } => limit,
@@ -153,6 +157,14 @@ impl State {
                 && other.first_mode.covers(own.mode)
                 && other.may_exist_after(own.asked)
         })
+    }
+
+    /// Whether the owner may have had the lock exclusively through another request.
+    fn may_be_exclusive_already(&self, own: &Request) -> bool {
+        let mut others = self
+            .others(own)
+            .filter(|it| it.claim.owner == own.claim.owner);
+        others.any(|it| it.may_exist_after(own.asked) && it.may_be_exclusive(own.asked))
     }
 
     /// Whether the requests fit together within `limit`, or within an override that may have applied after `since`. An
@@ -208,6 +220,7 @@ impl State {
         };
         let all = Vec::from_iter(self.others(own).filter(is_ahead).chain([own]));
         let is_fair = self.covering(own).next().is_some()
+            || self.may_be_exclusive_already(own)
             || all.iter().all(|it| it.grant.is_some())
             || self.fit(&all, own.admission.1, own.asked);
         self.check(is_fair, "a waiter was overtaken");
@@ -224,9 +237,7 @@ impl State {
         };
         let has_joined = if own.mode.is_exclusive() {
             // An upgrade needs a new token, but the owner's concurrent requests may have seen that first.
-            let is_upgrade = !self.others(own).any(|it| {
-                is_own(it) && it.may_exist_after(own.asked) && it.may_be_exclusive(own.asked)
-            });
+            let is_upgrade = !self.may_be_exclusive_already(own);
             let is_later = |it: &Request| it.grant.is_some_and(|grant| grant.at > own.asked);
             same.iter()
                 .all(|it| is_own(it) && (!is_upgrade || is_later(it)))
@@ -384,8 +395,8 @@ impl History {
             Attempt::Granted(grant) => {
                 state.granted(name, Some(grant.token), sent + grant.ttl.as_duration());
                 state.check_token(name, floor);
-                // On Redlock, the one store without semaphores, "order is FIFO while all servers agree" (docs/stores/redlock.md), and a pause keeps them from agreeing.
-                if store.capabilities().sharing == Sharing::Full {
+                // "Order is FIFO while all servers agree" (docs/stores/redlock.md), and a pause keeps them from agreeing.
+                if !is_redlock(store) {
                     state.check_order(name);
                 }
             }
@@ -493,8 +504,10 @@ impl History {
             None => store.force_release(&self.key, None).await,
         };
         let mut state = self.replied("the operator", &forced);
+        // On Redlock, "a renewal or an upgrade in between can keep the lock" (docs/stores/redlock.md).
+        let has_ended = matches!(forced, Ok(true)) && !is_redlock(store);
         for name in held {
-            state.request(&name).was_forced |= matches!(forced, Ok(true));
+            state.request(&name).was_forced |= has_ended;
         }
         forced?;
         let index = state.forcing.iter().position(|it| *it == owner).unwrap();
@@ -527,7 +540,11 @@ impl History {
 
     /// Checks that the store has all certain holds, and nothing that was released. No request may be in flight.
     pub(super) async fn compare(&self, store: Store<'_>) -> Result<(), StoreError> {
-        let group = store.inspect_group(&self.key).await?;
+        let mut group = store.inspect_group(&self.key).await?;
+        // "A server can keep a former request until its lease or its turn has passed" (docs/stores/redlock.md).
+        if is_redlock(store) {
+            group.waiters.clear();
+        }
         let members = group.members.iter().map(|it| (it.owner, it.mode, it.holds));
         let (members, waiters) = (Vec::from_iter(members), group.waiters.len());
         let event = format_args!("has {members:?} and {waiters} waiters");
@@ -536,11 +553,12 @@ impl History {
     }
 
     /// Releases everything, and checks that the lock becomes free. As the client does, this repeats the cancellation of a
-    /// request whose copy may still arrive.
+    /// request whose copy may still arrive, as any can on a server of Redlock.
     pub(super) async fn finish<'a>(&self, store_of: impl Fn(&str) -> Store<'a>) {
         let end = Instant::now() + ms(10_000);
-        loop {
-            for name in self.names(|it| it.may_exist_after(Instant::now())) {
+        for round in 0.. {
+            let repeats_all = round > 0 && is_redlock(store_of(""));
+            for name in self.names(|it| repeats_all || it.may_exist_after(Instant::now())) {
                 self.release(&name, store_of(&name)).await.ok();
             }
             let lock = store_of("").inspect(&self.key).await;

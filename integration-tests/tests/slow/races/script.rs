@@ -26,7 +26,7 @@ use std::{collections::HashMap, num::NonZeroU32, sync::Arc, time::Duration};
 use distlock::{LockConfig, StoreUrl};
 use futures_util::future::join_all;
 use integration_tests::claims::{PATIENCE, claim, connected, ms};
-use lock_core::{Claim, DistributedLock, HoldId, Mode, OwnerId, StoreError, Ttl};
+use lock_core::{Busy, Claim, DistributedLock, HoldId, Mode, OwnerId, StoreError, Ttl};
 use lock_postgres::PostgresLock;
 use lock_sqlite::SqliteLockBuilder;
 use parking_lot::Mutex;
@@ -67,6 +67,19 @@ impl Side {
         } else {
             connected(async || distlock::open(url).await).await
         };
+        if url.contains("redis") {
+            // "A call that queues at that moment can be overtaken" (docs/guarantees.md), so the subscriptions are kept
+            // open. A cluster has one for each node, and these keys are spread over all.
+            for index in 0..8 {
+                let (store, nobody) = (store.clone(), claim(&format!("nobody {index}")));
+                tokio::spawn(async move {
+                    loop {
+                        store.wait(&nobody, &Busy::default()).await;
+                        sleep(ms(100)).await;
+                    }
+                });
+            }
+        }
         let url = url.to_owned();
         Arc::new(Self {
             store,
