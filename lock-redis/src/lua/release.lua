@@ -32,6 +32,15 @@ if foreign then
 	return foreign
 end
 
+-- A holder can be queued too, by an attempt while it was in a group. It must not be handed the lock again.
+local answer = -2
+local waiter = read_waiter(redis.call('HGET', WAITERS, hold))
+if waiter and waiter.owner == owner then
+	redis.call('ZREM', QUEUE, hold)
+	delete_waiter(hold, owner)
+	answer = -1
+end
+
 if claim and claim.owner == owner and has_hold(claim, hold) then
 	local remaining = {}
 	for other in string.gmatch(claim.holds, '%x+') do
@@ -48,13 +57,6 @@ if claim and claim.owner == owner and has_hold(claim, hold) then
 	return reply(#remaining)
 end
 
-local answer = -2
-local waiter = read_waiter(redis.call('HGET', WAITERS, hold))
-if waiter and waiter.owner == owner then
-	redis.call('ZREM', QUEUE, hold)
-	delete_waiter(hold, owner)
-	answer = -1
-end
 if not claim then
 	hand_over()
 elseif claim.owner == GROUP and claim.holds == owner then

@@ -47,6 +47,7 @@ const DELAYED: &[[&str; 3]] = &[
     ["far take a1 write, take a2 read", "release a1", "release a2"],
     ["far take a1 write", "release a1", "take a2 read"],
     ["take b0 2/2, far queue a1 1/2, queue a2 1/2", "release a1", "release b0, retry"],
+    ["take b0 write, far queue a1 write, queue a2 read, release b0, retry a2", "retry a1, release a1", "release a2"],
     // The only permit changes hands in a batch.
     ["far take a0 1/1", "crowd & release a0 & take b0 1/1", ""],
     // A join relies on the limit, the group and the last token that it has read.
