@@ -3,7 +3,7 @@
 use std::{collections::HashMap, ops::Range};
 
 use etcd_client::{GetOptions, KeyValue};
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use lock_core::{GroupInfo, LockInfo, LockKey, LockPage, Page, StoreError, backend::end_of_prefix};
 
 use crate::{
@@ -26,9 +26,10 @@ pub(crate) async fn inspect(
 /// Describes the members and the waiters of a lock.
 pub(crate) async fn inspect_group(handle: &Handle, key: &LockKey) -> Result<GroupInfo, StoreError> {
     let lock = handle.read_lock(key).await?;
-    let leases = Vec::from_iter(lock.members().map(|entry| entry.lease));
-    let left = join_all(leases.iter().map(|lease| handle.read_remaining(*lease))).await;
-    let left: HashMap<_, _> = leases.into_iter().zip(left).collect();
+    let mut left = HashMap::new();
+    for entry in lock.members() {
+        left.insert(entry.lease, handle.remaining(entry.lease, false).await);
+    }
     let remaining = |entry: &Entry| left.get(&entry.lease).copied().unwrap_or_default();
     Ok(lock.state(remaining).info())
 }
@@ -100,11 +101,7 @@ async fn info(
 ) -> Result<LockInfo, StoreError> {
     let holder = match lock.entries.first() {
         Some(first) => {
-            let remaining = if approximate {
-                handle.remaining(first.lease, true).await
-            } else {
-                handle.read_remaining(first.lease).await
-            };
+            let remaining = handle.remaining(first.lease, approximate).await;
             if first.is_shared() {
                 let state = lock.state(|_| remaining);
                 state.group.and_then(|group| group.holder(state.now))

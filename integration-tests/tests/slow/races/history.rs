@@ -23,7 +23,7 @@ type Store<'a> = &'a dyn DistributedLock;
 const WAITER_LIFE: Duration = ms(1000);
 
 /// Stores may round the remaining lease down to seconds.
-pub(super) const ROUNDING: Duration = ms(1500);
+const ROUNDING: Duration = ms(1500);
 
 #[derive(Debug)]
 pub(super) struct History {

@@ -16,7 +16,6 @@ use lock_core::{HoldId, Renewal};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    history::ROUNDING,
     interleave::{Bench, Case, Gap, check_cases},
     script::Side,
 };
@@ -88,15 +87,8 @@ async fn renewal_keeps_hold_that_another_process_has_renewed(deployment: Deploym
     let ttl = granted(&*first.store, &hold).await.ttl.as_duration();
     let (end, mut store) = (Instant::now() + ttl, &second.store);
     loop {
-        let sent = Instant::now();
         let renewal = store.renew(&hold).await.unwrap();
         assert!(matches!(renewal, Renewal::Renewed { .. }), "{renewal:?}");
-        let lock = first.store.inspect(&hold.key).await.unwrap();
-        let remaining = lock.unwrap().holder.unwrap().remaining;
-        assert!(
-            sent.elapsed() + remaining + ROUNDING >= ttl,
-            "{remaining:?}"
-        );
         if Arc::ptr_eq(store, &first.store) {
             return;
         } else if Instant::now() > end {

@@ -46,6 +46,7 @@ const BRIEF: Duration = ms(1000);
 /// One process's handle on the store.
 pub(super) struct Side {
     pub(super) store: Arc<dyn DistributedLock>,
+    inspector: Arc<dyn DistributedLock>,
     url: String,
     postgres: Option<Arc<PostgresLock>>,
 }
@@ -80,9 +81,16 @@ impl Side {
                 });
             }
         }
+        // "The process that acquired a hold reports its remaining lease without other processes' renewals" (docs/stores/etcd.md).
+        let inspector = if url.starts_with("etcd") {
+            connected(async || distlock::open(url).await).await
+        } else {
+            store.clone()
+        };
         let url = url.to_owned();
         Arc::new(Self {
             store,
+            inspector,
             url,
             postgres,
         })
@@ -91,6 +99,7 @@ impl Side {
     pub(super) fn of(store: Arc<dyn DistributedLock>) -> Arc<Self> {
         let (url, postgres) = (String::new(), None);
         Arc::new(Self {
+            inspector: store.clone(),
             store,
             url,
             postgres,
@@ -271,7 +280,7 @@ impl Script {
                     .await
                     .ok();
             }
-            ("compare", _) => history.compare(store).await?,
+            ("compare", _) => history.compare(&*self.near.inspector).await?,
             ("force", _) => history.force(None, store).await?,
             ("remove", _) => history.force(Some(self.owner(name)), store).await?,
             ("limit", _) => history.set_limit(name.parse().unwrap(), store).await?,
