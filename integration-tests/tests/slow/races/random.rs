@@ -269,10 +269,10 @@ impl User {
             Some(it) if it.is_waiting() => format!("retry {name}"),
             Some(_) if random.random_bool(role.releases) => format!("release {name}"),
             Some(_) if random.random_bool(role.renews) => {
-                let verbs = ["renew", "downgrade", "extend"];
+                let operations = ["renew", "downgrade", "extend"];
                 format!(
                     "{} {name}",
-                    pick(random, &verbs[..2 + usize::from(can_extend)])
+                    pick(random, &operations[..2 + usize::from(can_extend)])
                 )
             }
             Some(_) => return None,
@@ -295,8 +295,8 @@ impl User {
             Some(limit) => format!("{}/{limit}", random.random_range(1..=plan.max_permits)),
             None => "read".to_owned(),
         };
-        let verb = if self.role.queues { "queue" } else { "take" };
-        format!("{verb} {} {mode}", self.request)
+        let operation = if self.role.queues { "queue" } else { "take" };
+        format!("{operation} {} {mode}", self.request)
     }
 }
 

@@ -194,8 +194,9 @@ impl Script {
     }
 
     /// Runs one step for a request, on its own side.
-    async fn apply(&self, verb: &str, name: &str) {
-        self.run(&format!("{verb} {name}"), self.is_far(name)).await;
+    async fn apply(&self, operation: &str, name: &str) {
+        self.run(&format!("{operation} {name}"), self.is_far(name))
+            .await;
     }
 
     pub(super) fn far_names(&self) -> Vec<String> {
@@ -229,13 +230,13 @@ impl Script {
     async fn step(&self, words: &[&str], is_far: bool) -> Result<(), StoreError> {
         let (history, side) = (&self.history, if is_far { &self.far } else { &self.near });
         let (name, store) = (words.get(1).copied().unwrap_or(""), &*side.store);
-        if let [verb @ ("take" | "queue"), _, mode, rest @ ..] = words
+        if let [operation @ ("take" | "queue"), _, mode, rest @ ..] = words
             && history.get(name).is_none()
         {
             self.add(
                 name,
                 mode,
-                *verb == "queue",
+                *operation == "queue",
                 if rest.is_empty() { TTL } else { BRIEF },
             );
         }
