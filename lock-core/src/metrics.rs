@@ -31,6 +31,8 @@ pub(crate) struct Metrics {
     wait: Histogram,
     queue: Histogram,
     local_waiters: Gauge,
+    /// Registered only for the client, because it applies to all locks.
+    adaptive_limit: Gauge,
     shed: [Counter; Shed::ALL.len()],
     held: Gauge,
     hold: Histogram,
@@ -91,7 +93,10 @@ impl Metrics {
         register(describe);
         let client = client.unwrap_or_default().to_owned();
         let labels = vec![Label::new("store", store), Label::new("client", client)];
-        register(|| Self::with(labels, by_key))
+        register(|| Self {
+            adaptive_limit: gauge!("distlock_adaptive_limit", labels.clone()),
+            ..Self::with(labels, by_key)
+        })
     }
 
     /// The instruments for one lock: the client's own, unless it labels by key.
@@ -116,6 +121,7 @@ impl Metrics {
             wait: histogram!("distlock_wait_seconds", labels.clone()),
             queue: histogram!("distlock_queue_length", labels.clone()),
             local_waiters: gauge!("distlock_local_waiters", labels.clone()),
+            adaptive_limit: Gauge::noop(),
             shed: Shed::ALL.map(|it| each("distlock_shed_total", "reason", it)),
             held: gauge!("distlock_held", labels.clone()),
             hold: histogram!("distlock_hold_seconds", labels.clone()),
@@ -141,6 +147,10 @@ impl Metrics {
 
     pub(crate) fn add_local_waiters(&self, count: f64) {
         self.local_waiters.increment(count);
+    }
+
+    pub(crate) fn set_adaptive_limit(&self, limit: f64) {
+        self.adaptive_limit.set(limit);
     }
 
     pub(crate) fn shed(&self, reason: Shed) {
@@ -295,6 +305,10 @@ fn describe() {
     describe_gauge!(
         "distlock_local_waiters",
         "Calls that wait in the client for admission to the store's queue."
+    );
+    describe_gauge!(
+        "distlock_adaptive_limit",
+        "The limit on attempts in flight that the client has set itself, or 0 without one."
     );
     describe_counter!(
         "distlock_shed_total",

@@ -30,6 +30,9 @@ pub(crate) enum Disturbance {
     FlakyNetwork,
     /// All replies of some of the servers are slow, also beyond the stores' timeout.
     SlowStore,
+    /// The replies of all servers get slower and slower, as behind a growing queue, and then recover at once. Only plans
+    /// with a long queue have it.
+    SlowingLink,
     /// One renewal of a process fails at some of the servers.
     FailedRenewal,
     /// Lost and spurious notifications. A record store has none, and gets stale reads instead.
@@ -247,6 +250,25 @@ fn apply(
             let slow = Fault::Slow(between(plan.ttl / 30, plan.slowest_reply()));
             for conditions in affected {
                 conditions.lock().push(condition(None, 1.0, vec![slow]));
+            }
+        }
+        Disturbance::SlowingLink => {
+            const STEPS: u32 = 40;
+            let length = length.min(between(2 * SECOND, 6 * SECOND));
+            let growth = plan.slowest_reply().div_duration_f64(50 * MS);
+            for conditions in network {
+                // The first condition that has not ended applies.
+                conditions.lock().extend((1..=STEPS).map(|step| {
+                    let delay = (50 * MS).mul_f64(growth.powf(f64::from(step) / f64::from(STEPS)));
+                    Condition {
+                        until: now() + length * step / STEPS,
+                        ..condition(
+                            None,
+                            1.0,
+                            vec![Fault::Slow(delay.min(plan.slowest_reply()))],
+                        )
+                    }
+                }));
             }
         }
         Disturbance::FailedRenewal => {

@@ -18,7 +18,7 @@ use crate::{
     plan::{MoveStep, Plan},
     random::{chance, pick, up_to},
     record::{self, trace},
-    simulate, sleep, sleep_until,
+    simulate, sleep, sleep_until, workload,
 };
 
 /// Wraps the store of each client, for example to seed a bug.
@@ -36,6 +36,11 @@ impl Scenario {
     /// Returns whether the plan is short and combines all kinds of jobs and faults, as for every tenth seed.
     pub fn is_dense(self) -> bool {
         self.seed % 10 == 9
+    }
+
+    /// Returns whether a client has a long queue and links slow down, as for every 100th seed.
+    fn has_long_queue(self) -> bool {
+        self.seed % 100 == 7
     }
 
     /// Runs the scenario. The error describes the first violation, and how to replay it.
@@ -60,6 +65,8 @@ impl Scenario {
 async fn main(scenario: Scenario, wrapper: Wrapper) {
     let plan = if scenario.is_dense() {
         Plan::choose_dense(scenario.topology)
+    } else if scenario.has_long_queue() {
+        Plan::choose_long_queue(scenario.topology)
     } else {
         Plan::choose(scenario.topology)
     };
@@ -88,6 +95,10 @@ async fn main(scenario: Scenario, wrapper: Wrapper) {
     let workers = (plan.processes * (plan.workers + 1)) as u32;
     let time_limit = workers * (12 * plan.ttl + 35 * SECOND);
     sleep_until(plan.recovered_at + up_to(plan.end - plan.recovered_at)).await;
+    // A fixed cap delays the calls behind a burst; see "What it costs" in docs/overload.md.
+    if plan.max_in_flight.is_none() {
+        workload::expect_free_locks(&fleet);
+    }
     if chance(0.5) {
         faults::restart(&fleet, pick(&fleet.instances()), time_limit);
     }

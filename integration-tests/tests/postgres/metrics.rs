@@ -39,7 +39,7 @@ fn assert_dashboard_matches(exported: &BTreeSet<Series>) {
     }
     let exported: BTreeSet<_> = exported.iter().map(|(name, _)| name.clone()).collect();
     assert_eq!(shown, exported);
-    assert_eq!(shown.len(), 16, "{shown:?}");
+    assert_eq!(shown.len(), 17, "{shown:?}");
 }
 
 /// Checks that docs/metrics.md has a row for every metric, with its labels.

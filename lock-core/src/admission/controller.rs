@@ -143,6 +143,8 @@ pub(super) struct Controller {
     limit: Option<f64>,
     /// Attempts that were sent earlier do not show the effect of the limit.
     changed_at: Moment,
+    /// The latency with which the limit began.
+    onset_latency: Duration,
     base: Base,
     gradient: Gradient,
     /// The fastest reply of the current round, and when that ends.
@@ -163,6 +165,10 @@ pub(super) struct Controller {
 impl Controller {
     pub(super) fn limit(&self) -> Option<f64> {
         self.limit
+    }
+
+    pub(super) fn onset_latency(&self) -> Duration {
+        self.onset_latency
     }
 
     pub(super) fn remove_limit(&mut self) {
@@ -276,7 +282,7 @@ impl Controller {
         if sample.in_flight > LIGHT_LOAD {
             self.set(sample.in_flight as f64 * share.min(0.5), now);
             (self.needed_at, self.gradient) = (now, Gradient::default());
-            self.first_timely_at = None;
+            (self.first_timely_at, self.onset_latency) = (None, sample.latency);
         }
     }
 

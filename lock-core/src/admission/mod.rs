@@ -22,6 +22,7 @@
 mod backlog;
 mod controller;
 mod gate;
+mod limit_report;
 mod limiter;
 mod overload;
 mod permit;
@@ -102,8 +103,13 @@ impl Ticks {
 impl Admission {
     pub(crate) fn new(limits: Limits, clock: Arc<dyn Clock>, metrics: Arc<Metrics>) -> Self {
         Self {
-            limiter: (!limits.strict_fifo)
-                .then(|| Arc::new(Limiter::new(clock.clone(), limits.max_in_flight))),
+            limiter: (!limits.strict_fifo).then(|| {
+                Arc::new(Limiter::new(
+                    clock.clone(),
+                    limits.max_in_flight,
+                    metrics.clone(),
+                ))
+            }),
             limits,
             clock,
             metrics,

@@ -14,8 +14,8 @@ use crate::{LockKey, Moment, StoreError};
 /// How long a call's attempts must fail before the first warning. A reconnect takes less.
 const WARN_AFTER: Duration = Duration::from_secs(5);
 
-/// The shortest time between two warnings of a client.
-const WARN_INTERVAL: Duration = Duration::from_secs(60);
+/// The shortest time between two warnings of one kind from a client.
+pub(crate) const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The failures of all calls of a client.
 #[derive(Debug, Default)]

@@ -1,38 +1,15 @@
 //! Workloads that must succeed while only a minority of the voters is faulty: free locks, and a leader with standbys.
 
-use std::time::Duration;
-
 use lock_core::{Error, LostReason, Wait};
 
 use super::Worker;
-use crate::{
-    MS, SECOND, now,
-    random::{between, pick, up_to},
-    record::{count, fail},
-    sleep, sleep_until, timeout,
-};
-
-/// The time within which a free lock must be granted; see "Failover" in docs/stores/redlock.md.
-const GRANTED_WITHIN: Duration = SECOND;
+use crate::{SECOND, now, random::up_to, record::fail, sleep, sleep_until, timeout};
 
 impl Worker {
     pub(super) async fn acquire_free_locks(self) {
-        let (client, process) = (&self.instance.client, self.instance.process);
         while self.pause().await {
-            let key = format!("free/{process}/{}", now().as_nanos());
-            let wait = pick(&[
-                Wait::No,
-                Wait::AtMost(between(MS, 3 * SECOND)),
-                Wait::AtMost(SECOND),
-                Wait::Forever,
-            ]);
-            match timeout(GRANTED_WITHIN, client.lock(&key).wait(wait).acquire()).await {
-                Some(Ok(_)) => count("free locks beside a failed minority"),
-                Some(Err(Error::Closed)) => {}
-                other => fail(format_args!(
-                    "liveness: acquiring the free lock {key} with wait {wait:?} returned {other:?}"
-                )),
-            }
+            self.expect_free_lock("free locks beside a failed minority")
+                .await;
             sleep(up_to(5 * SECOND)).await;
         }
     }

@@ -1,5 +1,6 @@
 //! The application: workers that run random jobs, and a candidate for leadership.
 
+mod free_locks;
 mod jobs;
 mod minority;
 
@@ -42,8 +43,22 @@ pub(crate) fn start(fleet: &Rc<Fleet>, instance: &Instance) {
         instance.process.spawn(worker.clone().acquire_free_locks());
         instance.process.spawn(worker.clone().lead_throughout());
     }
+    if let Some(length) = fleet.plan.long_queue.filter(|_| instance.slot == 0) {
+        instance
+            .process
+            .spawn(worker.clone().keep_long_queue(length));
+    }
     if fleet.plan.has_election {
         instance.process.spawn(worker.run_candidate());
+    }
+}
+
+/// Checks that each client gets a free lock promptly, whatever it is waiting for elsewhere.
+pub(crate) fn expect_free_locks(fleet: &Rc<Fleet>) {
+    for instance in fleet.instances() {
+        let (fleet, process) = (fleet.clone(), instance.process);
+        let worker = Worker { fleet, instance };
+        process.spawn(async move { worker.expect_free_lock("free locks after the faults").await });
     }
 }
 

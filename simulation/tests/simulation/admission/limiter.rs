@@ -3,7 +3,7 @@
 use std::{cell::RefCell, pin::pin, rc::Rc, time::Duration};
 
 use futures_util::{StreamExt, future::join_all, pending, poll, stream};
-use lock_core::{Error, LockClient, RunError};
+use lock_core::{Error, LockClient, RunError, Wait};
 use simulation::{
     Fault, MS, Operation, SECOND, Server,
     load::{Arrivals, Callers, LatencyJump, Load, Lock},
@@ -35,7 +35,7 @@ fn assert_sale_throughput(clients: usize, rate: u32, lock: Lock) {
 
 /// The results of calls for free locks, each with a wait of one second.
 #[derive(Clone, Default)]
-struct Buyers(Rc<RefCell<Vec<Result<Duration, Error>>>>);
+pub(super) struct Buyers(Rc<RefCell<Vec<Result<Duration, Error>>>>);
 
 impl Buyers {
     /// Makes 500 calls a second, for this many seconds.
@@ -73,7 +73,7 @@ impl Buyers {
 }
 
 /// Offers twice the store's capacity for `seconds`, and returns after the first three seconds.
-async fn saturate(server: &Server, client: &LockClient, seconds: u32) -> Buyers {
+pub(super) async fn saturate(server: &Server, client: &LockClient, seconds: u32) -> Buyers {
     server.set_cost(2 * MS);
     let buyers = Buyers::start(client, seconds);
     sleep(3 * SECOND).await;
@@ -437,6 +437,31 @@ fn retries_do_not_count_against_limit() {
         sleep(5200 * MS).await;
         server.set_faults(|_| None);
         assert_eq!(burst_requests_sent(&server, &client).await, 1000);
+    });
+}
+
+/// The waiters' further attempts never wait for the limit, so they would leave no room for a call that could raise it.
+#[test]
+fn free_locks_are_granted_beside_a_moving_queue_after_a_slow_link_heals() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        for _ in 0..300 {
+            let turn = client.lock("busy").wait(Wait::Forever);
+            spawn(turn.with(async |_| sleep(100 * MS).await));
+        }
+        for tick in 0..200 {
+            let slowdown = if (50..90).contains(&tick) {
+                25.0 * 1.085_f64.powi(tick - 50)
+            } else {
+                0.1
+            };
+            server.set_latency(MS.mul_f64(slowdown));
+            let call = client.lock(format!("free/{tick}")).wait(5 * SECOND);
+            spawn(async { drop(call.await) });
+            sleep(100 * MS).await;
+        }
+        let guard = client.lock("free").wait(SECOND).await.unwrap();
+        assert!(guard.waited() < 100 * MS, "{:?}", guard.waited());
     });
 }
 

@@ -3,6 +3,7 @@
 mod inheritance;
 mod limiter;
 mod max_in_flight;
+mod reporting;
 mod rules;
 
 use std::{cell::RefCell, rc::Rc};
