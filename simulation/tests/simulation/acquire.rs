@@ -1,9 +1,16 @@
 //! Acquisition under faults: no grant is leaked, and no call exceeds its wait.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{
+    sync::{Arc, Mutex, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::FutureExt;
-use lock_core::{Error, StoreErrorKind, Wait};
+use lock_core::{
+    Claim, DistributedLock, Error, GroupInfo, LockClient, LockKey, MemoryLock, Mode, SharedAttempt,
+    StoreError, StoreErrorKind, Wait,
+    store::{Decorated, Decorator, async_trait},
+};
 use simulation::{MS, SECOND, now, run, sleep, sleep_until};
 
 use crate::support::{
@@ -254,4 +261,56 @@ fn copies_of_a_client_draw_different_ids() {
         restored.0.unwrap()
     });
     assert_ne!(owners[0], owners[1]);
+}
+
+/// Grants a refused request before it answers the next lookup. On etcd and ZooKeeper, the first waiter becomes a holder
+/// without another request.
+#[derive(Debug, Default)]
+struct GrantsBeforeLookup {
+    refused: Mutex<Option<(Claim, Mode)>>,
+}
+
+#[async_trait]
+impl Decorator for GrantsBeforeLookup {
+    async fn try_acquire_shared(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+        mode: Mode,
+    ) -> Result<SharedAttempt, StoreError> {
+        *self.refused.lock().unwrap() = Some((claim.clone(), mode));
+        store.try_acquire_shared(claim, mode).await
+    }
+
+    async fn inspect_group(
+        &self,
+        store: &dyn DistributedLock,
+        key: &LockKey,
+    ) -> Result<GroupInfo, StoreError> {
+        let refused = self.refused.lock().unwrap().take();
+        if let Some((claim, mode)) = refused {
+            sleep(SECOND).await;
+            drop(store.try_acquire_shared(&claim, mode).await?);
+        }
+        store.inspect_group(key).await
+    }
+}
+
+#[test]
+fn owner_whose_request_has_just_been_granted_gets_no_deadlock() {
+    run(async || {
+        let store = MemoryLock::new();
+        let near = other_client(&store);
+        let far = Decorated::new(Arc::new(store.handle()), GrantsBeforeLookup::default());
+        let owner = LockClient::new(Arc::new(far)).owner();
+        let holder = near.semaphore("k", 1).await.unwrap();
+        spawn(near.semaphore("k", 1).with(async |_| ()));
+        sleep(100 * MS).await;
+        let queued = spawn(owner.lock("k").limit(1).acquire());
+        sleep(100 * MS).await;
+        spawn(near.semaphore("k", 1).acquire());
+        sleep(100 * MS).await;
+        holder.release().await.unwrap();
+        drop(queued.await.unwrap().unwrap());
+    });
 }
