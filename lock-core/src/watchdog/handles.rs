@@ -205,11 +205,12 @@ impl<'a> Handles<'a> {
         };
         // A process that drops its guards one by one and exits has no time for a handle that is connecting or silent.
         let on_main = async {
-            self.main_released.notified().await;
-            while !self.has_connected_main_besides(&handle) {
+            loop {
                 self.main_released.notified().await;
+                if let Some(handle) = self.connected_main_besides(&handle) {
+                    break self.send_on(&Route { handle, ..route }, &send).await;
+                }
             }
-            self.send_on(&self.for_other_request(), &send).await
         };
         tokio::select! {
             biased;
@@ -220,14 +221,15 @@ impl<'a> Handles<'a> {
 
     /// Whether `handle` may have been denied a connection, as after a password change or at a server's connection limit.
     fn is_refused(&self, handle: &Arc<Handle>, error: &StoreError) -> bool {
-        let is_only_one_down = !handle.is_connected() && self.has_connected_main_besides(handle);
+        let is_only_one_down =
+            !handle.is_connected() && self.connected_main_besides(handle).is_some();
         !self.is_fallback(handle)
             && (!error.is_transient() || !error.is_timeout() && is_only_one_down)
     }
 
-    fn has_connected_main_besides(&self, handle: &Arc<Handle>) -> bool {
-        let is_other = |main: &Arc<Handle>| main.is_connected() && !Arc::ptr_eq(main, handle);
-        self.state.lock().main.as_ref().is_some_and(is_other)
+    fn connected_main_besides(&self, handle: &Arc<Handle>) -> Option<Arc<Handle>> {
+        let main = self.state.lock().main.clone();
+        main.filter(|main| main.is_connected() && !Arc::ptr_eq(main, handle))
     }
 
     fn for_other_request(&self) -> Route {

@@ -286,6 +286,37 @@ fn release_on_silent_second_handle_is_repeated_on_main_handle() {
     });
 }
 
+/// The client's own connection makes no progress, because the exit blocks its single-threaded runtime.
+#[test]
+fn guards_dropped_at_connection_limit_are_released_on_main_handle() {
+    for count in 2..8 {
+        run(|| async move {
+            let (store, network, client) = setup();
+            let mut guards = Vec::new();
+            for number in 0..count {
+                guards.push(client.acquire(format!("k{number}")).await.unwrap());
+            }
+            sleep(15 * SECOND).await;
+            network.lock().unwrap().refusal = Some(StoreError::transient("too many clients"));
+            network.lock().unwrap().silent.insert(0);
+            for guard in guards {
+                sleep(30 * MS).await;
+                drop(guard);
+            }
+            let is_empty = async || {
+                let page = store.list("", Page::default()).await.unwrap();
+                page.locks.is_empty()
+            };
+            assert_within(
+                100 * MS,
+                &format!("all {count} locks are released"),
+                is_empty,
+            )
+            .await;
+        });
+    }
+}
+
 /// The link is so slow that the lease leaves no time for a try on another silent connection.
 #[test]
 fn renewal_beside_release_uses_new_connection_after_silent_failover() {
