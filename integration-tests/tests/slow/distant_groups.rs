@@ -21,6 +21,10 @@ test_deployments! {
     members_renew_in_time_despite_latency,
         except Sqlite: "it has no network",
         except Sentinel | Cluster | Pair | MysqlPair | Etcd3: "it renews as a single server does";
+    distant_member_renews_and_releases_beside_frequent_joins,
+        except Mysql: "its release can starve; see docs/stores/mysql.md",
+        except Sqlite: "it has no network",
+        except Sentinel | Cluster | Pair | MysqlPair | Etcd3: "it renews as a single server does";
     slow_reader_does_not_overwrite_concurrent_renewal,
         except Sqlite: "it has no network",
         except Sentinel | Cluster | Pair | MysqlPair | Etcd3: "it renews as a single server does",
@@ -59,6 +63,32 @@ async fn members_renew_in_time_despite_latency(deployment: Deployment) {
 
     network.faults().heal();
     join_all(guards.into_iter().map(LockGuard::release)).await;
+}
+
+/// The group changes several times during each round trip of the distant member.
+#[tokio::main(flavor = "current_thread")]
+async fn distant_member_renews_and_releases_beside_frequent_joins(deployment: Deployment) {
+    let servers = deployment.shared();
+    let network = Network::to(&servers).await;
+    let near = distlock::connect(&servers.url()).await.unwrap();
+    let far = distlock::connect(network.url()).await.unwrap();
+    let member = far.read("joins").await.unwrap();
+    network.faults().delay_replies(2 * ONE_WAY);
+    let joins = async {
+        loop {
+            let guard = near.read("joins").await.unwrap();
+            sleep(ONE_WAY / 10).await;
+            guard.release().await.unwrap();
+        }
+    };
+    let renew_and_release = async {
+        member.renew(member.ttl()).await.unwrap();
+        member.release().await.unwrap();
+    };
+    tokio::select! {
+        () = joins => {}
+        () = renew_and_release => {}
+    }
 }
 
 /// A low-latency reader extends its lease several times during each round trip of a high-latency reader.

@@ -8,10 +8,12 @@ use integration_tests::{
     test_deployments,
 };
 use lock_core::LockGuard;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, interval, sleep, timeout};
 
 test_deployments! {
     holders_survive_slow_replies, except Sqlite: "it has no network";
+    stall_opens_few_connections, except Sqlite: "it has no network",
+        except Sentinel | Cluster | Redlock | Pair | MysqlPair | Etcd3: "one deployment of each store is enough";
 }
 
 /// The client's other calls time out meanwhile, and their connections are closed.
@@ -44,4 +46,38 @@ async fn holders_survive_slow_replies(deployment: Deployment) {
         assert!(guard.is_held(), "{guard:?}: {:?}", guard.renewal_error());
     }
     network.faults().heal();
+}
+
+/// The stalled proxy keeps the connections that the client has closed, so this counts all that it opens. They never get a
+/// reply, so the last call shows that a hung attempt to connect ends.
+#[tokio::main(worker_threads = 2)]
+async fn stall_opens_few_connections(deployment: Deployment) {
+    const LOCKS: u32 = 200;
+    let servers = deployment.shared();
+    let network = Network::to(&servers).await;
+    let client = distlock::connect(network.url()).await.unwrap();
+    let mut guards = Vec::new();
+    let mut spacing = interval(Duration::from_secs(10) / LOCKS);
+    for number in 0..LOCKS {
+        spacing.tick().await;
+        let lock = client.lock(format!("stall/{number}"));
+        let lock = if number % 4 == 0 { lock.shared() } else { lock };
+        guards.push(lock.await.unwrap());
+    }
+
+    network.faults().blackhole(true);
+    for number in 0..15 {
+        tokio::spawn(
+            client
+                .lock(format!("stall/other/{number}"))
+                .wait(ms(5000))
+                .acquire(),
+        );
+        sleep(ms(1000)).await;
+    }
+    let opened = network.connections().len();
+    network.forget_all();
+    network.faults().heal();
+    assert!(opened < 100, "{opened} connections");
+    drop(client.acquire("stall/after").await.unwrap());
 }
