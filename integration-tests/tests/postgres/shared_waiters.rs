@@ -1,11 +1,12 @@
 //! Requests that queue in a shared mode.
 
-use std::sync::Arc;
+use std::{num::NonZeroU32, sync::Arc};
 
 use futures_util::future::try_join_all;
 use integration_tests::servers::{pgbouncer::PgBouncer, postgres::PostgresServer};
-use lock_core::{DistributedLock, LockClient, Mode};
+use lock_core::{DistributedLock, LockClient, Mode, SharedAttempt};
 use lock_postgres::{PostgresLock, SchemaMode, SynchronousCommit};
+use tokio::time::timeout;
 
 use crate::support::{Fixture, claim_for, grant_of, queuing_for, secs, until};
 
@@ -55,5 +56,35 @@ async fn mode_of_waiter_commits_asynchronously_unless_configured() {
         let _ = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
         let level: String = fixture.server.value(&format!("TABLE {log}")).await;
         assert_eq!(level, expected);
+    }
+}
+
+/// The store knows only a waiter's position at its last attempt, which may since have become the first.
+#[tokio::test]
+async fn semaphore_waiter_far_back_keeps_polling_behind_pooler() {
+    let fixture = Fixture::shared();
+    let pooler = PgBouncer::start(&fixture.server);
+    let store = fixture.builder_at(&pooler.url()).connect().await.unwrap();
+    // A release through the same store would notify its waiters directly.
+    let elsewhere = fixture.store().await;
+    let mode = Mode::shared(NonZeroU32::MIN, NonZeroU32::new(2).unwrap());
+    let claims = [(); 12].map(|()| queuing_for("pool", 600_000));
+    let mut attempts = Vec::new();
+    for claim in &claims {
+        attempts.push(store.try_acquire_shared(claim, mode).await.unwrap());
+    }
+    // The first holder stays.
+    for (index, attempt) in attempts.iter().enumerate().skip(2) {
+        let SharedAttempt::Busy(busy) = attempt else {
+            panic!("{attempt:?}");
+        };
+        elsewhere.release_shared(&claims[index - 1]).await.unwrap();
+        let turn = timeout(secs(20), store.wait(&claims[index], busy));
+        turn.await.unwrap_or_else(|_| panic!("{busy:?}"));
+        let attempt = store.try_acquire_shared(&claims[index], mode).await;
+        assert!(
+            matches!(attempt, Ok(SharedAttempt::Admitted(_))),
+            "{attempt:?}"
+        );
     }
 }
