@@ -111,7 +111,8 @@ fn classify(code: &str) -> (StoreErrorKind, &'static str) {
     match code {
         "25006" => (
             Transient,
-            "the server is a standby, or default_transaction_read_only is on: ",
+            "the server is a standby, or default_transaction_read_only is on; unless a failover is in progress, check the \
+             host, and that setting for the role, the database and the server: ",
         ),
         "57P01" | "57P02" => (Transient, "the server is shutting down: "),
         "57P03" => (Transient, "the server is starting, or not ready: "),
@@ -137,7 +138,8 @@ fn classify(code: &str) -> (StoreErrorKind, &'static str) {
         "42501" => (
             Permanent,
             "the role lacks a permission (as the owner run lock-postgres/sql/schema.sql, then GRANT USAGE \
-             ON SCHEMA and SELECT, INSERT, UPDATE, DELETE ON its tables): ",
+             ON SCHEMA and SELECT, INSERT, UPDATE, DELETE ON its tables; or set `postgres.schema` to a schema \
+             that the role owns, in every process that shares these locks): ",
         ),
         "28000" | "28P01" => (Permanent, "the server rejected the login: "),
         "3D000" => (Permanent, "the database is missing: "),

@@ -3,7 +3,7 @@
 use crate::{
     builder::{Listen, PostgresLockBuilder, SchemaMode},
     connection::Connector,
-    health::{self, topology},
+    health::{self, access, topology},
     ops::{shared::GroupRows, task::ConnectionTask},
     sweeper::Sweeper,
     wait::{
@@ -80,6 +80,8 @@ impl PostgresLock {
             SchemaMode::Ensure | SchemaMode::Check => connector.connect().await,
         };
         let mut session = session.map_err(connect)?;
+        let is_visible = access::check_locks_are_visible(&connector, &mut session);
+        is_visible.await.map_err(connect)?;
         topology::check(&connector).await.map_err(connect)?;
         let waiters = Arc::new(Waiters::default());
         let background = HeartbeatOptions {
@@ -95,8 +97,22 @@ impl PostgresLock {
             .await
             .map_err(connect)?;
         let capabilities = health::capabilities(basic, &session.facts, polls);
-        for warning in &capabilities.warnings {
-            tracing::warn!(finding = true, "{warning}");
+        // A tool that only reads has no other sign of hidden rows.
+        let hidden_rows = access::row_security(&session.facts).filter(|_| builder.only_reads);
+        let search_path = access::search_path(&connector, &session.facts);
+        let ignored_option = search_path
+            .clone()
+            .filter(|_| access::search_path_option(&connector).is_some());
+        for finding in capabilities.findings().into_iter().chain(search_path) {
+            // Without the field, the command line also prints it in scripts.
+            if [&hidden_rows, &ignored_option]
+                .iter()
+                .any(|it| it.as_ref() == Some(&finding))
+            {
+                tracing::warn!("{finding}");
+            } else {
+                tracing::warn!(finding = true, "{finding}");
+            }
         }
         let task = ConnectionTask::new(
             connector.clone(),

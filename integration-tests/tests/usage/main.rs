@@ -9,5 +9,6 @@ mod everyday;
 mod fence;
 mod hosted;
 mod layers;
+mod postgres_setups;
 mod processes;
 mod recipes;

@@ -29,6 +29,12 @@ pub(crate) struct ServerFacts {
     pub(crate) unlogged: Vec<String>,
     /// Whether an operator has made the server, the database or the role read-only.
     pub(crate) read_only: bool,
+    /// The tables of distlock in which row-level security applies to this role.
+    pub(crate) row_security: Vec<String>,
+    /// The `search_path` that `ALTER ROLE` has set.
+    pub(crate) role_search_path: Option<String>,
+    /// The schema that `$user` means in a `search_path`, if it exists.
+    pub(crate) user_schema: Option<String>,
 }
 
 impl ServerFacts {
@@ -45,6 +51,10 @@ impl ServerFacts {
         }
     }
 }
+
+/// The OIDs of distlock's tables, or NULL for a missing one.
+pub(crate) const TABLES: &str = "to_regclass('public.distlock_lock'), to_regclass('public.distlock_queue'),
+    to_regclass('public.distlock_process'), to_regclass('public.distlock_floor'), to_regclass('public.distlock_limit')";
 
 /// Whether a new session would be read-only. Behind a pooler, this session may be older than the setting of the role or
 /// the database. The query reads those settings in their order of precedence.
@@ -110,6 +120,9 @@ impl Probe {
                 missing_key: row.try_get("missing_key")?,
                 read_only: row.try_get("read_only")?,
                 unlogged: row.try_get("unlogged")?,
+                row_security: row.try_get("row_security")?,
+                role_search_path: row.try_get("role_search_path")?,
+                user_schema: row.try_get("user_schema")?,
             },
             backend: Backend {
                 pid: row.try_get("pid")?,
@@ -170,10 +183,14 @@ fn query(pooled: bool) -> String {
             (SELECT set_config(name, '0', false) FROM pg_settings
                 WHERE name = 'transaction_timeout'
                     AND current_setting('distlock.session', true) <> ''),
-            ARRAY(SELECT relname::text FROM pg_class WHERE relpersistence = 'u' AND oid IN (
-                to_regclass('public.distlock_lock'), to_regclass('public.distlock_queue'),
-                to_regclass('public.distlock_process'), to_regclass('public.distlock_floor'),
-                to_regclass('public.distlock_limit'))) AS unlogged,
+            ARRAY(SELECT relname::text FROM pg_class WHERE relpersistence = 'u' AND oid IN ({TABLES})) AS unlogged,
+            ARRAY(SELECT relname::text FROM pg_class WHERE row_security_active(oid) AND oid IN ({TABLES}))
+                AS row_security,
+            (SELECT substr(setting, length('search_path=') + 1) FROM pg_db_role_setting, unnest(setconfig) AS setting
+                WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+                    AND pg_get_userbyid(setrole) = session_user AND starts_with(setting, 'search_path=')
+                ORDER BY setdatabase = 0 LIMIT 1) AS role_search_path,
+            (SELECT nspname::text FROM pg_namespace WHERE nspname = current_user) AS user_schema,
             CASE WHEN to_regclass('public.distlock_lock') IS NOT NULL
                 AND to_regclass('public.distlock_queue') IS NOT NULL
                 AND to_regclass('public.distlock_process') IS NOT NULL

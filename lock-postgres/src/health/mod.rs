@@ -1,5 +1,6 @@
 //! Examines the settings of the server, and reports what weakens the guarantees.
 
+pub(crate) mod access;
 pub(crate) mod topology;
 
 use std::time::{Duration, SystemTime};
@@ -36,6 +37,7 @@ pub(crate) fn capabilities(
     }
     basic.warn([waiters(polls)]);
     basic.warn(durability(facts));
+    basic.warn(access::row_security(facts));
     basic
 }
 
@@ -81,6 +83,8 @@ pub(crate) async fn findings(
     findings.extend(floor(connector, &mut session).await?);
     findings.extend(publications(connector, &mut session).await?);
     findings.push(permissions(connector, &mut session).await?);
+    findings.extend(access::other_writers(connector, &mut session).await?);
+    findings.extend(access::search_path(connector, &session.facts));
     findings.push(if connector.is_pooled() {
         Finding::note(
             "pooler",
@@ -325,7 +329,7 @@ async fn permissions(connector: &Connector, session: &mut Session) -> Result<Fin
     missing += &functions;
     if missing.is_empty() {
         let what = format!("the role {role} may read and write the tables");
-        return Ok(Finding::ok("rights", what));
+        return Ok(access::row_security(&session.facts).unwrap_or(Finding::ok("rights", what)));
     }
     Ok(Finding::failure(
         "rights",

@@ -21,7 +21,7 @@ const SCHEMA: &str = include_str!("../../sql/schema.sql");
 pub(crate) const LOCK_TIMEOUT: &str = "1s";
 
 /// The schema of the tables, and the prefix of their names.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Names {
     pub(crate) schema: String,
     pub(crate) prefix: String,
