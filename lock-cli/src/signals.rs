@@ -92,9 +92,14 @@ impl Signals {
         Some(number)
     }
 
-    /// Cancels the client's pending requests before this process exits. After a terminating signal, including an earlier
-    /// one, this does not wait for a long `operation_timeout`.
+    /// Cancels the client's pending requests before this process exits.
     pub(crate) async fn shut_down(&mut self, client: LockClient) {
+        self.unless_terminated(client.shutdown()).await;
+    }
+
+    /// Awaits a request to the store. After a terminating signal, including an earlier one, this does not wait for a long
+    /// `operation_timeout`, and returns `None` instead.
+    pub(crate) async fn unless_terminated<F: Future>(&mut self, request: F) -> Option<F::Output> {
         let interrupted = async {
             if !self.has_terminated {
                 self.next_terminating().await;
@@ -102,8 +107,9 @@ impl Signals {
             sleep(Duration::from_secs(5)).await;
         };
         tokio::select! {
-            _ = client.shutdown() => {}
-            () = interrupted => {}
+            biased;
+            output = request => Some(output),
+            () = interrupted => None,
         }
     }
 

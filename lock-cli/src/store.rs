@@ -77,6 +77,12 @@ impl Store {
                 "`also` names the old store, but no new store is set: set DISTLOCK_URL",
             ));
         }
+        if is_default && let Some(name) = misnamed_url_variable(&settings) {
+            return Err(usage(&format!(
+                "{name} has no effect, and the default store is local to this machine: set DISTLOCK_URL to the \
+                 store's URL, or to `sqlite:` for the per-user file"
+            )));
+        }
         for what in &settings.passed_over {
             warn(global.json, what);
         }
@@ -252,6 +258,35 @@ fn origin<'a>(settings: &'a StoreSettings, key: &str) -> Option<&'a str> {
         .iter()
         .find(|setting| setting.key == key)?;
     setting.origin.as_deref()
+}
+
+/// Returns an ignored variable that evidently names the store.
+fn misnamed_url_variable(settings: &StoreSettings) -> Option<String> {
+    env::vars_os().find_map(|(name, value)| {
+        let name = name.into_string().ok()?;
+        let key = name.strip_prefix("DISTLOCK_")?.to_lowercase();
+        let origin = format!("(variable {})", name.to_uppercase());
+        let is_ignored = settings.passed_over.iter().any(|it| it.ends_with(&origin));
+        let value = value.to_string_lossy();
+        let is_url = value.contains(":/") && distlock::store_of(&value).is_some();
+        (is_ignored && (is_url || is_name_for_store(&key))).then_some(name)
+    })
+}
+
+/// Accepts names such as `store`, `database_url_file` and `redis_host`, but not `webhook_url` or `host`.
+fn is_name_for_store(key: &str) -> bool {
+    let words = Vec::from_iter(key.split('_').filter(|it| !["", "file"].contains(it)));
+    let is_url = |word: &str| ["url", "urls", "uri", "dsn", "store", "backend"].contains(&word);
+    let is_store = |word: &str| {
+        ["store", "database", "db"].contains(&word)
+            || distlock::store_of(&format!("{word}://")).is_some()
+    };
+    let is_address = |word: &str| ["host", "hosts", "address", "endpoints"].contains(&word);
+    match words[..] {
+        [word] => is_url(word),
+        [store, word] => is_store(store) && (is_url(word) || is_address(word)),
+        _ => false,
+    }
 }
 
 fn is_in_container() -> bool {

@@ -12,9 +12,10 @@ use integration_tests::{
     deployment::{Deployment, Network},
     process::Process,
     program::distlock,
-    servers::{mysql::MySqlServer, postgres::PostgresServer, redis::RedisServer},
+    servers::{mysql::MySqlServer, postgres::PostgresServer, redis::RedisServer, until},
     test_deployments,
 };
+use rustix::process::Signal;
 
 test_deployments! {
     run_completes_command_after_handover, except MysqlPair: "replication does not affect this test";
@@ -174,6 +175,26 @@ fn run_logs_maxmemory_error_while_waiting() {
     );
     server.command(&["CONFIG", "SET", "maxmemory", "0"]);
     assert!(run.wait().unwrap().success());
+}
+
+#[test]
+fn sigterm_ends_holder_on_frozen_store_despite_long_timeouts() {
+    let server = RedisServer::start();
+    let mut holders = ["once", "again --restart"].map(|args| {
+        let mut run = command(&server.url(), &format!("run {args} --ttl 1h -- sh -c"));
+        run.arg("echo; exec sleep 600").stdout(Stdio::piped());
+        run.env("DISTLOCK_OPERATION_TIMEOUT", "10m");
+        let mut run = Process::start(run.env("DISTLOCK_REDIS__OPERATION_TIMEOUT", "10m"));
+        let output = run.child().stdout.as_mut().unwrap();
+        output.read_exact(&mut [0]).unwrap();
+        run
+    });
+    server.pause();
+    holders.iter().for_each(|run| run.signal(Signal::TERM));
+    for run in &mut holders {
+        until("`run` exits", || run.child().try_wait().unwrap().is_some());
+        assert_eq!(run.wait().unwrap().code(), Some(143));
+    }
 }
 
 #[test]

@@ -116,7 +116,7 @@ async fn acquire_and_run(
                 let ended =
                     run_job(&guard, group, outer_locks, policy, &args, &mut signals).await?;
                 keyboard.command_interrupted = ended.was_interrupted;
-                release(guard, ended, policy).await
+                release(guard, ended, policy, &mut signals).await
             };
             stderr::without_blocking(hold).await
         }
@@ -232,16 +232,27 @@ async fn run_job(
 }
 
 /// Releases the lock, unless processes of the command may still run.
-async fn release(guard: LockGuard, ended: JobOutcome, policy: Policy) -> Result<i32, Failure> {
+async fn release(
+    guard: LockGuard,
+    ended: JobOutcome,
+    policy: Policy,
+    signals: &mut Signals,
+) -> Result<i32, Failure> {
     let key = guard.key().clone();
     let released = if ended.is_over {
-        guard.release().await
+        signals.unless_terminated(guard.release()).await
     } else {
-        guard.detach().map(drop)
+        Some(guard.detach().map(drop))
     };
     if let Some(lost) = ended.lost {
         return Err(Failure::new(Kind::Lost, lost).with_lock(&key, None));
     }
+    let Some(released) = released else {
+        let message =
+            format!("the store does not answer; lock {key} may stay held until its lease expires");
+        warn(policy.json, message);
+        return Ok(ended.code);
+    };
     match released {
         Ok(()) if ended.is_over => {}
         Ok(()) => warn(

@@ -95,7 +95,7 @@ impl Candidate<'_> {
         let cannot_start = [Kind::NotExecutable, Kind::NotFound].map(|kind| kind.exit_code(0));
         let is_final =
             !ended.is_over || ended.was_interrupted || cannot_start.contains(&ended.code);
-        let outcome = release(guard, ended, policy).await;
+        let outcome = release(guard, ended, policy, &mut self.forwarded).await;
         // Some daemons only dump their threads on SIGQUIT. If the term ended with a loss, an earlier SIGQUIT therefore
         // does not stop the restarts.
         let is_lost = outcome.as_ref().is_err_and(|it| it.kind() == Kind::Lost);

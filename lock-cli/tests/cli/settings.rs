@@ -2,7 +2,10 @@
 
 mod migration;
 
-use std::{fs, process::Command};
+use std::{
+    fs,
+    process::{Command, Output},
+};
 
 use serde_json::Value;
 
@@ -75,6 +78,50 @@ fn ignored_variables_only_cause_warning() {
     );
     let left = fixture.inspect("j")["holder"]["remaining_ms"].as_u64();
     assert!(left.unwrap() <= 30_000, "`try` should ignore DISTLOCK_TTL");
+}
+
+fn run_with_variable(fixture: &Fixture, name: &str, value: &str) -> Output {
+    output(without_url(fixture.distlock("run k -- true"), fixture).env(name, value))
+}
+
+/// The default store would not exclude the processes on other machines.
+#[test]
+fn rejects_default_store_if_ignored_variable_names_another() {
+    let fixture = Fixture::new();
+    for (name, value) in [
+        ("DISTLOCK_URL_FILE", "/run/secrets/hunter2"),
+        ("DISTLOCK_STORE", "hunter2"),
+        ("DISTLOCK_DATABASE_URL", "jdbc:hunter2"),
+        ("DISTLOCK_REDIS__URL", "redis://:hunter2@cache"),
+        ("DISTLOCK_REDIS_HOST", "hunter2"),
+        ("DISTLOCK_ULR", "postgres://app:hunter2@db/shop"),
+    ] {
+        let refused = run_with_variable(&fixture, name, value);
+        let error = stderr(&refused);
+        assert_eq!(refused.status.code(), Some(205), "{name}: {error}");
+        assert!(
+            error.contains(name) && error.contains("set DISTLOCK_URL"),
+            "{error}"
+        );
+        assert!(!error.contains("hunter2"), "{error}");
+        assert_eq!(code(fixture.distlock("run k -- true").env(name, value)), 0);
+    }
+}
+
+#[test]
+fn accepts_default_store_beside_other_ignored_variables() {
+    let fixture = Fixture::new();
+    for (name, value) in [
+        ("DISTLOCK_URL_FILE", ""),
+        ("DISTLOCK_WEBHOOK_URL", "https://example.com"),
+        ("DISTLOCK_HOST", "web-1"),
+        ("DISTLOCK_JOB", "postgres:backup"),
+        ("DISTLOCK_LABEL", "redis://cache"),
+        ("DISTLOCK_REDIS__CLAIM_WINDOW", "1s"),
+    ] {
+        let ended = run_with_variable(&fixture, name, value);
+        assert_eq!(ended.status.code(), Some(0), "{name}: {ended:?}");
+    }
 }
 
 #[test]
