@@ -179,7 +179,11 @@ fn meaning(code: &str) -> Option<(StoreErrorKind, &'static str)> {
             "the server requires a password; in a URL, write `:PASSWORD@` or `USER:PASSWORD@` before the host",
         ),
         "WRONGPASS" => (Permanent, "the server refused the user or the password"),
-        "NOPERM" => (Permanent, "the user lacks a permission on the server"),
+        "NOPERM" => (
+            Permanent,
+            "the user lacks a permission on the server (docs/stores/redis.md has the ACL rule, and `distlock doctor` \
+             names missing commands)",
+        ),
         "WRONGTYPE" => (
             Permanent,
             "a key of the lock has another type, and is left alone",

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Shared, free_port, redis::RedisServer, until};
+use super::{Shared, redis::RedisServer, until};
 
 /// A node timeout long enough that a busy machine causes no failover.
 const LONG_NODE_TIMEOUT_MS: u32 = 20_000;
@@ -54,39 +54,29 @@ impl RedisCluster {
     fn form(replicas: usize, node_timeout_ms: u32, options: &[&str]) -> Self {
         let node_timeout_ms = node_timeout_ms.to_string();
         let node = |_| {
-            let bus = free_port().to_string();
-            let enabled = ["--cluster-enabled", "yes", "--cluster-port", &bus];
+            let enabled = ["--cluster-enabled", "yes"];
             let timeout = ["--cluster-node-timeout", &node_timeout_ms];
-            let server = RedisServer::with(&[&enabled[..], &timeout, options].concat());
-            (server, bus)
+            RedisServer::with(&[&enabled[..], &timeout, options].concat())
         };
         let mut nodes: Vec<_> = (0..3 + replicas).map(node).collect();
-        for (n, (node, bus)) in nodes.iter().enumerate() {
+        for (n, node) in nodes.iter().enumerate() {
             node.command(&["CLUSTER", "SET-CONFIG-EPOCH", &(n + 1).to_string()]);
-            if let Some(slots) = ["0 5460", "5461 10922", "10923 16383"].get(n) {
-                let (first, last) = slots.split_once(' ').unwrap_or_default();
-                node.command(&["CLUSTER", "ADDSLOTSRANGE", first, last]);
+            if let Some(slots) = [0..=5460, 5461..=10922, 10923..=16383].get(n) {
+                node.add_slots(slots.clone());
             }
             let port = node.port().to_string();
-            let met = nodes[0]
-                .0
-                .command(&["CLUSTER", "MEET", "127.0.0.1", &port, bus]);
+            let met = nodes[0].command(&["CLUSTER", "MEET", "127.0.0.1", &port]);
             assert_eq!(met, "OK");
         }
         let known = format!("cluster_known_nodes:{}", nodes.len());
         until("all nodes know each other", || {
-            nodes.iter().all(|(node, _)| {
+            nodes.iter().all(|node| {
                 let info = node.command(&["CLUSTER", "INFO"]);
                 let is_complete = ["cluster_state:ok", "cluster_slots_ok:16384", &known];
                 is_complete.iter().all(|field| info.contains(field))
             })
         });
-        let replicas: Vec<_> = nodes
-            .split_off(3)
-            .into_iter()
-            .map(|(node, _)| node)
-            .collect();
-        let masters: Vec<_> = nodes.into_iter().map(|(node, _)| node).collect();
+        let (replicas, masters) = (nodes.split_off(3), nodes);
         for (replica, master) in replicas.iter().zip(&masters) {
             assert_eq!(
                 replica.command(&["CLUSTER", "REPLICATE", &id(master)]),

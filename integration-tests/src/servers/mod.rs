@@ -61,3 +61,18 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
         sleep(Duration::from_millis(50));
     }
 }
+
+/// Whether `version` is at least `major`. Otherwise this prints that a test leaves `feature` out.
+fn has_version(server: &str, version: &str, major: u32, feature: &str) -> bool {
+    let found = version
+        .split(['.', ' '])
+        .next()
+        .and_then(|it| it.parse::<u32>().ok());
+    let has_version = found.expect("a version") >= major;
+    if !has_version {
+        // Unlike `eprintln!`, this is not captured when the test passes.
+        let line = format!("left out: {server} {version} lacks {feature}\n");
+        std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).ok();
+    }
+    has_version
+}

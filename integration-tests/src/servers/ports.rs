@@ -9,8 +9,11 @@ use std::{
 use parking_lot::Mutex;
 use tokio::net::TcpSocket;
 
-/// Below Linux's ephemeral ports (`ip_local_port_range`).
-const PORTS: Range<u16> = 15_000..32_000;
+/// These and their cluster bus ports are below Linux's ephemeral ports (`ip_local_port_range`).
+const PORTS: Range<u16> = 12_000..12_000 + BUS_OFFSET;
+
+/// A Redis cluster node also listens this far above its port. Before 7.0, that cannot be changed (redis.conf).
+const BUS_OFFSET: u16 = 10_000;
 
 /// How many ports a process reserves at once.
 const BLOCK: u16 = 50;
@@ -52,7 +55,10 @@ impl PortAllocator {
 
     fn take(&mut self) -> u16 {
         loop {
-            if let Some(port) = self.unused.find(|port| is_free(*port)) {
+            if let Some(port) = self
+                .unused
+                .find(|port| is_free(*port) && is_free(port + BUS_OFFSET))
+            {
                 return port;
             }
             let reserve = |port| Some((port, UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).ok()?));

@@ -138,6 +138,16 @@ impl PostgresServer {
         SHARED.get_or_start(|| Self::with(&["max_connections=500"]))
     }
 
+    /// Whether the server has this major version or a later one. Otherwise this prints that a test leaves `feature` out.
+    pub fn has_version(&self, major: u32, feature: &str) -> bool {
+        super::has_version(
+            "Postgres",
+            self.psql("SHOW server_version").trim(),
+            major,
+            feature,
+        )
+    }
+
     /// The port on loopback.
     pub fn port(&self) -> u16 {
         self.port

@@ -3,6 +3,7 @@
 use std::{
     io::{Read, Write},
     net::TcpStream,
+    ops::RangeInclusive,
     path::PathBuf,
     process::{Command, Stdio},
     sync::Arc,
@@ -44,9 +45,7 @@ impl RedisServer {
 
     /// A cluster node that has no slots and knows no other node.
     pub fn cluster_node() -> Self {
-        // The default bus port is the client port plus 10,000 (redis.conf), which may be in use.
-        let bus = free_port().to_string();
-        Self::with(&["--cluster-enabled", "yes", "--cluster-port", &bus])
+        Self::with(&["--cluster-enabled", "yes"])
     }
 
     /// A server with more options, such as `["--maxmemory", "100mb"]`.
@@ -168,6 +167,24 @@ impl RedisServer {
             .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))
             .unwrap_or_default()
             .to_owned()
+    }
+
+    /// Whether the server has this major version or a later one. Otherwise this prints that a test leaves `feature` out.
+    pub fn has_version(&self, major: u32, feature: &str) -> bool {
+        super::has_version("Redis", &self.info("redis_version"), major, feature)
+    }
+
+    /// Assigns slots to this cluster node.
+    ///
+    /// # Panics
+    ///
+    /// When the node refuses them.
+    pub fn add_slots(&self, slots: RangeInclusive<u16>) {
+        let slots = Vec::from_iter(slots.map(|slot| slot.to_string()));
+        let command = ["CLUSTER", "ADDSLOTS"]
+            .into_iter()
+            .chain(slots.iter().map(String::as_str));
+        assert_eq!(self.command(&Vec::from_iter(command)), "OK");
     }
 
     /// How often clients called `command`, in lower case, since the start or CONFIG RESETSTAT.

@@ -325,10 +325,18 @@ async fn overloads_in_public_schema_are_not_called() {
 async fn names_are_bytewise_despite_case_insensitive_collation() {
     let fixture = Fixture::shared();
     let name = format!("db_{}", fixture.schema);
+    let collation = if fixture
+        .server
+        .has_version(15, "ICU collations for a database")
+    {
+        "LOCALE_PROVIDER icu ICU_LOCALE 'und-u-ks-level2'"
+    } else {
+        ""
+    };
     fixture
         .server
         .sql(&format!(
-            "CREATE DATABASE {name} TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'und-u-ks-level2' LOCALE 'C.UTF-8'"
+            "CREATE DATABASE {name} TEMPLATE template0 {collation} LOCALE 'C.UTF-8'"
         ))
         .await;
     let url = fixture.server.url_of("postgres", &name);

@@ -347,6 +347,8 @@ async fn renewals_do_not_bloat_the_table() {
         times.push(begin.elapsed());
     }
     other.execute("ROLLBACK").await.unwrap();
+    // Before Postgres 15, an idle session keeps its latest statistics to itself until it ends.
+    store.close().await.unwrap();
     let (mut updates, mut hot) = (0, 0);
     until(secs(20), async || {
         let sql = |column: &str| {

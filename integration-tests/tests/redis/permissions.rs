@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use integration_tests::servers::redis::RedisServer;
-use lock_core::{DistributedLock, Error, LockClient, Mode, Page, Release, Severity};
+use lock_core::{DistributedLock, Error, Finding, LockClient, Mode, Page, Release, Severity};
 use lock_redis::{RedisLock, ScriptFence};
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use crate::support::*;
 
 /// The ACL rule from docs/stores/redis.md.
-const RULE: &str = "~distlock:* &distlock:wake:* -@all \
+const RULE: &str = "resetkeys resetchannels ~distlock:* &distlock:wake:* -@all \
     +eval +evalsha +eval_ro +evalsha_ro +time +get +set +getrange +setrange +del +exists +pexpire \
     +pttl +zadd +zcard +zpopmin +zrange +zrank +zrem +hdel +hget +hgetall +hmget +hset +hsetnx \
     +publish +subscribe +pubsub|numsub +scan +select +role +info +config|get +client|setname";
@@ -21,8 +21,11 @@ async fn documented_acl_rule_allows_every_operation() {
     let server = RedisServer::start();
     let page = std::fs::read_to_string("../docs/stores/redis.md").unwrap();
     let page: Vec<_> = page.split_whitespace().collect();
-    let rule: Vec<_> = RULE.split_whitespace().collect();
+    let mut rule: Vec<_> = RULE.split_whitespace().collect();
     assert!(page.windows(rule.len()).any(|words| words == rule));
+    if !server.has_version(7, "EVAL_RO") {
+        rule.retain(|word| !word.ends_with("_ro"));
+    }
     let url = user(&server, &rule);
     let (holder, waiter) = (
         client_at(&url).await.build().unwrap(),
@@ -70,9 +73,26 @@ async fn documented_acl_rule_allows_every_operation() {
     );
 }
 
+/// These categories do not include TIME.
+#[tokio::test]
+async fn denied_command_in_script_points_to_acl_rule() {
+    let server = RedisServer::start();
+    let rule = "~* &* +@read +@write +@connection +@scripting +@pubsub";
+    let store = open(&user(&server, &Vec::from_iter(rule.split(' ')))).await;
+    let error = store
+        .try_acquire(&claim("l"))
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("docs/stores/redis.md"), "{error}");
+}
+
 #[tokio::test]
 async fn inspect_and_list_need_only_read_permission() {
     let server = RedisServer::start();
+    if !server.has_version(7, "read-only key patterns") {
+        return;
+    }
     let holder = client(&server).await;
     let guard = holder.acquire("l").await.unwrap();
     let reader = open(&user(&server, &["%R~*", "&*", "+@all"])).await;
@@ -86,6 +106,9 @@ async fn inspect_and_list_need_only_read_permission() {
 #[tokio::test]
 async fn inspect_falls_back_to_eval_without_eval_ro_permission() {
     let server = RedisServer::start();
+    if !server.has_version(7, "EVAL_RO") {
+        return;
+    }
     let store = open(&user(
         &server,
         &["~*", "&*", "+@all", "-eval_ro", "-evalsha_ro"],
@@ -117,6 +140,7 @@ async fn connections_set_client_name() {
 async fn denied_command_leaves_no_key_without_ttl() {
     let server = RedisServer::start();
     let holder = store(&server).await;
+    let checks_all = server.has_version(7, "redis.acl_check_cmd");
     for command in [
         "del", "exists", "get", "getrange", "hdel", "hget", "hgetall", "hmget", "hset", "hsetnx",
         "pexpire", "pttl", "publish", "set", "setrange", "time", "zadd", "zcard", "zpopmin",
@@ -124,6 +148,12 @@ async fn denied_command_leaves_no_key_without_ttl() {
     ] {
         let url = user(&server, &["~*", "&*", "+@all", &format!("-{command}")]);
         let limited = open(&url).await;
+        // A missing PUBLISH only makes waiters poll.
+        if command == "time" || command != "publish" && checks_all {
+            let findings = limited.examine().await.unwrap();
+            let names = |it: &Finding| it.what.ends_with(&format!("may not run +{command}"));
+            assert!(findings.iter().any(names), "{command}: {findings:?}");
+        }
         let (held, first, second) = (claim("l"), queuing("l"), queuing("l"));
         let check = |when: &str| {
             for key in server.keys("*") {

@@ -74,11 +74,11 @@ async fn renew_returns_gone_after_aof_truncation() {
     let mut server = RedisServer::durable();
     let store = store(&server).await;
     granted(&*store, &claim("early")).await;
-    let dir = server.directory().join("appendonlydir");
-    let log = std::fs::read_dir(&dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .find(|path| path.to_string_lossy().ends_with(".incr.aof"))
+    // Redis 7.0 has split the file into several, in a directory.
+    let log = ["appendonlydir/appendonly.aof.1.incr.aof", "appendonly.aof"]
+        .map(|name| server.directory().join(name))
+        .into_iter()
+        .find(|path| path.exists())
         .expect("the append-only file");
     let whole = std::fs::metadata(&log).unwrap().len();
     let late = claim("late");
@@ -240,7 +240,7 @@ async fn reconnects_after_master_is_demoted() {
 #[tokio::test]
 async fn keys_of_lock_share_one_cluster_slot() {
     let server = RedisServer::cluster_node();
-    server.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+    server.add_slots(0..=16383);
     eventually("the cluster is up", async || {
         server.info("cluster_enabled") == "1"
             && server

@@ -57,6 +57,8 @@ pub(crate) struct Connection {
     opened: watch::Sender<u64>,
     /// Whether EVALSHA_RO is unavailable, because the server is too old or the user lacks the permission.
     lacks_eval_ro: AtomicBool,
+    /// Whether the server has run a read-only script.
+    has_eval_ro: AtomicBool,
     closed: AtomicBool,
 }
 
@@ -103,6 +105,7 @@ impl Connection {
             connecting: tokio::sync::Mutex::default(),
             opened: watch::Sender::default(),
             lacks_eval_ro: AtomicBool::new(false),
+            has_eval_ro: AtomicBool::new(false),
             attempts: Attempts::default(),
             closed: AtomicBool::new(false),
         })
@@ -172,10 +175,16 @@ impl Connection {
 
     /// Since Redis 7.0, a read-only user can run read-only scripts.
     async fn run_read_only(&self, script: &Lua, fill: Fill<'_>) -> Result<Reply, Failure> {
-        match self
-            .run_with(&["EVALSHA_RO", "EVAL_RO"], script, fill)
-            .await
-        {
+        let answer = if self.has_eval_ro.load(Ordering::Relaxed) {
+            self.run_with(&["EVALSHA_RO", "EVAL_RO"], script, fill)
+                .await
+        } else {
+            // The error for an unknown command quotes the first 128 bytes of the arguments (`processCommand` in server.c).
+            // After a hash, those can end within a character of the key, and the driver rejects such a reply.
+            self.run_text("EVAL_RO", script, fill).await
+        };
+        self.has_eval_ro.fetch_or(answer.is_ok(), Ordering::Relaxed);
+        match answer {
             Err(error) if error.is(Refusal::NoCommand) => {}
             // A proxy may report an unsupported command with a different error.
             Err(Failure { error, .. }) if error.is_transient() && may_be_refusal(&error) => {}
@@ -199,7 +208,11 @@ impl Connection {
             Err(failure) if failure.is(Refusal::NoScript) => {}
             answer => return answer,
         }
-        command = redis::cmd(names[1]);
+        self.run_text(names[1], script, fill).await
+    }
+
+    async fn run_text(&self, name: &str, script: &Lua, fill: Fill<'_>) -> Result<Reply, Failure> {
+        let mut command = redis::cmd(name);
         fill(command.arg(&script.text));
         self.send(&command, Some(script)).await
     }

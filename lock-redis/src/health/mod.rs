@@ -78,6 +78,7 @@ pub(crate) async fn findings(
         ));
     }
     findings.extend(clock(connection).await?);
+    findings.extend(denied_commands(connection, prefix).await);
     findings.push(notifications(connection, prefix).await);
     if let Some(sentinels) = connection.server().sentinels() {
         findings.extend(sentinels.examine().await);
@@ -138,6 +139,25 @@ async fn clock(connection: &Connection) -> Result<Option<Finding>, StoreError> {
     let server =
         SystemTime::UNIX_EPOCH + Duration::from_secs(seconds) + Duration::from_micros(micros);
     Ok(Some(Finding::clock(server, sent, answered)))
+}
+
+/// Names the commands that the scripts need and the user may not run. The server's own error may name none.
+async fn denied_commands(connection: &Connection, prefix: &str) -> Option<Finding> {
+    let mut check = redis::cmd("EVAL");
+    check.arg(include_str!("../lua/denied_commands.lua"));
+    // The key is not declared, because no command touches it and any node of a cluster must answer.
+    check.arg(0).arg(format!("{prefix}:{{examine}}:claim"));
+    let denied = match connection.call(&check).await {
+        Ok(denied) => text(&denied).filter(|it| !it.is_empty())?.to_owned(),
+        Err(error) if error.is(Refusal::NoCommand) => "+eval".to_owned(),
+        // A proxy may refuse a script without a key.
+        Err(_) => return None,
+    };
+    Some(Finding::warning(
+        "rights",
+        format!("the user's scripts may not run {denied}"),
+        "requests fail, and can leave a lock held until it expires; docs/stores/redis.md has the ACL rule",
+    ))
 }
 
 /// Whether the user may notify waiters.

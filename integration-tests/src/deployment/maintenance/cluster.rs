@@ -7,7 +7,6 @@ use crate::{
     deployment::STOCK_REDIS,
     servers::{
         cluster::{RedisCluster, id},
-        free_port,
         redis::RedisServer,
         until,
     },
@@ -106,9 +105,7 @@ fn busiest(cluster: &RedisCluster) -> (usize, BTreeSet<String>) {
 }
 
 fn add_node(cluster: &RedisCluster) -> RedisServer {
-    let bus = free_port().to_string();
-    let enabled = ["--cluster-enabled", "yes", "--cluster-port", &bus];
-    let node = RedisServer::with(&[enabled, STOCK_REDIS].concat());
+    let node = RedisServer::with(&[&["--cluster-enabled", "yes"][..], &STOCK_REDIS].concat());
     redis_cli(&["add-node", &node.address(), &cluster.masters[0].address()]);
     node
 }

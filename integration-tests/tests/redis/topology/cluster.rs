@@ -8,7 +8,7 @@ use crate::support::*;
 /// Starts a single-node cluster that owns all slots.
 async fn node() -> RedisServer {
     let server = RedisServer::cluster_node();
-    server.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+    server.add_slots(0..=16383);
     eventually("the cluster is up", async || {
         let info = server.command(&["CLUSTER", "INFO"]);
         info.contains("cluster_state:ok")

@@ -332,7 +332,10 @@ async fn node_removed_from_cluster_is_ignored() {
 #[tokio::test]
 async fn follows_changed_cluster_announce_port() {
     let node = RedisServer::cluster_node();
-    node.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+    if !node.has_version(7, "a cluster-announce-port that takes effect at run time") {
+        return;
+    }
+    node.add_slots(0..=16383);
     let mut proxies = Vec::new();
     for _ in 0..2 {
         proxies.push(Proxy::start(node.address()).await.unwrap());
