@@ -45,6 +45,8 @@ pub(crate) struct Signals {
     streams: Vec<(i32, unix::Signal)>,
     /// Whether a terminating signal has been consumed.
     has_terminated: bool,
+    /// Whether that was SIGINT or SIGTERM. A command may outlive the others, as when it reloads on SIGHUP.
+    is_stopping: bool,
 }
 
 impl Signals {
@@ -76,6 +78,7 @@ impl Signals {
         Ok(Self {
             streams: kinds.into_iter().map(listen).collect::<io::Result<_>>()?,
             has_terminated: false,
+            is_stopping: false,
         })
     }
 
@@ -89,19 +92,22 @@ impl Signals {
         let number =
             streams.find_map(|(number, it)| it.poll_recv(context).is_ready().then_some(*number))?;
         self.has_terminated |= is_termination_request(number);
+        self.is_stopping |= [SignalKind::interrupt(), SignalKind::terminate()]
+            .contains(&SignalKind::from_raw(number));
         Some(number)
     }
 
     /// Cancels the client's pending requests before this process exits.
     pub(crate) async fn shut_down(&mut self, client: LockClient) {
+        self.is_stopping |= self.has_terminated;
         self.unless_terminated(client.shutdown()).await;
     }
 
-    /// Awaits a request to the store. After a terminating signal, including an earlier one, this does not wait for a long
-    /// `operation_timeout`, and returns `None` instead.
+    /// Awaits a request to the store. After a terminating signal, or an earlier SIGINT or SIGTERM, this does not wait for a
+    /// long `operation_timeout`, and returns `None` instead.
     pub(crate) async fn unless_terminated<F: Future>(&mut self, request: F) -> Option<F::Output> {
         let interrupted = async {
-            if !self.has_terminated {
+            if !self.is_stopping {
                 self.next_terminating().await;
             }
             sleep(Duration::from_secs(5)).await;

@@ -2,7 +2,7 @@
 
 use std::{
     env,
-    io::{BufRead, BufReader, Read},
+    io::{BufRead, BufReader, Read, Write},
     process::{Command, Stdio},
     thread::sleep,
     time::{Duration, Instant},
@@ -195,6 +195,27 @@ fn sigterm_ends_holder_on_frozen_store_despite_long_timeouts() {
         until("`run` exits", || run.child().try_wait().unwrap().is_some());
         assert_eq!(run.wait().unwrap().code(), Some(143));
     }
+}
+
+/// The stall is longer than `run` would wait after SIGTERM.
+#[test]
+fn earlier_sighup_does_not_cut_release_short() {
+    let server = RedisServer::start();
+    let mut run = command(&server.url(), "run k --ttl 1h -- sh -c");
+    run.arg("trap echo HUP; echo; until read -r line; do :; done");
+    run.stdin(Stdio::piped()).stdout(Stdio::piped());
+    run.env("DISTLOCK_OPERATION_TIMEOUT", "10m");
+    let mut run = Process::start(run.env("DISTLOCK_REDIS__OPERATION_TIMEOUT", "10m"));
+    let mut output = run.child().stdout.take().unwrap();
+    output.read_exact(&mut [0]).unwrap();
+    run.signal(Signal::HUP);
+    output.read_exact(&mut [0]).unwrap();
+    server.pause();
+    writeln!(run.child().stdin.as_mut().unwrap()).unwrap();
+    sleep(Duration::from_secs(13));
+    assert!(run.child().try_wait().unwrap().is_none());
+    server.resume();
+    assert!(run.wait().unwrap().success());
 }
 
 #[test]

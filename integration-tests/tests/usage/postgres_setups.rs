@@ -95,3 +95,15 @@ fn other_writers_and_row_level_security_are_reported() {
     let warns = |line: &str| line.starts_with("WARNING") && line.contains("row-level security");
     assert!(report.lines().any(warns), "{report}");
 }
+
+#[test]
+fn locks_work_without_access_to_other_tenants_catalogs() {
+    let server = PostgresServer::start();
+    assert_eq!(distlock(&server.url(), "run k -- true").0, 0);
+    server.psql(
+        "CREATE ROLE app LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO app;
+         REVOKE SELECT ON pg_namespace, pg_db_role_setting FROM PUBLIC",
+    );
+    let (code, _, log) = distlock(&server.url_of("app", "postgres"), "run k -- true");
+    assert_eq!((code, &*log), (0, ""));
+}

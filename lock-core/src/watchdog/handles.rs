@@ -206,10 +206,23 @@ impl<'a> Handles<'a> {
         // A process that drops its guards one by one and exits has no time for a handle that is connecting or silent.
         let on_main = async {
             loop {
-                self.main_released.notified().await;
-                if let Some(handle) = self.connected_main_besides(&handle) {
-                    break self.send_on(&Route { handle, ..route }, &send).await;
+                let is_reserved = self.state.lock().is_main_reserved;
+                if !is_reserved && let Some(main) = self.connected_main_besides(&handle) {
+                    let answer = self
+                        .send_on(
+                            &Route {
+                                handle: main,
+                                ..route
+                            },
+                            &send,
+                        )
+                        .await;
+                    // The client's own connection may be the only one that still works.
+                    if answer.is_ok() || !self.is_fallback(&handle) {
+                        break answer;
+                    }
                 }
+                self.main_released.notified().await;
             }
         };
         tokio::select! {

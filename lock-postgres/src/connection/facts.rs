@@ -31,10 +31,6 @@ pub(crate) struct ServerFacts {
     pub(crate) read_only: bool,
     /// The tables of distlock in which row-level security applies to this role.
     pub(crate) row_security: Vec<String>,
-    /// The `search_path` that `ALTER ROLE` has set.
-    pub(crate) role_search_path: Option<String>,
-    /// The schema that `$user` means in a `search_path`, if it exists.
-    pub(crate) user_schema: Option<String>,
 }
 
 impl ServerFacts {
@@ -121,8 +117,6 @@ impl Probe {
                 read_only: row.try_get("read_only")?,
                 unlogged: row.try_get("unlogged")?,
                 row_security: row.try_get("row_security")?,
-                role_search_path: row.try_get("role_search_path")?,
-                user_schema: row.try_get("user_schema")?,
             },
             backend: Backend {
                 pid: row.try_get("pid")?,
@@ -186,11 +180,6 @@ fn query(pooled: bool) -> String {
             ARRAY(SELECT relname::text FROM pg_class WHERE relpersistence = 'u' AND oid IN ({TABLES})) AS unlogged,
             ARRAY(SELECT relname::text FROM pg_class WHERE row_security_active(oid) AND oid IN ({TABLES}))
                 AS row_security,
-            (SELECT substr(setting, length('search_path=') + 1) FROM pg_db_role_setting, unnest(setconfig) AS setting
-                WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
-                    AND pg_get_userbyid(setrole) = session_user AND starts_with(setting, 'search_path=')
-                ORDER BY setdatabase = 0 LIMIT 1) AS role_search_path,
-            (SELECT nspname::text FROM pg_namespace WHERE nspname = current_user) AS user_schema,
             CASE WHEN to_regclass('public.distlock_lock') IS NOT NULL
                 AND to_regclass('public.distlock_queue') IS NOT NULL
                 AND to_regclass('public.distlock_process') IS NOT NULL

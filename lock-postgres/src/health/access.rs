@@ -10,16 +10,25 @@ use crate::{
     settings::DEFAULT_SCHEMA,
 };
 
+/// The `search_path` that `ALTER ROLE` has set, and the schema that `$user` means in one, if it exists.
+const ROLE_SEARCH_PATH: &str = "SELECT
+    (SELECT substr(setting, length('search_path=') + 1) FROM pg_db_role_setting, unnest(setconfig) AS setting
+        WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+            AND pg_get_userbyid(setrole) = session_user AND starts_with(setting, 'search_path=')
+        ORDER BY setdatabase = 0 LIMIT 1),
+    CASE WHEN to_regnamespace(quote_ident(current_user)) IS NOT NULL THEN current_user::text END";
+
 /// Reports a `search_path` that suggests separate locks, although distlock ignores it.
-pub(crate) fn search_path(connector: &Connector, facts: &ServerFacts) -> Option<Finding> {
+pub(crate) async fn search_path(connector: &Connector, session: &mut Session) -> Option<Finding> {
     if connector.names != Names::default() {
         return None;
     }
-    let path = search_path_option(connector).or_else(|| facts.role_search_path.clone());
-    let first = first_schema(
-        path.as_deref().unwrap_or("$user"),
-        facts.user_schema.as_deref(),
-    )?;
+    // A hardened database may hide these catalogs, and locks work without them.
+    let row = query_one(session, ROLE_SEARCH_PATH).await.ok();
+    let [role_path, user_schema] =
+        [0, 1].map(|column| row.as_ref()?.try_get::<String, _>(column).ok());
+    let path = search_path_option(connector).or(role_path);
+    let first = first_schema(path.as_deref().unwrap_or("$user"), user_schema.as_deref())?;
     (!first.eq_ignore_ascii_case(DEFAULT_SCHEMA)).then(|| {
         Finding::note(
             "schema",
@@ -41,7 +50,7 @@ fn first_schema<'a>(path: &'a str, user_schema: Option<&'a str>) -> Option<&'a s
     path.split(',').find_map(|entry| {
         match entry.split([' ', '\\', '"']).find(|it| !it.is_empty())? {
             "$user" => user_schema,
-            name => (!name.starts_with("pg_")).then_some(name),
+            name => (!name.starts_with("pg_") && !name.starts_with('-')).then_some(name),
         }
     })
 }
@@ -114,6 +123,7 @@ mod tests {
             ("blue -c jit=off", Some("blue")),
             ("\"$user\", public, extensions", Some("public")),
             ("pg_catalog,\\ \"Blue\"", Some("Blue")),
+            (" -c jit=off", None),
             ("\"\"", None),
         ] {
             assert_eq!(first_schema(path, None), expected, "{path}");

@@ -18,4 +18,7 @@ for _, command in ipairs(commands) do
     denied[#denied + 1] = '+' .. command[1]
   end
 end
+if #denied >= #commands then
+  return 'any command on keys such as ' .. ARGV[1]
+end
 return table.concat(denied, ' ')
