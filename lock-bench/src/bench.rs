@@ -17,7 +17,7 @@ use crate::{
     probe::Probe,
     record::{MANY_CLIENTS, MAX_IN_FLIGHT, MUTEX, set_ratios},
     report::{FeatureRow, machine},
-    scenario::{Participants, Results},
+    scenario::{Participants, Results, Turn, in_turns},
     serve::runtime,
 };
 
@@ -148,7 +148,7 @@ impl Bench {
             .push(env!("DISTLOCK_BENCH_RUSTC").to_owned());
         let scenarios = self.plan.scenarios.iter().copied();
         let (light, heavy): (Vec<_>, Vec<_>) = scenarios.partition(|one| one.is_light());
-        let bar = progress_bar(self.stores.len() * heavy.len() + light.len());
+        let bar = progress_bar(self.plan.scenarios.len());
         let prefix = format!("bench-{}", Uuid::new_v4().simple());
         let mut all = Vec::new();
         for (kind, url) in &self.stores {
@@ -179,22 +179,31 @@ impl Bench {
                 contender: one.name().to_owned(),
                 features: one.features(),
             }));
-            let mut participants = Participants {
+            all.push(Participants {
                 plan: &self.plan,
                 contention: self.contention,
                 target,
                 contenders,
                 probe,
                 results: Results::new(*kind),
-            };
-            for scenario in &heavy {
-                bar.set_message(format!("{kind}: {}", scenario.name()));
-                if self.includes(*kind, *scenario) {
-                    participants.run(*scenario).await?;
+                turn: Turn::default(),
+            });
+        }
+        for scenario in heavy {
+            let stores = all
+                .iter_mut()
+                .filter(|store| self.includes(store.target.kind, scenario));
+            // The other scenarios compare the contenders of a store, and some leave it busy for a while.
+            if scenario == Scenario::Latency {
+                bar.set_message(scenario.name());
+                in_turns(stores, scenario).await?;
+            } else {
+                for store in stores {
+                    bar.set_message(format!("{}: {}", store.target.kind, scenario.name()));
+                    store.run(scenario).await?;
                 }
-                bar.inc(1);
             }
-            all.push(participants);
+            bar.inc(1);
         }
         let mut outcome = Ok(());
         for scenario in light {

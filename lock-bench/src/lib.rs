@@ -5,7 +5,7 @@
 //! [`Report`], which can be written as JSON, HTML or Markdown.
 //!
 //! Two programs use it: `distlock bench`, and the crate `peers`, which adds other libraries and
-//! starts private servers.
+//! starts private servers. Its options and JSON output are stable, but its enums gain variants in any release.
 //!
 //! | module | purpose |
 //! | --- | --- |

@@ -183,6 +183,15 @@ impl Contention {
             round: Duration::from_millis(60),
         }
     }
+
+    /// Long holds leave less to the store, so their rate is stable sooner.
+    pub(crate) fn round_for(self, hold: Duration) -> Duration {
+        if hold == LONG_HOLD {
+            self.round * 3 / 5
+        } else {
+            self.round
+        }
+    }
 }
 
 /// How long a contended lock is held.

@@ -44,7 +44,16 @@ fn run(args: &Args) -> Result<(), Error> {
     let bench = Bench::new(args, peers::roster, || {
         servers.insert(Servers::start(args)).urls()
     })?;
-    let outcome = bench.with_versions(versions::peer_versions()).run()?;
+    let mut bench = bench.with_versions(versions::peer_versions());
+    if servers.is_some() {
+        let sync =
+            servers::sync_time().map_err(|error| Error::failed("cannot time the disk", error))?;
+        bench = bench.with_versions([format!(
+            "a disk that syncs a write in {} µs",
+            sync.as_micros()
+        )]);
+    }
+    let outcome = bench.run()?;
     if outcome.is_written {
         println!("{}", outcome.report.summary());
     } else {

@@ -1,5 +1,10 @@
 //! A private server of each kind.
 
+use std::{
+    io::{self, Write},
+    time::{Duration, Instant},
+};
+
 use integration_tests::servers::{
     etcd::EtcdCluster,
     mysql::MySqlServer,
@@ -51,6 +56,19 @@ impl Servers {
         ];
         urls.into_iter().flatten().collect()
     }
+}
+
+/// Returns the median time to append a page and sync it, on the file system of the servers' data.
+pub(crate) fn sync_time() -> io::Result<Duration> {
+    let (mut file, mut times) = (tempfile::tempfile()?, [Duration::ZERO; 201]);
+    for time in &mut times {
+        let begin = Instant::now();
+        file.write_all(&[1; 4096])?;
+        file.sync_data()?;
+        *time = begin.elapsed();
+    }
+    times.sort();
+    Ok(times[times.len() / 2])
 }
 
 fn postgres() -> PostgresServer {

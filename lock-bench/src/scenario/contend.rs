@@ -103,6 +103,7 @@ async fn run_rounds(
     hold: Duration,
 ) -> Result<()> {
     for round in 0..=participants.contention.rounds {
+        participants.turn.pass().await;
         groups.reverse();
         for group in groups.iter_mut() {
             let name = participants.name(group.index);
@@ -113,7 +114,7 @@ async fn run_rounds(
                 key: format!("{}/{tasks}/{round}", scenario.name()),
                 tasks,
                 hold,
-                time: participants.contention.round,
+                time: participants.contention.round_for(hold),
             };
             if name == BASELINE {
                 // The baseline cannot wait, so measure the cycle of a single task in a short round.

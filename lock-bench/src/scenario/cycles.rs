@@ -80,8 +80,14 @@ pub(super) async fn run(
 ) -> Result<()> {
     for &tasks in sizes {
         let mut entries = participants.open(scenario, tasks, LONG_TTL).await?;
-        let time = participants.plan.round / PARTS_PER_ROUND as u32;
-        for round in 0..=participants.plan.rounds * PARTS_PER_ROUND {
+        let rounds = participants.plan.rounds * PARTS_PER_ROUND;
+        let mut time = participants.plan.round / PARTS_PER_ROUND as u32;
+        if scenario == Scenario::Latency && tasks > 1 {
+            // These rates compare the stores. Together, their rounds last as long as one of a contended lock.
+            time = time.max(participants.contention.round / rounds as u32);
+        }
+        for round in 0..=rounds {
+            participants.turn.pass().await;
             participants.probe.run_maintenance().await?;
             // Alternates the order, since each contender is affected by what the previous one left behind.
             entries.reverse();

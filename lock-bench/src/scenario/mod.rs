@@ -8,6 +8,7 @@ mod latency;
 mod permits;
 mod reentry;
 mod rush;
+mod turns;
 
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
@@ -17,6 +18,7 @@ use tokio::time::timeout;
 pub(crate) use contend::contend;
 pub(crate) use idle::IdleLocks;
 pub(crate) use rush::run_sale;
+pub(crate) use turns::{Turn, in_turns};
 
 use self::cycles::Cycle;
 use crate::{
@@ -37,6 +39,7 @@ pub(crate) struct Participants<'a> {
     pub(crate) contenders: Vec<Box<dyn Contender>>,
     pub(crate) probe: Probe,
     pub(crate) results: Results,
+    pub(crate) turn: Turn,
 }
 
 impl Participants<'_> {

@@ -26,18 +26,31 @@ const HEADER_HEIGHT: f64 = 56.0;
 const ROW_HEIGHT: f64 = 38.0;
 const FOOTER_HEIGHT: f64 = 34.0;
 
-/// How the benchmark's server keeps its data, which explains much of its speed.
+/// How the benchmark's server keeps its data.
 fn durability(store: Kind) -> &'static str {
     match store {
         Kind::Redis => "no persistence",
         Kind::Redlock => "3 servers, synced",
-        Kind::ZooKeeper => "log in memory",
+        Kind::Etcd => "1 member, synced",
+        Kind::ZooKeeper => "1 member, log in memory",
         _ => "synced to disk",
     }
 }
 
+/// Adds the major and minor version to a server's name, if the report's `setup` line has it.
+fn with_version(name: &str, setup: &str) -> String {
+    let version = setup
+        .split(", ")
+        .find_map(|it| it.strip_prefix(name)?.strip_prefix(' '));
+    let Some(version) = version else {
+        return name.to_owned();
+    };
+    let parts = Vec::from_iter(version.split(['.', ' ']).take(2));
+    format!("{name} {}", parts.join("."))
+}
+
 /// Draws distlock's results on each store that was measured with added latency. SQLite has no network, and is omitted.
-pub(crate) fn stores(run: &Run) -> String {
+pub(crate) fn stores(run: &Run, setup: &str) -> String {
     let results = |store| PANELS.map(|(.., figure)| run.get(store, "distlock", figure));
     let rows = STORES.map(|(store, name)| (store, name, results(store)));
     let rows = Vec::from_iter(rows.iter().filter(|row| row.2.iter().any(Option::is_some)));
@@ -45,7 +58,12 @@ pub(crate) fn stores(run: &Run) -> String {
 
     let mut shapes = Vec::new();
     for (row, (store, name, _)) in rows.iter().enumerate() {
-        shapes.push(text(12.0, middle(row) - 2.0, BOLD, name));
+        shapes.push(text(
+            12.0,
+            middle(row) - 2.0,
+            BOLD,
+            &with_version(name, setup),
+        ));
         shapes.push(text(12.0, middle(row) + 12.0, NOTE, durability(*store)));
     }
     for (panel, (title, subtitle, _)) in PANELS.into_iter().enumerate() {
@@ -86,4 +104,16 @@ fn bar(record: &Record, left: f64, middle: f64, scale: f64) -> String {
     format!(
         r##"<rect x="{left}" y="{top}" width="{length:.1}" height="20" fill="#6ea8dc"/><path d="M{low:.1} {middle}H{high:.1}" stroke="#1f2328"/>{value}"##
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn with_version_ignores_drivers() {
+        let setup = "with redis 1.8.1, etcd-client 0.21.1, Postgres 15.18 (Debian), etcd 3.4.23, 1 member(s).";
+        let labels = ["Redis", "Postgres", "etcd"].map(|name| with_version(name, setup));
+        assert_eq!(labels, ["Redis", "Postgres 15.18", "etcd 3.4"]);
+    }
 }

@@ -17,7 +17,7 @@ const STORES: [(Kind, &str); 7] = [
     (Kind::Redis, "Redis"),
     (Kind::Redlock, "Redlock"),
     (Kind::Postgres, "Postgres"),
-    (Kind::MySql, "MySQL"),
+    (Kind::MySql, "MariaDB"),
     (Kind::Etcd, "etcd"),
     (Kind::ZooKeeper, "ZooKeeper"),
     (Kind::Sqlite, "SQLite"),
@@ -25,6 +25,22 @@ const STORES: [(Kind, &str); 7] = [
 
 /// This library cannot wait, so its figures under contention are those of the benchmark's own polling loop.
 const POLLED: &str = "distributed-lock-redis";
+
+/// The rounds of `make bench`. They are written with its figures, so that the two always match.
+const METHOD: &str = "\
+Each round measures every contender of a store, in alternating order. With added latency, as in the chart, the stores take
+turns in each round too. Every process has a two-thread runtime.
+
+| Figures | Rounds |
+|---|---|
+| Contended locks | Three of 5 s, or of 3 s with 5 ms holds; the baseline's rounds take 200 ms |
+| Free locks, 16 tasks with added latency | Fifteen of 333 ms |
+| Other free and shared locks | Fifteen of 67 ms |
+| Permits in use | Three of 5 s, each after a warm-up of 1 s |
+| Sales | Three of 5 s, each in a new process |
+
+For the figures on loopback, the stores run one after another. A virtual machine's speed can halve for minutes, so a factor of
+two between stores can be noise there. Ratios within a store vary less, except in sales.";
 
 /// The records of `report.json`.
 struct Run(Vec<Record>);
@@ -62,7 +78,7 @@ fn label(contender: &str) -> &str {
 
 /// Formats a number with three significant digits at most.
 fn number(value: f64) -> String {
-    if value == 0.0 || (9.95..999.5).contains(&value) {
+    if value < 0.05 || (9.95..999.5).contains(&value) {
         return format!("{value:.0}");
     }
     if value < 9.95 {
@@ -125,12 +141,12 @@ fn main() -> Result<()> {
         ("sale", tables::sale(&run)),
         ("many-items", tables::many_items(&run)),
         ("shared", tables::shared(&run)),
-        ("setup", format!("Commit {commit}. {setup}")),
+        ("setup", format!("Commit {commit}. {setup}\n\n{METHOD}")),
     ];
     update("docs/benchmarks.md", &blocks)?;
     let headlines = format!("{}\nCommit {commit} on {machine}.", tables::headlines(&run));
     update("README.md", &[("headlines", headlines)])?;
-    fs::write("docs/images/stores.svg", chart::stores(&run))?;
+    fs::write("docs/images/stores.svg", chart::stores(&run, setup))?;
     Ok(())
 }
 
@@ -140,9 +156,9 @@ mod tests {
 
     #[test]
     fn number_rounds_to_three_digits() {
-        let values = [0.0, 0.26, 9.96, 999.6, 4_225.4, 36_979.0];
+        let values = [0.0, 0.04, 0.26, 9.96, 999.6, 4_225.4, 36_979.0];
         let texts = values.map(number);
-        assert_eq!(texts, ["0", "0.3", "10", "1,000", "4,230", "37,000"]);
+        assert_eq!(texts, ["0", "0", "0.3", "10", "1,000", "4,230", "37,000"]);
     }
 
     #[test]

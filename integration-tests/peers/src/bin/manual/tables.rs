@@ -61,7 +61,7 @@ pub(crate) fn free(run: &Run) -> String {
         ("Cycle, µs", (Latency, 1, PairLatency)),
         ("Cycles/s", (Latency, 16, PairsPerSecond)),
         ("Loopback: cycle, µs", (Pairs, 1, PairLatency)),
-        ("Cycles/s", (Pairs, 16, PairsPerSecond)),
+        ("Loopback: cycles/s", (Pairs, 16, PairsPerSecond)),
     ];
     comparison(run, Pairs, &columns)
 }
@@ -107,8 +107,8 @@ const HEADLINES: [(&str, Kind, Figure); 8] = [
     ("Redis: smallest share, %", Kind::Redis, (Latency, SHORT_HOLDS, SmallestShare)),
     ("Postgres: uncontended locks/s", Kind::Postgres, (Latency, 16, PairsPerSecond)),
     ("Postgres: contended locks/s", Kind::Postgres, (Latency, SHORT_HOLDS, TurnsPerSecond)),
-    ("MySQL: uncontended locks/s", Kind::MySql, (Latency, 16, PairsPerSecond)),
-    ("MySQL: contended locks/s", Kind::MySql, (Latency, SHORT_HOLDS, TurnsPerSecond)),
+    ("MariaDB: uncontended locks/s", Kind::MySql, (Latency, 16, PairsPerSecond)),
+    ("MariaDB: contended locks/s", Kind::MySql, (Latency, SHORT_HOLDS, TurnsPerSecond)),
     ("etcd: uncontended locks/s", Kind::Etcd, (Latency, 16, PairsPerSecond)),
 ];
 
