@@ -14,7 +14,8 @@ use std::{
 use support::{Fixture, output};
 
 /// The names and bodies of stubs for the programs that the scripts call.
-const STUBS: [(&str, &str); 6] = [
+const STUBS: [(&str, &str); 7] = [
+    ("train.sh", "test -n \"$CUDA_VISIBLE_DEVICES\""),
     ("convert.sh", ""),
     ("deploy.sh", ""),
     ("report.sh", ""),
@@ -61,7 +62,7 @@ fn documented_scripts_run() {
     let scripts: Vec<_> = scripts
         .map(|rest| rest.split("```").next().unwrap())
         .collect();
-    assert_eq!(scripts.len(), 2);
+    assert_eq!(scripts.len(), 3);
     for script in scripts {
         let fixture = Fixture::new();
         for (name, body) in STUBS {

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
+mod any_of;
 mod blocking;
 mod commands;
 mod connection_strings;
