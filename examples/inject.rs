@@ -74,7 +74,7 @@ impl Decorator for Audit {
 /// Opens one of the stores that this build has. A store's own builder has all of its options.
 async fn open_store(url: &str) -> Result<Arc<dyn DistributedLock>, Box<dyn Error>> {
     Ok(match url.split(':').next() {
-        Some("memory") => Arc::new(distlock::MemoryLock::new()),
+        Some("memory") => Arc::new(distlock::store::MemoryLock::new()),
         #[cfg(feature = "redis")]
         Some("redis") => Arc::new(distlock::redis::RedisLock::builder(url)?.connect().await?),
         #[cfg(feature = "postgres")]

@@ -373,7 +373,7 @@ mod tests {
         let url = "postgres://a,b/d?target_session_attrs=read-write&connect_timeout=2";
         assert_eq!(seconds(url), Some(Duration::from_secs(2)));
         assert_eq!(seconds("postgres://a,b/d?connect_timeout=0"), None);
-        // Version 0.1 ignored both.
+        // Version 0.1.0 ignored both.
         for parameter in ["target_session_attrs=any", "connect_timeout=soon", "a=b"] {
             let ignored = parse(&format!("postgres://h/d?{parameter}"))
                 .unwrap()

@@ -14,7 +14,7 @@ use crate::{connection::File, disk};
 const APPLICATION_ID: i64 = 0x646c_636b;
 const VERSION: i64 = 1;
 
-/// Replaces the `clock` view of version 0.1, which returns NULL with SQLite before 3.42.
+/// Replaces the `clock` view of version 0.1.0, which returns NULL with SQLite before 3.42.
 const REPLACE_CLOCK_VIEW: &str = concat!("DROP VIEW clock;", include_str!("schema.sql"));
 
 const CREATE: &str = concat!(

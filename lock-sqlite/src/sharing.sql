@@ -1,4 +1,4 @@
--- For shared locks; the first of them adds this. Version 0.1 does not need it.
+-- For shared locks; the first of them adds this. Version 0.1.0 does not need it.
 BEGIN IMMEDIATE;
 
 -- How a waiter wants to share the lock; NULL: it wants the lock exclusively.

@@ -57,7 +57,7 @@ async fn concurrent_schema_creation_by_tasks() {
     }
 }
 
-/// `IF NOT EXISTS` alone would fail while an operator or version 0.1 is creating the tables.
+/// `IF NOT EXISTS` alone would fail while an operator or version 0.1.0 is creating the tables.
 #[tokio::test]
 async fn connect_waits_for_uncommitted_schema_creation() {
     let server = PostgresServer::start();

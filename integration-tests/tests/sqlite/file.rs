@@ -287,7 +287,7 @@ async fn bundled_sqlite_has_no_data_loss_warning() {
     assert_eq!(store.capabilities().warnings, [""; 0]);
 }
 
-/// With an older SQLite, the `clock` view that version 0.1 created returns NULL.
+/// With an older SQLite, the `clock` view that version 0.1.0 created returns NULL.
 #[tokio::test]
 async fn open_migrates_clock_view_to_julianday() {
     let file = TempDb::new();
@@ -431,7 +431,7 @@ async fn first_shared_lock_creates_group_table() {
     });
     join_all(sharing).await;
     assert_eq!(tables().await.len(), before.len() + 1);
-    // Version 0.1 has no groups, so the lock must appear to have an ordinary holder.
+    // Version 0.1.0 has no groups, so the lock must appear to have an ordinary holder.
     let seen = store.inspect(&claim.key).await.unwrap().unwrap();
     assert_eq!(seen.holder.unwrap().owner, OwnerId::GROUP);
     busy(&store, &claim).await;

@@ -44,7 +44,7 @@ fn config_file_selects_store() {
     assert!(stderr(&wrong).contains("`ulr`"), "{wrong:?}");
 }
 
-/// An application may reject these variables. The command line accepted them in 0.1, and must keep doing so.
+/// An application may reject these variables. The command line accepted them in 0.1.0, and must keep doing so.
 #[test]
 fn ignored_variables_only_cause_warning() {
     let fixture = Fixture::new();

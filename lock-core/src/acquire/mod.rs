@@ -1,7 +1,8 @@
 //! Acquiring locks: everything between an application's call and its guard. This file has the builder.
 //!
 //! Read `acquisition.rs` first. It follows one call, which waits for admission in `admit.rs` and then sends requests in
-//! `compete.rs`, as `retry.rs` decides. `pending.rs` cancels the request of a call that gives up. `all.rs` and `ordered.rs`
+//! `compete.rs`, as `retry.rs` decides. `pending.rs` sends each attempt, and cancels the request if the call gives up.
+//! `all.rs` and `ordered.rs`
 //! acquire several locks, and `run.rs` runs work under a lock.
 
 use std::{num::NonZeroU32, pin::Pin, sync::Arc, time::Duration};

@@ -444,7 +444,8 @@ pub struct ShutdownReport {
     /// The number of locks that were still held when the client closed, and were then released.
     pub released: usize,
     /// The number of locks that were not released because their
-    /// [`min_hold`](crate::Acquire::min_hold) has not elapsed. They expire with their leases.
+    /// [`min_hold`](crate::Acquire::min_hold) has not elapsed. They expire with their leases. This counts only
+    /// locks that still had a guard, so not that of a finished [`run_once`](crate::Acquire::run_once).
     pub kept: usize,
     /// The locks whose work was canceled before it finished.
     pub canceled: Vec<LockKey>,

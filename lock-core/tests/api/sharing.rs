@@ -154,7 +154,7 @@ async fn rejects_invalid_permits_and_limit() {
     );
 }
 
-/// This keeps exclusive handoffs compatible with version 0.1, which has no modes.
+/// This keeps exclusive handoffs compatible with version 0.1.0, which has no modes.
 #[tokio::test]
 async fn exclusive_handoff_serializes_without_mode() {
     let client = client();

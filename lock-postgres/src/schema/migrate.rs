@@ -83,7 +83,7 @@ pub(crate) async fn ensure(
         attempts += 1;
         let is_stuck = state.missing.is_none() && sqlstate(&error).as_deref() == Some("55P03");
         if attempts < 20 && is_race(&error) && !is_stuck {
-            // Version 0.1 or an operator may be creating the same objects, and IF NOT EXISTS is not atomic.
+            // Version 0.1.0 or an operator may be creating the same objects, and IF NOT EXISTS is not atomic.
             tokio::time::sleep(jitter(Duration::from_millis(100))).await;
             continue;
         }

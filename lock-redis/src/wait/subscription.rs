@@ -329,7 +329,7 @@ impl State {
 
 impl Shared {
     /// Reads a notification: `HOLD` for the waiter that is next, `+HOLD` for those near the front,
-    /// separated by spaces. Everything else is ignored, including the grant that version 0.1 appends after `=`: a
+    /// separated by spaces. Everything else is ignored, including the grant that version 0.1.0 appends after `=`: a
     /// former master may have sent it, so the waiter confirms with the server.
     fn on_notification(&self, notification: &[u8]) {
         for word in std::str::from_utf8(notification)

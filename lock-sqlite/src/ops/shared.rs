@@ -1,6 +1,6 @@
 //! Shared locks.
 //!
-//! A group is stored in its lock's row under a reserved owner, so version 0.1, which has no groups, sees an ordinary
+//! A group is stored in its lock's row under a reserved owner, so version 0.1.0, which has no groups, sees an ordinary
 //! holder. The row is updated by compare-and-swap.
 
 use std::{
@@ -100,7 +100,7 @@ fn read_group(row: &SqliteRow, owner: &str, holds: &str) -> Result<Group, Invali
     Ok(group)
 }
 
-/// Encodes a group's owner, holds and requester. An exclusive lock keeps the format of version 0.1.
+/// Encodes a group's owner, holds and requester. An exclusive lock keeps the format of version 0.1.0.
 fn columns(group: &Group) -> Result<(OwnerId, String, Arc<Asker>), InvalidValue> {
     let first = group.members.first();
     let first = first.ok_or_else(|| InvalidValue("a group without members".to_owned()))?;
