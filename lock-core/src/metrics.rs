@@ -21,6 +21,9 @@ use crate::{
     backend::instruments::register,
 };
 
+/// The shortest time between two warnings of one kind from a client.
+pub(crate) const WARN_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The instruments of one client, or of one lock of a client that labels by key.
 #[derive(Debug)]
 pub(crate) struct Metrics {

@@ -2,7 +2,11 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use crate::{Moment, client::outage::WARN_INTERVAL, host::contain, metrics::Metrics};
+use crate::{
+    Moment,
+    host::contain,
+    metrics::{Metrics, WARN_INTERVAL},
+};
 
 #[derive(Debug)]
 pub(super) struct LimitReport {

@@ -9,13 +9,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::{LockKey, Moment, StoreError};
+use crate::{LockKey, Moment, StoreError, metrics::WARN_INTERVAL};
 
 /// How long a call's attempts must fail before the first warning. A reconnect takes less.
 const WARN_AFTER: Duration = Duration::from_secs(5);
-
-/// The shortest time between two warnings of one kind from a client.
-pub(crate) const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The failures of all calls of a client.
 #[derive(Debug, Default)]
