@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use integration_tests::{gate::Stop, servers::etcd::EtcdCluster};
-use lock_core::{DistributedLock, Error, LockClient, LockGuard, LostReason, Release, Renewal};
+use lock_core::{
+    DistributedLock, Error, HoldId, LockClient, LockGuard, LostReason, Release, Renewal,
+};
 use lock_etcd::EtcdLock;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -580,6 +582,27 @@ async fn cancellation_does_not_revoke_lease_of_late_key_with_another_hold() {
         watchdog.close().await.unwrap(); // sends the pending revocations
         busy(&*other, &claim(&key)).await;
     }
+}
+
+/// A call that gives up waits only briefly for its cancellation, which the watchdog then repeats.
+#[tokio::test]
+async fn repeated_cancellation_revokes_lease_of_waiter() {
+    let cluster = EtcdCluster::one();
+    let (proxy, other) = (proxy(&cluster, 0).await, store(&cluster).await);
+    let store = open(&proxy_url(&proxy)).await;
+    granted(&*other, &claim("l")).await;
+    let mut waiter = with_ttl(queuing("l"), 600_000);
+    waiter.hold = HoldId::from_u128(waiter.owner.as_u128());
+    busy(&store, &waiter).await;
+    proxy.faults().hold_replies(true);
+    tokio::select! {
+        _ = store.release(&waiter) => panic!("the reply is held back"),
+        () = queued(&*other, "l", 0) => {}
+    }
+    proxy.faults().heal();
+    assert_eq!(store.release(&waiter).await.unwrap(), Release::NotHeld);
+    store.close().await.unwrap(); // sends the pending revocations
+    assert_eq!(leases(&cluster).await.len(), 1);
 }
 
 /// Both releases share a batch, and both succeed.

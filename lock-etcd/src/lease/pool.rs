@@ -12,7 +12,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use lock_core::{Clock, Moment, SystemClock};
+use lock_core::{Clock, HoldId, Moment, SystemClock};
 use parking_lot::{Mutex, MutexGuard};
 
 /// The length of a lease at the server, for a TTL in whole seconds.
@@ -40,6 +40,8 @@ pub(crate) struct Lease {
     pub(crate) term: u64,
     /// The number of puts with this lease that are in flight or whose reply was lost.
     pub(crate) unanswered: u32,
+    /// The request for whose new key the lease was last taken.
+    taken_for: Option<HoldId>,
 }
 
 impl Lease {
@@ -50,6 +52,7 @@ impl Lease {
             renewed,
             term,
             unanswered: 0,
+            taken_for: None,
         }
     }
 
@@ -119,7 +122,7 @@ impl Visit {
 impl State {
     /// Marks a lease as in use, with one put in flight.
     fn attach(&mut self, mut lease: Lease) -> Lease {
-        lease.unanswered = 1;
+        (lease.unanswered, lease.taken_for) = (1, None);
         self.used.insert(lease.id, lease);
         lease
     }
@@ -170,6 +173,26 @@ impl Leases {
         Some(*lease)
     }
 
+    /// Records that a lease has been taken for the new key of a request.
+    pub(crate) fn assign(&self, id: i64, hold: HoldId) {
+        if let Some(lease) = self.state.lock().used.get_mut(&id) {
+            lease.taken_for = Some(hold);
+        }
+    }
+
+    /// Marks the lease of a request's deleted key for revocation, unless it has returned to the pool since it was assigned.
+    pub(crate) fn revoke_if_assigned(&self, id: i64, hold: HoldId) {
+        let mut state = self.state.lock();
+        if state
+            .used
+            .get(&id)
+            .is_some_and(|it| it.taken_for == Some(hold))
+        {
+            state.used.remove(&id);
+            state.to_revoke.push(id);
+        }
+    }
+
     pub(crate) fn find(&self, id: i64) -> Option<Lease> {
         self.state.lock().used.get(&id).copied()
     }
@@ -192,8 +215,11 @@ impl Leases {
         let unused = unused.iter_mut().map(|(lease, _)| lease);
         let mut all = used.get_mut(&id).into_iter().chain(unused);
         if let Some(lease) = all.find(|lease| lease.id == id && now.renewed >= lease.renewed) {
-            let unanswered = lease.unanswered;
-            *lease = Lease { unanswered, ..now };
+            *lease = Lease {
+                unanswered: lease.unanswered,
+                taken_for: lease.taken_for,
+                ..now
+            };
         }
     }
 
@@ -273,6 +299,18 @@ impl Leases {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn revoke_if_assigned_spares_a_reused_lease() {
+        let (leases, hold) = (Leases::new(1), HoldId::from_u128(1));
+        leases.add(Lease::new(1, 31, SystemClock.now(), 1));
+        leases.assign(1, hold);
+        leases.answered(1);
+        leases.put_back(1);
+        assert!(leases.take(31).is_some());
+        leases.revoke_if_assigned(1, hold);
+        assert!(leases.take_pending_revokes().is_empty());
+    }
 
     #[test]
     fn copy_of_a_snapshot_neither_uses_nor_revokes_idle_leases() {

@@ -159,6 +159,7 @@ impl Handle {
             Some(lease) => lease,
             None => self.lease(ttl).await?,
         };
+        leases.assign(lease.id, claim.hold);
         let own = Entry::new(name.key(lease.id), Value::new(claim), lease.id);
         claims.set(&name.id, State::Trying, own.clone());
         // If the keep-alive fails, the lease is checked after the grant.
