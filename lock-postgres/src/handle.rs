@@ -2,7 +2,7 @@
 
 use crate::{
     builder::{Listen, PostgresLockBuilder, SchemaMode},
-    connection::{Connector, timeout_error},
+    connection::Connector,
     health::{self, access, topology},
     ops::{shared::GroupRows, task::ConnectionTask},
     sweeper::Sweeper,
@@ -14,7 +14,7 @@ use crate::{
 use lock_core::{
     Capabilities, Claim, Durability, Error, LockKey, Result, Sharing, StoreError, StoreErrorKind,
     TokenSource,
-    backend::{KeyBatcher, RowEngine, timeout},
+    backend::{KeyBatcher, RowEngine},
 };
 use std::sync::Arc;
 
@@ -80,14 +80,8 @@ impl PostgresLock {
             SchemaMode::Ensure | SchemaMode::Check => connector.connect().await,
         };
         let mut session = session.map_err(connect)?;
-        let access = timeout(connector.request_timeout, async {
-            access::check_locks_are_visible(&connector, &mut session).await?;
-            Ok(access::search_path(&connector, &mut session).await)
-        });
-        let search_path = access
-            .await
-            .unwrap_or_else(|_| Err(timeout_error(connector.request_timeout)))
-            .map_err(connect)?;
+        let is_visible = access::check_locks_are_visible(&connector, &mut session);
+        is_visible.await.map_err(connect)?;
         topology::check(&connector).await.map_err(connect)?;
         let waiters = Arc::new(Waiters::default());
         let background = HeartbeatOptions {
@@ -105,6 +99,7 @@ impl PostgresLock {
         let capabilities = health::capabilities(basic, &session.facts, polls);
         // A tool that only reads has no other sign of hidden rows.
         let hidden_rows = access::row_security(&session.facts).filter(|_| builder.only_reads);
+        let search_path = access::search_path(&connector, &session.facts);
         let ignored_option = search_path
             .clone()
             .filter(|_| access::search_path_option(&connector).is_some());

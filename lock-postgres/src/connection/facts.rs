@@ -31,6 +31,10 @@ pub(crate) struct ServerFacts {
     pub(crate) read_only: bool,
     /// The tables of distlock in which row-level security applies to this role.
     pub(crate) row_security: Vec<String>,
+    /// The `search_path` that `ALTER ROLE` has set, if this role may read it.
+    pub(crate) role_search_path: Option<String>,
+    /// The schema that `$user` means in a `search_path`, if it exists.
+    pub(crate) user_schema: Option<String>,
 }
 
 impl ServerFacts {
@@ -63,6 +67,13 @@ const READ_ONLY: &str = "coalesce(
         ORDER BY setrole = 0, setdatabase = 0 LIMIT 1),
     current_setting('default_transaction_read_only')::bool)";
 
+/// The `search_path` of the role, which distlock's own setting hides.
+const ROLE_SEARCH_PATH: &str = "(SELECT substr(setting, length('search_path=') + 1)
+    FROM pg_db_role_setting, unnest(setconfig) AS setting
+    WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+        AND pg_get_userbyid(setrole) = session_user AND starts_with(setting, 'search_path=')
+    ORDER BY setdatabase = 0 LIMIT 1)";
+
 /// The server's reply to the first query of a session.
 pub(super) struct Probe {
     pub(super) facts: ServerFacts,
@@ -89,15 +100,24 @@ impl Probe {
             // A pooler may send a query that begins with SELECT to a replica.
             format!("BEGIN; SET LOCAL search_path = pg_catalog; {query}; COMMIT")
         } else {
-            format!("BEGIN; {query}; COMMIT; {}", warm_up::statement())
+            format!(
+                "BEGIN; {query}; COMMIT; {}; SELECT {ROLE_SEARCH_PATH}",
+                warm_up::statement()
+            )
         };
         let mut rows = sqlx::raw_sql(AssertSqlSafe(names.sql(&sql))).fetch(connection);
         let row = rows.next().await.ok_or(sqlx::Error::RowNotFound)??;
-        match rows.next().await {
-            // The session works without the warm-up, which fails if the role may not use PL/pgSQL.
-            Some(Err(error)) if breaks_connection(&error) => Err(error),
-            _ => Self::read(&row),
+        let mut probe = Self::read(&row)?;
+        while let Some(row) = rows.next().await {
+            match row {
+                Ok(row) => probe.facts.role_search_path = row.try_get(0)?,
+                Err(error) if breaks_connection(&error) => return Err(error),
+                // The session works without the optional statements, which fail if the role may not use PL/pgSQL or read
+                // the settings of roles.
+                Err(_) => break,
+            }
         }
+        Ok(probe)
     }
 
     fn read(row: &PgRow) -> Result<Self, sqlx::Error> {
@@ -117,6 +137,8 @@ impl Probe {
                 read_only: row.try_get("read_only")?,
                 unlogged: row.try_get("unlogged")?,
                 row_security: row.try_get("row_security")?,
+                role_search_path: row.try_get("role_search_path")?,
+                user_schema: row.try_get("user_schema")?,
             },
             backend: Backend {
                 pid: row.try_get("pid")?,
@@ -158,6 +180,12 @@ fn query(pooled: bool) -> String {
     } else {
         "current_setting('default_transaction_read_only')::bool"
     };
+    // Behind a pooler, `READ_ONLY` needs the same catalog anyway.
+    let role_search_path = if pooled {
+        ROLE_SEARCH_PATH
+    } else {
+        "NULL::text"
+    };
     // Neon turns both settings off, since its own storage servers keep the data.
     let is_neon = "current_setting('neon.timeline_id', true) IS NOT NULL";
     format!(
@@ -180,6 +208,8 @@ fn query(pooled: bool) -> String {
             ARRAY(SELECT relname::text FROM pg_class WHERE relpersistence = 'u' AND oid IN ({TABLES})) AS unlogged,
             ARRAY(SELECT relname::text FROM pg_class WHERE row_security_active(oid) AND oid IN ({TABLES}))
                 AS row_security,
+            {role_search_path} AS role_search_path,
+            CASE WHEN to_regnamespace(quote_ident(current_user)) IS NOT NULL THEN current_user::text END AS user_schema,
             CASE WHEN to_regclass('public.distlock_lock') IS NOT NULL
                 AND to_regclass('public.distlock_queue') IS NOT NULL
                 AND to_regclass('public.distlock_process') IS NOT NULL

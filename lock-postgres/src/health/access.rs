@@ -1,34 +1,25 @@
 //! Finds setups in which the locks are shared with others than intended, or are hidden from this role.
 
-use lock_core::{Finding, StoreError};
+use lock_core::{Finding, StoreError, backend::timeout};
 use sqlx::Row;
 
 use crate::{
-    connection::{Connector, ServerFacts, Session, facts::TABLES, query_one},
+    connection::{Connector, ServerFacts, Session, facts::TABLES, query_one, timeout_error},
     error::store_error,
     schema::Names,
     settings::DEFAULT_SCHEMA,
 };
 
-/// The `search_path` that `ALTER ROLE` has set, and the schema that `$user` means in one, if it exists.
-const ROLE_SEARCH_PATH: &str = "SELECT
-    (SELECT substr(setting, length('search_path=') + 1) FROM pg_db_role_setting, unnest(setconfig) AS setting
-        WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
-            AND pg_get_userbyid(setrole) = session_user AND starts_with(setting, 'search_path=')
-        ORDER BY setdatabase = 0 LIMIT 1),
-    CASE WHEN to_regnamespace(quote_ident(current_user)) IS NOT NULL THEN current_user::text END";
-
 /// Reports a `search_path` that suggests separate locks, although distlock ignores it.
-pub(crate) async fn search_path(connector: &Connector, session: &mut Session) -> Option<Finding> {
+pub(crate) fn search_path(connector: &Connector, facts: &ServerFacts) -> Option<Finding> {
     if connector.names != Names::default() {
         return None;
     }
-    // A hardened database may hide these catalogs, and locks work without them.
-    let row = query_one(session, ROLE_SEARCH_PATH).await.ok();
-    let [role_path, user_schema] =
-        [0, 1].map(|column| row.as_ref()?.try_get::<String, _>(column).ok());
-    let path = search_path_option(connector).or(role_path);
-    let first = first_schema(path.as_deref().unwrap_or("$user"), user_schema.as_deref())?;
+    let path = search_path_option(connector).or_else(|| facts.role_search_path.clone());
+    let first = first_schema(
+        path.as_deref().unwrap_or("$user"),
+        facts.user_schema.as_deref(),
+    )?;
     (!first.eq_ignore_ascii_case(DEFAULT_SCHEMA)).then(|| {
         Finding::note(
             "schema",
@@ -80,7 +71,9 @@ pub(crate) async fn check_locks_are_visible(
     let has_policy = "SELECT EXISTS (SELECT FROM pg_policy, unnest(polroles) AS role
         WHERE polrelid = 'public.distlock_lock'::regclass AND polpermissive AND polcmd IN ('r', '*')
             AND (role = 0 OR pg_has_role(role, 'USAGE')))";
-    let row = query_one(session, &connector.names.sql(has_policy)).await?;
+    let (sql, limit) = (connector.names.sql(has_policy), connector.request_timeout);
+    let row = timeout(limit, query_one(session, &sql)).await;
+    let row = row.map_err(|_| timeout_error(limit))??;
     if row.try_get(0).map_err(store_error)? {
         return Ok(());
     }

@@ -84,7 +84,7 @@ pub(crate) async fn findings(
     findings.extend(publications(connector, &mut session).await?);
     findings.push(permissions(connector, &mut session).await?);
     findings.extend(access::other_writers(connector, &mut session).await?);
-    findings.extend(access::search_path(connector, &mut session).await);
+    findings.extend(access::search_path(connector, &session.facts));
     findings.push(if connector.is_pooled() {
         Finding::note(
             "pooler",
