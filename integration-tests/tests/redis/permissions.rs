@@ -67,10 +67,9 @@ async fn documented_acl_rule_allows_every_operation() {
             .all(|end| *end == Release::Released { holds: 0 })
     );
     let refused = server.command(&["ACL", "LOG"]);
-    assert!(
-        refused.is_empty() || refused.contains("client|setinfo"),
-        "{refused}"
-    );
+    // The driver sends CLIENT SETINFO, which Redis 6.2 logs without its subcommand.
+    let is_setinfo = refused.contains("client|setinfo") || refused.contains("object\nclient\n");
+    assert!(refused.is_empty() || is_setinfo, "{refused}");
 }
 
 /// These categories do not include TIME.
