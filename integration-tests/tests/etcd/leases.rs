@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use integration_tests::{gate::Stop, servers::etcd::EtcdCluster};
 use lock_core::{
-    DistributedLock, Error, HoldId, LockClient, LockGuard, LostReason, Release, Renewal,
+    DistributedLock, Error, HoldId, LockClient, LockGuard, LostReason, Mode, Release, Renewal,
 };
 use lock_etcd::EtcdLock;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -603,6 +603,41 @@ async fn repeated_cancellation_revokes_lease_of_waiter() {
     assert_eq!(store.release(&waiter).await.unwrap(), Release::NotHeld);
     store.close().await.unwrap(); // sends the pending revocations
     assert_eq!(leases(&cluster).await.len(), 1);
+}
+
+/// The store does not know that its request has been granted, and that the owner has added a hold.
+#[tokio::test]
+async fn outdated_state_does_not_revoke_lease_of_another_hold() {
+    let cluster = EtcdCluster::one();
+    let (proxy, other) = (proxy(&cluster, 0).await, store(&cluster).await);
+    for key in ["release", "repeated release", "late attempt"] {
+        let store = open(&proxy_url(&proxy)).await;
+        let (warm, mut request) = (claim("warm"), queuing(key));
+        request.hold = HoldId::from_u128(request.owner.as_u128());
+        // With a lease in the pool, the attempt begins with its put.
+        granted(&store, &warm).await;
+        store.release(&warm).await.unwrap();
+        proxy.faults().hold_replies(true);
+        tokio::select! {
+            _ = store.try_acquire(&request) => panic!("the reply is held back"),
+            _ = eventually("a grant", async || holder(&*other, key).await.is_some()) => {}
+        }
+        proxy.faults().heal();
+        let second = again(&request);
+        granted(&*other, &second).await;
+        if key != "release" {
+            other.release(&request).await.unwrap();
+        }
+        if key == "late attempt" {
+            let late = store.try_acquire_shared(&request, Mode::READ).await;
+            assert!(late.is_ok(), "{late:?}");
+        } else {
+            store.release(&request).await.unwrap();
+        }
+        store.close().await.unwrap(); // sends the pending revocations
+        let release = other.release(&second).await.unwrap();
+        assert!(matches!(release, Release::Released { .. }), "{key}");
+    }
 }
 
 /// Both releases share a batch, and both succeed.
