@@ -143,8 +143,9 @@ impl Hold {
                     is_timely: guard.valid_for() >= guard.ttl() / 2,
                 };
                 history.check_token(guard, holder, is_reentrant);
+                let ended_at = history.grant_ended_at(job.id(), &hold.key);
                 let holds = &mut history.key(&hold.key).holds;
-                holds.add(holder, hold.challenged.clone());
+                holds.add(holder, ended_at, hold.challenged.clone());
             });
         }
         hold.verify(guard, Supervision::Run);
@@ -276,12 +277,12 @@ impl Drop for Hold {
 }
 
 impl Holds {
-    fn add(&mut self, holder: Holder, challenged: Arc<Notify>) {
+    fn add(&mut self, holder: Holder, ended_at: Option<Duration>, challenged: Arc<Notify>) {
         let others = self.by_call.values().map(|hold| hold.holder);
         if conflicts(&Vec::from_iter([holder].into_iter().chain(others))) {
             let challenge = Rc::new(RefCell::new(Challenge {
                 holders: vec![holder],
-                ended_at: None,
+                ended_at,
             }));
             for other in self.by_call.values_mut() {
                 other.challenges.push(challenge.clone());
