@@ -75,6 +75,8 @@ struct Grant {
     at: Instant,
     /// `None` for a transaction.
     token: Option<FencingToken>,
+    /// The largest token in the replies to its renewals.
+    renewed_token: Option<FencingToken>,
     until: Instant,
 }
 
@@ -244,10 +246,17 @@ impl State {
         } else {
             self.others(own).any(can_share)
         };
-        // No other owner gets a new token while this hold lasts.
+        // No other owner gets a new token while this hold lasts, but it can share that of this owner's upgrade. A reader gets that
+        // one only with its next renewal (docs/guarantees.md).
+        let is_of_upgrade = |token| {
+            let mut upgrades = self.others(own).filter(|it| {
+                is_own(it) && it.first_mode.is_exclusive() && it.may_exist_after(own.asked)
+            });
+            !own.mode.is_exclusive() && upgrades.any(|it| !it.was_granted() || it.token() == token)
+        };
         let strangers = self
             .others(own)
-            .filter(|it| own.is_certain() && !is_own(it));
+            .filter(|it| own.is_certain() && !is_own(it) && !is_of_upgrade(it.token()));
         let floor = strangers.map(Request::token).fold(floor, Option::max);
         let (is_new, token) = (same.is_empty(), own.token());
         self.check(token >= floor, "a token has decreased");
@@ -262,7 +271,13 @@ impl State {
         };
         let admission = self.covering(own).fold(own.admission, inherit);
         let (at, own) = (Instant::now(), self.request(name));
-        (own.admission, own.grant) = (admission, Some(Grant { at, token, until }));
+        own.admission = admission;
+        own.grant = Some(Grant {
+            at,
+            token,
+            renewed_token: None,
+            until,
+        });
         self.check_holders();
     }
 
@@ -449,6 +464,13 @@ impl History {
         };
         let grant = own.grant.as_mut().unwrap();
         grant.until = grant.until.max(sent + ttl.as_duration());
+        grant.renewed_token = grant.renewed_token.max(token);
+        // If the servers that answer a Redlock disagree, it reports their oldest token, and a guard keeps its newer one.
+        let token = if is_redlock(store) {
+            token.and(grant.renewed_token)
+        } else {
+            token
+        };
         own.may_be_forced &= !is_undisturbed;
         if !own.has_copy {
             own.stored_mode = mode;

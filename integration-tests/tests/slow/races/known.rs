@@ -39,6 +39,7 @@ const DELAYED: &[[&str; 3]] = &[
     ["take b0 read, take a1 read, queue a2 write, queue a3 write, release b0, retry a3, release a1", "retry a2", ""],
     // An upgrade's token applies to all of the owner's requests.
     ["take a1 read, take a2 read", "take a3 write, release a3", "release a2"],
+    ["take a1 read", "take a2 read", "take a3 write, release a3, take b0 read"],
     ["take b0 1/2, take a1 1/2, queue a2 2/2, queue a3 write, release b0, retry a3, release a1", "release a3", ""],
     // A write hold moves into a group and out of it.
     ["far take a0 write, take a1 read", "renew a0", ""],
@@ -72,7 +73,14 @@ async fn known_races_keep_the_guarantees(deployment: Deployment) {
         meanwhile: "take a3 read",
         gap: Gap::Overtaken,
     };
-    check_cases(deployment, "{}", cases.chain([resent])).await;
+    // A hold that moves to a longer session leaves its old node behind.
+    let moved = Case {
+        state: "far take a0 write",
+        victim: "extend a0",
+        meanwhile: "",
+        gap: Gap::Lost,
+    };
+    check_cases(deployment, "{}", cases.chain([resent, moved])).await;
 }
 
 /// A hold returns from a `Handoff`, after the lease that its first process knows of has ended.

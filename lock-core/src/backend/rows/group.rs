@@ -68,6 +68,7 @@ impl Group {
                 self.members.push(record);
                 continue;
             };
+            member.expires = member.expires.max(record.expires);
             member.revocation = member.revocation.take().or(record.revocation);
             for hold in record.holds {
                 if member.holds.iter().all(|(other, _)| *other != hold.0) {
