@@ -252,7 +252,11 @@ impl State {
             let mut upgrades = self.others(own).filter(|it| {
                 is_own(it) && it.first_mode.is_exclusive() && it.may_exist_after(own.asked)
             });
-            !own.mode.is_exclusive() && upgrades.any(|it| !it.was_granted() || it.token() == token)
+            !own.mode.is_exclusive()
+                && upgrades.any(|it| match it.grant {
+                    Some(grant) => grant.token == token,
+                    None => it.claim.queue || it.is_attempting || it.has_copy,
+                })
         };
         let strangers = self
             .others(own)
