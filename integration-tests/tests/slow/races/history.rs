@@ -41,6 +41,9 @@ struct State {
     forcing: Vec<Option<OwnerId>>,
     forces_begun: u32,
     newest_token: Option<FencingToken>,
+    /// The tokens that a Redlock's renewals have reported after a fault, and when. "If the servers have different tickets for one
+    /// grant, the next reader or reentrant acquisition can get another ticket" (docs/stores/redlock.md), so these bind only new writers.
+    disputed_tokens: Vec<(Option<FencingToken>, Instant)>,
     log: Vec<String>,
     faults: Vec<&'static str>,
 }
@@ -75,8 +78,6 @@ struct Grant {
     at: Instant,
     /// `None` for a transaction.
     token: Option<FencingToken>,
-    /// The largest token in the replies to its renewals.
-    renewed_token: Option<FencingToken>,
     until: Instant,
 }
 
@@ -262,6 +263,10 @@ impl State {
             .others(own)
             .filter(|it| own.is_certain() && !is_own(it) && !is_of_upgrade(it.token()));
         let floor = strangers.map(Request::token).fold(floor, Option::max);
+        let is_new_writer = own.mode.is_exclusive() && !self.may_be_exclusive_already(own);
+        let disputed = self.disputed_tokens.iter();
+        let disputed = disputed.filter(|(_, at)| is_new_writer && *at < own.asked);
+        let floor = disputed.map(|it| it.0).fold(floor, Option::max);
         let (is_new, token) = (same.is_empty(), own.token());
         self.check(token >= floor, "a token has decreased");
         self.check(is_new || has_joined, "a token was repeated");
@@ -275,13 +280,7 @@ impl State {
         };
         let admission = self.covering(own).fold(own.admission, inherit);
         let (at, own) = (Instant::now(), self.request(name));
-        own.admission = admission;
-        own.grant = Some(Grant {
-            at,
-            token,
-            renewed_token: None,
-            until,
-        });
+        (own.admission, own.grant) = (admission, Some(Grant { at, token, until }));
         self.check_holders();
     }
 
@@ -468,13 +467,6 @@ impl History {
         };
         let grant = own.grant.as_mut().unwrap();
         grant.until = grant.until.max(sent + ttl.as_duration());
-        grant.renewed_token = grant.renewed_token.max(token);
-        // If the servers that answer a Redlock disagree, it reports their oldest token, and a guard keeps its newer one.
-        let token = if is_redlock(store) {
-            token.and(grant.renewed_token)
-        } else {
-            token
-        };
         own.may_be_forced &= !is_undisturbed;
         if !own.has_copy {
             own.stored_mode = mode;
@@ -482,7 +474,11 @@ impl History {
         let is_revived = before.was_forced && !own.has_copy;
         state.check(!is_revived, "a hold has survived a forced release");
         state.check(token.is_none() || token >= floor, "a token has decreased");
-        state.newest_token = state.newest_token.max(token);
+        if is_redlock(store) && state.requests.values().any(|it| it.has_copy) {
+            state.disputed_tokens.push((token, Instant::now()));
+        } else {
+            state.newest_token = state.newest_token.max(token);
+        }
         state.check_holders();
         Ok(())
     }
