@@ -41,8 +41,8 @@ struct State {
     forcing: Vec<Option<OwnerId>>,
     forces_begun: u32,
     newest_token: Option<FencingToken>,
-    /// The tokens that a Redlock's renewals have reported after a fault, and when. "If the servers have different tickets for one
-    /// grant, the next reader or reentrant acquisition can get another ticket" (docs/stores/redlock.md), so these bind only new writers.
+    /// The tokens that a Redlock's renewals have reported after a fault or a forced release, and when. Either "can leave the servers
+    /// with different tokens for one grant" (docs/stores/redlock.md), so these bind only new writers.
     disputed_tokens: Vec<(Option<FencingToken>, Instant)>,
     log: Vec<String>,
     faults: Vec<&'static str>,
@@ -473,10 +473,11 @@ impl History {
         }
         let is_revived = before.was_forced && !own.has_copy;
         state.check(!is_revived, "a hold has survived a forced release");
-        state.check(token.is_none() || token >= floor, "a token has decreased");
-        if is_redlock(store) && state.requests.values().any(|it| it.has_copy) {
+        let is_disturbed = state.forces_begun > 0 || state.requests.values().any(|it| it.has_copy);
+        if is_redlock(store) && is_disturbed {
             state.disputed_tokens.push((token, Instant::now()));
         } else {
+            state.check(token.is_none() || token >= floor, "a token has decreased");
             state.newest_token = state.newest_token.max(token);
         }
         state.check_holders();
