@@ -13,7 +13,7 @@ use tokio::net::TcpSocket;
 const PORTS: Range<u16> = 12_000..12_000 + BUS_OFFSET;
 
 /// A Redis cluster node also listens this far above its port. Before 7.0, that cannot be changed (redis.conf).
-const BUS_OFFSET: u16 = 10_000;
+pub(super) const BUS_OFFSET: u16 = 10_000;
 
 /// How many ports a process reserves at once.
 const BLOCK: u16 = 50;

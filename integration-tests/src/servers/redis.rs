@@ -239,8 +239,14 @@ impl RedisServer {
         }
     }
 
-    /// Restarts the server with the same files on another port.
+    /// Restarts a cluster's node with the same files on another port. It keeps its bus port, at which the other nodes find it.
+    /// That needs `cluster-port`, which Redis 6.2 lacks.
     pub fn launch_on_new_port(&mut self) {
+        if !self.options.iter().any(|it| it == "--cluster-port") {
+            let bus = self.port + super::ports::BUS_OFFSET;
+            self.options
+                .extend(["--cluster-port".to_owned(), bus.to_string()]);
+        }
         self.port = free_port();
         self.launch();
     }
