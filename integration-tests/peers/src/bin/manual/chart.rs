@@ -32,7 +32,7 @@ fn durability(store: Kind) -> &'static str {
         Kind::Redis => "no persistence",
         Kind::Redlock => "3 servers, synced",
         Kind::Etcd => "1 member, synced",
-        Kind::ZooKeeper => "1 member, log in memory",
+        Kind::ZooKeeper => "1 member, log in RAM",
         _ => "synced to disk",
     }
 }
