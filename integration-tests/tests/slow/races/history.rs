@@ -66,6 +66,9 @@ pub(super) struct Request {
     may_be_forced: bool,
     was_forced: bool,
     is_attempting: bool,
+    /// Whether it may hold the lock exclusively until it is answered. On Postgres, a shared request's "grant can be exclusive at
+    /// first" (docs/stores/postgres.md), even if it does not queue.
+    may_enter_exclusively: bool,
     /// Whether a copy of an attempt may still arrive.
     has_copy: bool,
     is_releasing: bool,
@@ -111,8 +114,9 @@ impl Request {
     /// Whether the store may have had it as an exclusive hold after `time`. On Redis, "a reserved lock is exclusive until its waiter
     /// takes it" (docs/stores/redis.md).
     fn may_be_exclusive(&self, time: Instant) -> bool {
-        let was_waiting = self.claim.queue && self.grant.is_none_or(|it| it.at > time);
-        self.first_mode.is_exclusive() || was_waiting
+        let was_pending = self.grant.is_none_or(|it| it.at > time);
+        let has_two_steps = self.claim.queue || self.may_enter_exclusively;
+        self.first_mode.is_exclusive() || has_two_steps && was_pending
     }
 
     fn token(&self) -> Option<FencingToken> {
@@ -353,6 +357,7 @@ impl History {
             may_be_forced: false,
             was_forced: false,
             is_attempting: false,
+            may_enter_exclusively: false,
             has_copy: false,
             is_releasing: false,
             ended: None,
@@ -396,6 +401,7 @@ impl History {
             let (floor, may_be_forced) = (state.newest_token, state.is_being_forced(name));
             let own = state.request(name);
             own.has_copy |= own.is_attempting;
+            own.may_enter_exclusively = store.capabilities().store == "postgres";
             // A forced release may have hit a waiter that did not know of its grant yet.
             own.place
                 .take_if(|it| own.may_be_forced || it.1 < Instant::now());
@@ -423,7 +429,7 @@ impl History {
                 own.place = busy.position.map(|_| (since, sent + WAITER_LIFE));
                 own.refusal = Some(busy);
             }
-            Attempt::Busy(_) => own.ended = Some(now),
+            Attempt::Busy(_) => (own.ended, own.may_enter_exclusively) = (Some(now), false),
         }
         Ok(())
     }

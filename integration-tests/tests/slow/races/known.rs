@@ -27,6 +27,8 @@ test_deployments! {
         except Sentinel | Cluster | Pair | MysqlPair | Etcd3: "once connected, it sends the same requests as to a single server";
     release_finds_write_whose_owner_stops_and_starts_reading,
         except Sentinel | Cluster | Pair | MysqlPair | Etcd3: "once connected, it sends the same requests as to a single server";
+    read_in_flight_spans_two_writes_of_its_owner,
+        except Sentinel | Cluster | Pair | MysqlPair | Etcd3: "once connected, it sends the same requests as to a single server";
 }
 
 /// The starting state, the victim's operation, and what happens meanwhile.
@@ -109,27 +111,47 @@ async fn renewal_keeps_hold_that_another_process_has_renewed(deployment: Deploym
 /// The lock changes its form twice, between different messages of the release.
 #[tokio::main]
 async fn release_finds_write_whose_owner_stops_and_starts_reading(deployment: Deployment) {
+    let state = "far take a1 write, take a2 read";
+    let others = ["release a2", "take a3 read"];
+    with_two_gaps(deployment, state, "release a1", others).await;
+}
+
+/// A read finds a free lock with waiters. Before it ends, its owner writes twice.
+#[tokio::main]
+async fn read_in_flight_spans_two_writes_of_its_owner(deployment: Deployment) {
+    let state = "take b0 write, queue a1 write, queue w0 write, release b0";
+    let others = ["retry a1", "release a1, take a2 write"];
+    with_two_gaps(deployment, state, "take a9 read", others).await;
+}
+
+/// Stops the victim at pairs of nearby messages, and runs one of `others` in each gap.
+async fn with_two_gaps(
+    deployment: Deployment,
+    state: &str,
+    victim: &'static str,
+    others: [&str; 2],
+) {
     let servers = deployment.shared();
     let bench = Bench::new(&servers, "{}").await;
     for gaps in (0..5).flat_map(|first| [[first, 0], [first, 1]]) {
         let script = bench.script();
-        script.run("far take a1 write, take a2 read", false).await;
+        script.run(state, false).await;
         bench.gate().close_after(gaps[0], Stop::Hold);
-        let mut release = bench.spawn(&script, "release a1", true).fuse();
-        for (meanwhile, next_gap) in [("release a2", gaps[1]), ("take a3 read", u32::MAX)] {
+        let mut victim = bench.spawn(&script, victim, true).fuse();
+        for (meanwhile, next_gap) in others.into_iter().zip([gaps[1], u32::MAX]) {
             tokio::select! {
                 () = bench.gate().closed() => {}
-                done = &mut release => done.unwrap(),
+                done = &mut victim => done.unwrap(),
             }
             script.run(meanwhile, false).await;
             bench.gate().close_after(next_gap, Stop::Hold);
-            if release.is_terminated() {
+            if victim.is_terminated() {
                 break;
             }
         }
         bench.gate().open().await;
-        if !release.is_terminated() {
-            release.await.unwrap();
+        if !victim.is_terminated() {
+            victim.await.unwrap();
         }
         script.wind_down(false).await;
         script.history.assert_no_fault();
