@@ -4,7 +4,7 @@
 //! release may have reached it. Only certain holds are compared, so a slow machine can hide a fault but not cause one.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashSet},
     fmt::Display,
     num::NonZeroU32,
     time::{Duration, Instant},
@@ -277,12 +277,24 @@ impl State {
         self.newest_token = self.newest_token.max(token);
     }
 
+    /// The admission that a request inherits. A covering request without a reply may have inherited one too.
+    fn inherited_admission(&self, own: &Request) -> (Instant, NonZeroU32) {
+        let (mut since, mut limit) = own.admission;
+        let (mut heirs, mut seen) = (vec![own], HashSet::from([own.claim.hold]));
+        while let Some(heir) = heirs.pop() {
+            for other in self.covering(heir) {
+                (since, limit) = (since.min(other.admission.0), limit.max(other.admission.1));
+                let lacks_reply = other.grant.is_none() && (other.is_attempting || other.has_copy);
+                if lacks_reply && seen.insert(other.claim.hold) {
+                    heirs.push(other);
+                }
+            }
+        }
+        (since, limit)
+    }
+
     fn granted(&mut self, name: &str, token: Option<FencingToken>, until: Instant) {
-        let own = &self.requests[name];
-        let inherit = |(since, limit): (Instant, NonZeroU32), other: &Request| {
-            (since.min(other.admission.0), limit.max(other.admission.1))
-        };
-        let admission = self.covering(own).fold(own.admission, inherit);
+        let admission = self.inherited_admission(&self.requests[name]);
         let (at, own) = (Instant::now(), self.request(name));
         (own.admission, own.grant) = (admission, Some(Grant { at, token, until }));
         self.check_holders();

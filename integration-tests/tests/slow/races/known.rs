@@ -56,6 +56,8 @@ const DELAYED: &[[&str; 3]] = &[
     ["take b0 1/5", "take a0 1/5", "limit 2, take c0 1/5"],
     ["take b0 read briefly", "take a0 read", "expire, transaction"],
     ["", "take a0 read", "take b0 write, release b0, sweep"],
+    // An owner stays a member under a lowered limit, through a hold whose reply is late.
+    ["take b0 1/3, take a1 1/3, limit 1", "take a9 1/3", "release a1, take a2 1/3"],
     // A hold moves to another process.
     ["take a1 read", "renew a1", "force, take b0 write, release b0, take c0 read"],
 ];
