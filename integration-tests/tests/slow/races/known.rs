@@ -1,4 +1,4 @@
-//! Interleavings that once broke a guarantee on some store.
+//! Interleavings that once broke a guarantee on some store, or that are easily mistaken for a violation.
 
 use std::{sync::Arc, time::Instant};
 
