@@ -43,7 +43,7 @@ impl PostgresPair {
 
     /// Like [`PostgresPair::synchronize`], outside a runtime.
     pub fn make_synchronous(&self) {
-        self.primary.configure("synchronous_standby_names", "*");
+        self.primary.set_synchronous_standbys("*");
         until("the standby is synchronous", || {
             self.primary
                 .psql("SELECT sync_state FROM pg_stat_replication")

@@ -249,6 +249,14 @@ impl PostgresServer {
         });
     }
 
+    /// Sets `synchronous_standby_names` and waits until commits obey it. With `""`, they wait for no standby.
+    pub fn set_synchronous_standbys(&self, names: &str) {
+        self.configure("synchronous_standby_names", names);
+        // Commits read a flag that the checkpointer updates when it reloads the configuration
+        // (`SyncRepUpdateSyncStandbysDefined`). It does so before it starts a checkpoint.
+        self.psql("CHECKPOINT");
+    }
+
     /// Runs a statement, and returns the first column of its first row.
     pub async fn value<T>(&self, statement: &str) -> T
     where

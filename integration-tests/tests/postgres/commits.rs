@@ -127,9 +127,7 @@ async fn release_and_retried_acquire_wait_for_synchronous_standby() {
     let reader = claim_for("shared", 600_000);
     let shared = store.try_acquire_shared(&reader, Mode::READ).await;
     let _ = shared.unwrap();
-    fixture.server.configure("synchronous_standby_names", "*");
-    // The checkpointer enables the wait when it has read the setting (`SyncRepUpdateSyncStandbysDefined`).
-    fixture.server.psql("CHECKPOINT");
+    fixture.server.set_synchronous_standbys("*");
 
     let error = store.release(&holder).await.unwrap_err();
     assert!(error.is_transient(), "{error}");

@@ -102,32 +102,13 @@ async fn operation_timeout_covers_wait_for_standby() {
         .unwrap();
     let server = &fixture.server;
     // Now that the tables exist, make every commit wait.
-    server
-        .sql("ALTER SYSTEM SET synchronous_standby_names = '*'")
-        .await;
-    server.sql("SELECT pg_reload_conf()").await;
-    until(secs(20), async || {
-        server
-            .value::<String>("SHOW synchronous_standby_names")
-            .await
-            == "*"
-    })
-    .await;
-    tokio::time::sleep(ms(300)).await;
+    server.set_synchronous_standbys("*");
     let a = claim_for("k", 60_000);
     let begin = Instant::now();
     let error = store.try_acquire(&a).await.unwrap_err();
     assert!(error.is_transient(), "{error}");
     assert!(begin.elapsed() < secs(10), "{:?}", begin.elapsed());
-    let mut admin = server.admin().await;
-    for sql in [
-        "SET synchronous_commit = local",
-        "ALTER SYSTEM RESET synchronous_standby_names",
-    ] {
-        sqlx::raw_sql(sql).execute(&mut admin).await.unwrap();
-    }
-    server.sql("SELECT pg_reload_conf()").await;
-    admin.close().await.unwrap();
+    server.set_synchronous_standbys("");
     // Retrying the request reveals its outcome without adding a hold.
     let mut grant = None;
     until(secs(20), async || match store.try_acquire(&a).await {
@@ -273,20 +254,7 @@ async fn release_is_not_blocked_by_foreign_notify() {
     let server = &fixture.server;
     server.sql("CREATE DATABASE other").await;
     let mut application = server.connect("other").await;
-    let mut admin = server.admin().await;
-    let set = "ALTER SYSTEM SET synchronous_standby_names = 'missing'";
-    sqlx::raw_sql(set).execute(&mut admin).await.unwrap();
-    sqlx::raw_sql("SELECT pg_reload_conf()")
-        .execute(&mut admin)
-        .await
-        .unwrap();
-    until(secs(20), async || {
-        server
-            .value::<String>("SHOW synchronous_standby_names")
-            .await
-            == "missing"
-    })
-    .await;
+    server.set_synchronous_standbys("missing");
     let commit = tokio::spawn(async move {
         let sql = "BEGIN; CREATE TABLE t (); NOTIFY news; COMMIT";
         sqlx::raw_sql(sql).execute(&mut application).await

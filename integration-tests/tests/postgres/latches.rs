@@ -137,11 +137,7 @@ async fn split_commit_survives_crash_behind_pooler() {
 #[tokio::test]
 async fn split_commit_waits_for_synchronous_standby() {
     let fixture = Fixture::on(Arc::new(PostgresServer::start()));
-    let require_standby = |names| {
-        fixture.server.configure("synchronous_standby_names", names);
-        // The checkpointer enables the wait when it has read the setting (`SyncRepUpdateSyncStandbysDefined`).
-        fixture.server.psql("CHECKPOINT");
-    };
+    let require_standby = |names| fixture.server.set_synchronous_standbys(names);
     let pooler = PgBouncer::start(&fixture.server);
     for (way, url) in [("direct", fixture.server.url()), ("pooled", pooler.url())] {
         for write in [Write::Batch, Write::FirstReader] {

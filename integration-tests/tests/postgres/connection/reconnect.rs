@@ -36,7 +36,7 @@ async fn stalled_commits_leave_few_connections_for_many_locks() {
         arrivals.tick().await;
         guards.push(client.lock(format!("k{number}")).ttl(ttl).await.unwrap());
     }
-    fixture.server.configure("synchronous_standby_names", "*");
+    fixture.server.set_synchronous_standbys("*");
     let mut peak = 0;
     until(secs(60), async || {
         peak = peak.max(connections(&fixture.server).await);
