@@ -7,7 +7,7 @@ use super::{
     voters::Replies,
 };
 use crate::{
-    Claim, Mode, Renewal, SharedRenewal,
+    Claim, Membership, Mode, Renewal, SharedRenewal,
     backend::connection::is_renewal,
     store::{
         dispatch,
@@ -101,10 +101,9 @@ impl Majority {
             let has_answered = |index: usize| answers.by_store[index].is_ok();
             missing.extend(self.tickets.take_unfinished(claim, has_answered));
         }
-        self.restore_now(claim, mode, missing);
-        // A store that missed the grant may have the group with a larger token.
-        let oldest = memberships.iter().min_by_key(|membership| membership.token);
-        Ok(match agreed.or(oldest.cloned()) {
+        self.restore_soon(claim, mode, missing);
+        let membership = agreed.or_else(|| self.disputed_membership(claim, memberships));
+        Ok(match membership {
             Some(membership) => SharedRenewal::Renewed(membership).into(),
             None => Renewal::Renewed {
                 ttl: held.iter().fold(ttl, |shortest, it| shortest.min(it.0)),
@@ -112,5 +111,15 @@ impl Majority {
             }
             .into(),
         })
+    }
+
+    /// The membership to report if no majority agrees on a token. A store that missed the grant may have the group with
+    /// a larger token, so this is the oldest one, but never below the ticket that the hold has.
+    fn disputed_membership(&self, claim: &Claim, all: Vec<Membership>) -> Option<Membership> {
+        let mut oldest = all.into_iter().min_by_key(|it| it.token)?;
+        if let Some(own) = self.tickets.get(claim).filter(|it| it.token > oldest.token) {
+            (oldest.token, oldest.founder) = (own.token, own.owner);
+        }
+        Some(oldest)
     }
 }

@@ -13,22 +13,18 @@ use crate::{
 };
 
 impl Majority {
-    pub(super) fn restore_now(&self, claim: &Claim, mode: Mode, missing: Vec<usize>) {
-        if !missing.is_empty() {
-            let (voters, known) = (self.voters.clone(), self.tickets.clone());
-            host::spawn(restore(voters, known, claim.clone(), mode, missing));
-        }
-    }
-
-    /// Restores the votes of a new grant after a delay, since the previous holder's release may still be in flight.
+    /// Restores the `missing` votes after a delay, since a release may still be in flight. The previous holder's would
+    /// block the restoration, and a forced one would be undone in one store after the other.
     pub(super) fn restore_soon(&self, claim: &Claim, mode: Mode, missing: Vec<usize>) {
         if missing.is_empty() {
             return;
         }
         let (voters, known, claim) = (self.voters.clone(), self.tickets.clone(), claim.clone());
+        // A release removes the ticket. A hold that was attached may not have one yet.
+        let had_ticket = known.get(&claim).is_some();
         host::spawn(async move {
             host::sleep(STRAGGLER_TIMEOUT).await;
-            if known.get(&claim).is_some() {
+            if !had_ticket || known.get(&claim).is_some() {
                 Box::pin(restore(voters, known, claim, mode, missing)).await;
             }
         });

@@ -8,7 +8,7 @@ use lock_core::{
 };
 use simulation::{Engine, Fault, MS, Operation, SECOND, Server, now, run, sleep, timeout};
 
-use crate::support::{spawn, with_short_leases};
+use crate::support::{assert_within, spawn, with_short_leases};
 
 pub(crate) const TTL: Duration = Duration::from_secs(30);
 
@@ -61,6 +61,13 @@ async fn take_vote(server: &Server) {
     let rival = LockClient::new(server.connect());
     rival.force_release("k", None).await.unwrap();
     rival.with_lock("k", async |_| ()).await.unwrap();
+}
+
+/// Waits until a client has sent the request that restores its vote on `server`.
+async fn restoration_sent(server: &Server) {
+    let before = server.requests(Operation::Acquire);
+    let is_sent = async || server.requests(Operation::Acquire) > before;
+    assert_within(SECOND, "a restoration is sent", is_sent).await;
 }
 
 #[test]
@@ -174,7 +181,7 @@ fn late_restored_vote_does_not_revive_old_token() {
         let mut delay = Some(Fault::Delayed(SECOND));
         servers[1].set_faults(move |it| delay.take_if(|_| it.operation == Operation::Acquire));
         let _ = store(&servers).renew(&holder).await.unwrap();
-        sleep(100 * MS).await;
+        restoration_sent(&servers[1]).await;
         servers[2].connect().release(&holder).await.unwrap();
         set_down(&servers[0], true);
         let between = client(&servers).run("k", async |it| it.token()).await;
@@ -226,12 +233,48 @@ fn vote_restored_after_release_is_released() {
         let delay = |operation| (operation == Operation::Acquire).then_some(Fault::Delayed(SECOND));
         servers[2].set_faults(move |it| delay(it.operation));
         guard.renew(TTL).await.unwrap();
-        sleep(100 * MS).await;
+        restoration_sent(&servers[2]).await;
         for server in &servers[..2] {
             server.connect().force_release(&key(), None).await.unwrap();
         }
         sleep(2 * SECOND).await;
         assert_eq!(token_in(&servers[2]).await, None);
+    });
+}
+
+/// The holder renews while the forced release has reached only some of the servers.
+#[test]
+fn renewals_do_not_undo_forced_release() {
+    for (gap, is_shared) in [30, 100, 190]
+        .into_iter()
+        .flat_map(|it| [(it, false), (it, true)])
+    {
+        run(|| async move {
+            let servers = voters();
+            let locks = LockClient::builder(store(&servers)).renew_every(20 * MS);
+            let lock = locks.build().unwrap().lock("k");
+            let guard = if is_shared { lock.shared() } else { lock }.await.unwrap();
+            for server in &servers {
+                let store = server.connect();
+                assert!(store.force_release(&key(), None).await.unwrap());
+                sleep(gap * MS).await;
+            }
+            let lost = timeout(SECOND, guard.lost()).await;
+            assert!(lost.is_some(), "the lock outlives a gap of {gap} ms");
+        });
+    }
+}
+
+#[test]
+fn vote_of_attached_hold_is_restored() {
+    run(async || {
+        let servers = voters();
+        let guard = client(&servers).acquire("k").await.unwrap();
+        let handoff = guard.detach().unwrap();
+        take_vote(&servers[2]).await;
+        let guard = client(&servers).attach(&handoff, None).await.unwrap();
+        sleep(SECOND).await;
+        assert_eq!(token_in(&servers[2]).await, Some(guard.token()));
     });
 }
 
@@ -245,7 +288,7 @@ fn vote_restored_during_downgrade_is_kept() {
         let mut delay = Some(Fault::ReplyDelayed(SECOND));
         servers[2].set_faults(move |it| delay.take_if(|_| it.operation == Operation::Acquire));
         let _ = store(&servers).renew(&holder).await.unwrap();
-        sleep(100 * MS).await;
+        restoration_sent(&servers[2]).await;
         let downgrade = [(holder, Mode::READ)];
         let _ = store(&servers)
             .renew_shared(&downgrade)
@@ -326,6 +369,33 @@ fn renew_shared_ignores_token_of_minority() {
             panic!("{renewals:?}");
         };
         assert_eq!(membership.token.as_u64(), 10);
+    });
+}
+
+/// The first server has an older group, and the owner's upgrade has reached only the second.
+#[test]
+fn renewal_keeps_token_of_grant_while_servers_disagree() {
+    run(async || {
+        let (servers, reader) = (voters(), claim());
+        for (server, token) in servers.iter().zip([10, 20, 20]) {
+            vote(server, &reader, Mode::READ, token).await;
+        }
+        let store = store(&servers);
+        let granted = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
+        let SharedAttempt::Admitted(granted) = granted else {
+            panic!("{granted:?}");
+        };
+        let upgrade = Claim {
+            hold: HoldId::random(),
+            ..reader.clone()
+        };
+        vote(&servers[1], &upgrade, Mode::Exclusive, 30).await;
+        servers[1].connect().release(&upgrade).await.unwrap();
+        let renewals = store.renew_shared(&[(reader, Mode::READ)]).await;
+        let Ok(lock_core::SharedRenewal::Renewed(renewed)) = &renewals[0] else {
+            panic!("{renewals:?}");
+        };
+        assert_eq!(renewed, &granted);
     });
 }
 
