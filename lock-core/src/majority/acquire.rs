@@ -23,7 +23,7 @@ pub(super) const MIN_PAUSE: Duration = Duration::from_millis(2);
 
 /// How long an acquisition or a release may take to reach the other stores. A grant that only a minority
 /// has for longer is stale.
-const SETTLING_TIME: Duration = Duration::from_millis(500);
+pub(super) const SETTLING_TIME: Duration = Duration::from_millis(500);
 
 /// The outcome of one round of an attempt.
 enum RoundOutcome {

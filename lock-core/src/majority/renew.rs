@@ -101,7 +101,7 @@ impl Majority {
             let has_answered = |index: usize| answers.by_store[index].is_ok();
             missing.extend(self.tickets.take_unfinished(claim, has_answered));
         }
-        self.restore_soon(claim, mode, missing);
+        self.restore_now(claim, mode, missing);
         let membership = agreed.or_else(|| self.disputed_membership(claim, memberships));
         Ok(match membership {
             Some(membership) => SharedRenewal::Renewed(membership).into(),

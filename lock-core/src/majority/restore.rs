@@ -13,18 +13,22 @@ use crate::{
 };
 
 impl Majority {
-    /// Restores the `missing` votes after a delay, since a release may still be in flight. The previous holder's would
-    /// block the restoration, and a forced one would be undone in one store after the other.
+    pub(super) fn restore_now(&self, claim: &Claim, mode: Mode, missing: Vec<usize>) {
+        if !missing.is_empty() {
+            let (voters, known) = (self.voters.clone(), self.tickets.clone());
+            host::spawn(restore(voters, known, claim.clone(), mode, missing));
+        }
+    }
+
+    /// Restores the votes of a new grant after a delay, since the previous holder's release may still be in flight.
     pub(super) fn restore_soon(&self, claim: &Claim, mode: Mode, missing: Vec<usize>) {
         if missing.is_empty() {
             return;
         }
         let (voters, known, claim) = (self.voters.clone(), self.tickets.clone(), claim.clone());
-        // A release removes the ticket. A hold that was attached may not have one yet.
-        let had_ticket = known.get(&claim).is_some();
         host::spawn(async move {
             host::sleep(STRAGGLER_TIMEOUT).await;
-            if !had_ticket || known.get(&claim).is_some() {
+            if known.get(&claim).is_some() {
                 Box::pin(restore(voters, known, claim, mode, missing)).await;
             }
         });
@@ -67,6 +71,9 @@ async fn try_restore(
     let Some(ticket) = own_ticket(known, claim, &tickets, missing) else {
         return 0;
     };
+    if !known.begin_restoration(claim, missing) {
+        return 0;
+    }
     let mut restored = Vec::new();
     for &index in missing.iter().filter(|it| tickets.by_store[**it].is_ok()) {
         // A server that has just started reports an error, but keeps the hold.

@@ -4,6 +4,7 @@ use std::{collections::HashMap, time::Duration};
 
 use parking_lot::Mutex;
 
+use super::acquire::SETTLING_TIME;
 use crate::{Claim, HoldId, Membership, Ticket, host::Instant};
 
 /// The tickets by hold. An entry expires with its lease, because a detached or lost hold is never released here.
@@ -16,6 +17,8 @@ struct Entry {
     valid_for: Duration,
     /// The stores whose last restoration did not finish, and may have left a vote with another ticket.
     unfinished: Vec<usize>,
+    /// When the last restoration began, and in which stores.
+    last_restoration: Option<(Instant, Vec<usize>)>,
 }
 
 impl Entry {
@@ -54,9 +57,27 @@ impl Tickets {
                     since: Instant::now(),
                     valid_for: ttl,
                     unfinished: Vec::new(),
+                    last_restoration: None,
                 },
             );
         }
+    }
+
+    /// Records the start of a restoration of the votes in these `stores`. Returns `false` if one in other stores has only
+    /// just begun: a forced release may be reaching them in turn, and restoring each would undo it.
+    pub(super) fn begin_restoration(&self, claim: &Claim, stores: &[usize]) -> bool {
+        let mut tickets = self.0.lock();
+        let Some(entry) = tickets.get_mut(&claim.hold) else {
+            return false;
+        };
+        if let Some((began, last)) = &entry.last_restoration
+            && began.elapsed() < SETTLING_TIME
+            && !stores.iter().all(|it| last.contains(it))
+        {
+            return false;
+        }
+        entry.last_restoration = Some((Instant::now(), stores.to_vec()));
+        true
     }
 
     /// Records the end of a restoration of the votes in these `stores`.

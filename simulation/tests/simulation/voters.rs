@@ -8,7 +8,7 @@ use lock_core::{
 };
 use simulation::{Engine, Fault, MS, Operation, SECOND, Server, now, run, sleep, timeout};
 
-use crate::support::{assert_within, spawn, with_short_leases};
+use crate::support::{spawn, with_short_leases};
 
 pub(crate) const TTL: Duration = Duration::from_secs(30);
 
@@ -61,13 +61,6 @@ async fn take_vote(server: &Server) {
     let rival = LockClient::new(server.connect());
     rival.force_release("k", None).await.unwrap();
     rival.with_lock("k", async |_| ()).await.unwrap();
-}
-
-/// Waits until a client has sent the request that restores its vote on `server`.
-async fn restoration_sent(server: &Server) {
-    let before = server.requests(Operation::Acquire);
-    let is_sent = async || server.requests(Operation::Acquire) > before;
-    assert_within(SECOND, "a restoration is sent", is_sent).await;
 }
 
 #[test]
@@ -181,7 +174,7 @@ fn late_restored_vote_does_not_revive_old_token() {
         let mut delay = Some(Fault::Delayed(SECOND));
         servers[1].set_faults(move |it| delay.take_if(|_| it.operation == Operation::Acquire));
         let _ = store(&servers).renew(&holder).await.unwrap();
-        restoration_sent(&servers[1]).await;
+        sleep(100 * MS).await;
         servers[2].connect().release(&holder).await.unwrap();
         set_down(&servers[0], true);
         let between = client(&servers).run("k", async |it| it.token()).await;
@@ -233,7 +226,7 @@ fn vote_restored_after_release_is_released() {
         let delay = |operation| (operation == Operation::Acquire).then_some(Fault::Delayed(SECOND));
         servers[2].set_faults(move |it| delay(it.operation));
         guard.renew(TTL).await.unwrap();
-        restoration_sent(&servers[2]).await;
+        sleep(100 * MS).await;
         for server in &servers[..2] {
             server.connect().force_release(&key(), None).await.unwrap();
         }
@@ -245,35 +238,50 @@ fn vote_restored_after_release_is_released() {
 /// The holder renews while the forced release has reached only some of the servers.
 #[test]
 fn renewals_do_not_undo_forced_release() {
-    for (gap, is_shared) in [30, 100, 190]
-        .into_iter()
-        .flat_map(|it| [(it, false), (it, true)])
-    {
-        run(|| async move {
-            let servers = voters();
-            let locks = LockClient::builder(store(&servers)).renew_every(20 * MS);
-            let lock = locks.build().unwrap().lock("k");
-            let guard = if is_shared { lock.shared() } else { lock }.await.unwrap();
-            for server in &servers {
-                let store = server.connect();
-                assert!(store.force_release(&key(), None).await.unwrap());
-                sleep(gap * MS).await;
-            }
-            let lost = timeout(SECOND, guard.lost()).await;
-            assert!(lost.is_some(), "the lock outlives a gap of {gap} ms");
-        });
+    for (count, gap) in [(3, 30), (3, 240), (5, 10), (5, 120)] {
+        for is_shared in [false, true] {
+            run(|| async move {
+                let names = ["s0", "s1", "s2", "s3", "s4"].into_iter().take(count);
+                let servers = Vec::from_iter(names.map(|it| Server::new(it, Engine::Voter)));
+                let locks = LockClient::builder(store(&servers)).renew_every(20 * MS);
+                let lock = locks.build().unwrap().lock("k");
+                let guard = if is_shared { lock.shared() } else { lock }.await.unwrap();
+                for server in &servers {
+                    assert!(server.connect().force_release(&key(), None).await.unwrap());
+                    sleep(gap * MS).await;
+                }
+                let lost = timeout(SECOND, guard.lost()).await;
+                assert!(lost.is_some(), "{count} servers, {gap} ms apart");
+            });
+        }
     }
 }
 
 #[test]
-fn vote_of_attached_hold_is_restored() {
+fn vote_lost_just_after_another_is_restored_later() {
+    run(async || {
+        let servers = voters();
+        let locks = LockClient::builder(store(&servers)).renew_every(20 * MS);
+        let guard = locks.build().unwrap().acquire("k").await.unwrap();
+        for server in &servers[..2] {
+            take_vote(server).await;
+            sleep(100 * MS).await;
+        }
+        sleep(SECOND).await;
+        assert_eq!(token_in(&servers[1]).await, Some(guard.token()));
+    });
+}
+
+/// A process may hold a lock only briefly between two handoffs.
+#[test]
+fn attach_restores_vote_at_once() {
     run(async || {
         let servers = voters();
         let guard = client(&servers).acquire("k").await.unwrap();
         let handoff = guard.detach().unwrap();
         take_vote(&servers[2]).await;
         let guard = client(&servers).attach(&handoff, None).await.unwrap();
-        sleep(SECOND).await;
+        sleep(100 * MS).await;
         assert_eq!(token_in(&servers[2]).await, Some(guard.token()));
     });
 }
@@ -288,7 +296,7 @@ fn vote_restored_during_downgrade_is_kept() {
         let mut delay = Some(Fault::ReplyDelayed(SECOND));
         servers[2].set_faults(move |it| delay.take_if(|_| it.operation == Operation::Acquire));
         let _ = store(&servers).renew(&holder).await.unwrap();
-        restoration_sent(&servers[2]).await;
+        sleep(100 * MS).await;
         let downgrade = [(holder, Mode::READ)];
         let _ = store(&servers)
             .renew_shared(&downgrade)
