@@ -6,23 +6,9 @@ use integration_tests::servers::{pgbouncer::PgBouncer, postgres::PostgresServer}
 use lock_core::{DistributedLock, Mode, SharedAttempt, SharedRenewal};
 use lock_postgres::PostgresLock;
 use rustix::process::{Pid, Signal, kill_process};
-use sqlx::{AssertSqlSafe, Connection, PgConnection};
+use sqlx::Connection;
 
 use crate::support::{Fixture, acquire_once, claim_for, grant_of, key, secs, until};
-
-/// Returns a session that has the latch of a lock until it is closed.
-async fn take_latch(fixture: &Fixture, name: &str) -> PgConnection {
-    let mut session = fixture.server.admin().await;
-    let sql = format!(
-        "SELECT pg_advisory_lock(hashtextextended('{} {name}', 0))",
-        fixture.table("lock")
-    );
-    sqlx::raw_sql(AssertSqlSafe(sql))
-        .execute(&mut session)
-        .await
-        .unwrap();
-    session
-}
 
 /// Lets the store's session wait for a latch until it is contended, which shows in the heartbeat that a flush writes.
 async fn make_contended(fixture: &Fixture, store: &PostgresLock) {
@@ -33,7 +19,7 @@ async fn make_contended(fixture: &Fixture, store: &PostgresLock) {
     );
     until(secs(60), async || {
         let before: Option<String> = fixture.server.value(&last_flush).await;
-        let latch = take_latch(fixture, "latched").await;
+        let latch = fixture.take_latch("latched").await;
         let unlatch = async {
             until(secs(60), async || fixture.server.value(has_waited).await).await;
             latch.close().await.unwrap();
@@ -165,13 +151,9 @@ async fn merged_join_obeys_limit_set_during_wait_for_latch() {
         matches!(attempt.unwrap(), SharedAttempt::Admitted(_))
     };
     assert!(joins(&other, "a").await && joins(&other, "k").await);
-    let latch = take_latch(&fixture, "a").await;
-    let is_waiting = format!(
-        "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'advisory' AND query LIKE '%{}%')",
-        fixture.schema
-    );
+    let latch = fixture.take_latch("a").await;
     let overtaking = async {
-        until(secs(60), async || fixture.server.value(&is_waiting).await).await;
+        fixture.until_blocked_on_latch().await;
         let limit = NonZeroU32::new(2);
         other.set_limit(&key("k"), limit).await.unwrap();
         let has_joined = joins(&other, "k").await;

@@ -16,6 +16,7 @@ mod groups;
 mod latches;
 mod metrics;
 mod model;
+mod notifications;
 mod repair;
 mod schema;
 mod shared_waiters;

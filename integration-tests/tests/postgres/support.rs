@@ -8,6 +8,7 @@ pub(crate) use integration_tests::claims::{
 use integration_tests::servers::postgres::PostgresServer;
 use lock_core::{DistributedLock, HoldId, LockClient, LockKey};
 use lock_postgres::{PostgresLock, PostgresLockBuilder};
+use sqlx::{AssertSqlSafe, PgConnection};
 
 /// A server and a unique schema on it.
 pub(crate) struct Fixture {
@@ -50,6 +51,29 @@ impl Fixture {
     /// Returns the qualified name of a table, for use in raw SQL.
     pub(crate) fn table(&self, name: &str) -> String {
         format!("\"{}\".distlock_{name}", self.schema)
+    }
+
+    /// Returns a session that has the latch of a lock until it is closed.
+    pub(crate) async fn take_latch(&self, name: &str) -> PgConnection {
+        let mut session = self.server.admin().await;
+        let sql = format!(
+            "SELECT pg_advisory_lock(hashtextextended('{} {name}', 0))",
+            self.table("lock")
+        );
+        sqlx::raw_sql(AssertSqlSafe(sql))
+            .execute(&mut session)
+            .await
+            .unwrap();
+        session
+    }
+
+    /// Returns once a statement on this schema waits for a latch.
+    pub(crate) async fn until_blocked_on_latch(&self) {
+        let is_waiting = format!(
+            "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'advisory' AND query LIKE '%{}%')",
+            self.schema
+        );
+        until(secs(60), async || self.server.value(&is_waiting).await).await;
     }
 }
 

@@ -23,8 +23,10 @@ use crate::record::Version;
 /// requires a live lease: an expiry changes no row, but lets `lock_in_transaction` take the lock.
 ///
 /// A member that joins a different group than it loaded gets `changed`, so that its retry reads the right token.
-/// Waiters may have queued since the load, so a write to a changed row also notifies the first waiter (which notifies
-/// the next) and any waiter whose owner has joined.
+///
+/// The client cannot know who is next if the row has changed, or if it [says so](is_next_unknown). The write then also
+/// notifies the first waiter (which notifies the next) and any waiter whose owner has joined. The statement's snapshot
+/// predates its wait for the latches, so `CURRENT_WAITER` looks for the first waiter again.
 pub(super) const WRITE: &str = r#"
     SELECT CASE WHEN done.is_other_group THEN 'changed' ELSE (done.result).answer END AS answer, (done.result).wake,
         COMMIT_COLUMNS
@@ -34,14 +36,15 @@ pub(super) const WRITE: &str = r#"
                 new.pid, new.since, new.expires, new.revocation, w.entered, w.notified || ARRAY(
                     SELECT q.hold FROM (
                         SELECT q.hold, q.owner, row_number() OVER (ORDER BY q.place) AS position FROM WAITERS q
-                        WHERE l.waiters > 0 AND new.was IS DISTINCT FROM w.was AND q.hold <> ALL (w.entered)) q
-                    WHERE q.position = 1 OR q.owner = ANY (w.joined))) AS result
+                        WHERE l.waiters > 0 AND next.is_unknown AND q.hold <> ALL (w.entered)) q
+                    WHERE q.position = 1 OR q.owner = ANY (w.joined)
+                    UNION SELECT CURRENT_WAITER WHERE l.waiters > w.dequeued AND next.is_unknown)) AS result
         FROM (SELECT w.*, LATCHED AS process
             FROM json_to_recordset($3::text::json) AS w (n integer, key text, was text, token bigint, owner uuid,
                 holds uuid[], members text, label text, host text, pid bigint, since bigint, expires bigint,
                 revocation text, entered uuid[], notified uuid[], holders bigint, joined uuid[], patch jsonb,
                 only_joins boolean, old_token bigint, old_revocation text, new_revocation text, max_permits bigint,
-                max_waiters integer, old_limit bigint)
+                max_waiters integer, old_limit bigint, is_next_unknown boolean, dequeued integer)
             ORDER BY w.key COLLATE "C" OFFSET 0) w
         LEFT JOIN LATERAL (CURRENT_ROW) l ON true
         CROSS JOIN LATERAL (
@@ -53,6 +56,7 @@ pub(super) const WRITE: &str = r#"
                 w.token, w.owner, w.holds, w.members, w.label, w.host, w.pid, w.since, w.expires, w.revocation
             UNION ALL MERGED
             ORDER BY is_merged DESC LIMIT 1) new
+        CROSS JOIN LATERAL (SELECT w.is_next_unknown OR new.was IS DISTINCT FROM w.was AS is_unknown) next
         OFFSET 0) done
     ORDER BY done.n"#;
 
@@ -121,7 +125,13 @@ pub(super) fn fields(was: &Version, update: &Update<'_>) -> serde_json::Result<V
     };
     let grown: Vec<_> = changed.iter().copied().filter(has_grown).collect();
     let joined: Vec<_> = grown.iter().map(|member| member.owner).collect();
-    let mut fields = json!({ "holders": was.holders, "joined": joined });
+    let dequeued = was.front.iter().filter(|it| update.entered.contains(it));
+    let mut fields = json!({
+        "holders": was.holders,
+        "joined": joined,
+        "is_next_unknown": is_next_unknown(update),
+        "dequeued": dequeued.count(),
+    });
     let has_new_token =
         matches!((before, after), (Some(one), Some(other)) if one.token != other.token);
     let is_shared = |member: &&GroupMember| !member.mode().is_exclusive();
@@ -163,6 +173,19 @@ pub(super) fn fields(was: &Version, update: &Update<'_>) -> serde_json::Result<V
     fields["old_revocation"] = was.revocation.as_deref().into();
     fields["new_revocation"] = revocation.into();
     Ok(fields)
+}
+
+/// Whether the write may make room for a waiter although it notifies none of those that it has loaded.
+fn is_next_unknown(update: &Update<'_>) -> bool {
+    let Some(first) = update.state.waiters().first() else {
+        // The queue may continue behind the loaded front.
+        return true;
+    };
+    // A shared request queues as an exclusive one, and then sets its mode, which does not change the lock's row. Among
+    // mere readers it finds room by itself, so a writer that waits for those is left alone.
+    let mut members = update.before.iter().flat_map(|group| &group.members);
+    let may_be_full = update.state.limit.is_some() || members.any(|it| it.mode() != Mode::READ);
+    first.permits.is_none() && may_be_full
 }
 
 /// The maximum queue length at which the write may still be merged, or `None` for no limit. Queued requests have left

@@ -33,8 +33,8 @@ const HOLDERS: &str = "hashtextextended(
 const HEARTBEAT: &str = "(SELECT p.alive FROM public.distlock_process p
     WHERE p.id >= q.process AND p.id <= q.process ORDER BY p.id DESC LIMIT 1)";
 
-/// Replaces the placeholders in a statement: the constants above, `SHARE` for the function that writes a group, and
-/// `WAITERS` for the rows in the queue of the lock `l`.
+/// Replaces the placeholders in a statement: the constants above, `SHARE` for the function that writes a group,
+/// [`WAITERS`](schema::waiters) and [`CURRENT_WAITER`](schema::current_waiter).
 pub(super) fn expand(sql: &str, session: &Session, names: &Names) -> Arc<str> {
     let version = session.facts.version.unwrap_or_default();
     let sql = sql
@@ -42,6 +42,7 @@ pub(super) fn expand(sql: &str, session: &Session, names: &Names) -> Arc<str> {
         .replace("HOLDERS", HOLDERS)
         .replace("HEARTBEAT", HEARTBEAT)
         .replace("SHARE(", &format!("{}(", schema::share(version)))
+        .replace("CURRENT_WAITER", schema::current_waiter(version))
         .replace("WAITERS", schema::waiters(version));
     names.sql(&sql)
 }

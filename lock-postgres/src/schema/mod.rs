@@ -95,6 +95,21 @@ pub(crate) fn waiters(version: i32) -> &'static str {
     }
 }
 
+/// The hold of the waiter behind the first `w.dequeued` in the queue of the lock `l`. Before version 4, that of the first.
+///
+/// The function is volatile, so it sees what was committed after the statement began. As of 1970 no waiter is late, so it
+/// removes none. <https://www.postgresql.org/docs/current/xfunc-volatility.html>
+pub(crate) fn current_waiter(version: i32) -> &'static str {
+    match version {
+        ..STEADY_COST => {
+            "(public.distlock_turn_v2(l.key, 'epoch', 'epoch', l.waiters, NULL, NULL)).turn"
+        }
+        _ => {
+            "(public.distlock_turn_v4(l.key, 'epoch', 'epoch', l.waiters - w.dequeued, NULL, NULL)).turn"
+        }
+    }
+}
+
 /// The condition for the row of the hold `$2` in the queue of the lock `$1`.
 pub(crate) fn waiter(version: i32) -> &'static str {
     match version {
