@@ -61,7 +61,9 @@ use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
 use lock_core::{
     Asker, FencingToken, HoldId, LockKey, Mode, Moment, OwnerId, StoreError,
-    backend::{FRONT, Group, GroupMember, GroupRecord, LockState, Update, Written, shared_asker},
+    backend::{
+        FRONT, Group, GroupMember, GroupRecord, LockState, Queued, Update, Written, shared_asker,
+    },
 };
 use serde::Deserialize;
 use serde_json::json;
@@ -77,6 +79,8 @@ pub(crate) struct Version {
     pub(crate) revocation: Option<String>,
     /// The live waiters at the front of the queue.
     pub(crate) front: Vec<HoldId>,
+    /// How many rows of the queue were read for `front`, including those of dead waiters.
+    pub(crate) front_rows: i64,
     pub(crate) queue_length: u32,
 }
 
@@ -92,11 +96,15 @@ pub(crate) fn read(row: &PgRow) -> Result<(LockState, Version), sqlx::Error> {
     let limit: Option<i64> = row.try_get("permit_limit")?;
     let limit = limit.and_then(|limit| u32::try_from(limit).ok());
     let queue_length = row.try_get::<i32, _>("queued")?.max(0) as u32;
+    let waiters: Vec<Queued> = json(row.try_get("waiters")?)?;
+    let front_rows = waiters
+        .get(FRONT - 1)
+        .map_or(queue_length.into(), |last| last.seq);
     let state = LockState::new(
         moment(now),
         next_token(now, last)?,
         group,
-        json(row.try_get("waiters")?)?,
+        waiters,
         queue_length,
         limit.and_then(NonZeroU32::new),
     );
@@ -105,6 +113,7 @@ pub(crate) fn read(row: &PgRow) -> Result<(LockState, Version), sqlx::Error> {
         holders: row.try_get("holders")?,
         revocation: row.try_get("revocation")?,
         queue_length,
+        front_rows,
         front: state.waiters().iter().map(|waiter| waiter.hold).collect(),
     };
     Ok((state, version))
@@ -277,7 +286,6 @@ pub(crate) fn invalid_value(what: String) -> sqlx::Error {
 
 #[cfg(test)]
 mod tests {
-    use lock_core::backend::Queued;
     use proptest::{prelude::*, sample::Index, test_runner::RngSeed};
 
     use super::*;

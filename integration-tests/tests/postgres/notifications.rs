@@ -10,7 +10,7 @@ use lock_postgres::PostgresLock;
 use sqlx::{Connection, postgres::PgListener};
 use tokio::time::timeout;
 
-use crate::support::{Fixture, claim_for, queuing_for, refusal_of, secs};
+use crate::support::{Fixture, claim_for, key, queuing_for, refusal_of, secs, until};
 
 const LONG: u64 = 600_000;
 const ONE_OF_THREE: Mode = Mode::shared(NonZeroU32::MIN, NonZeroU32::new(3).unwrap());
@@ -48,11 +48,21 @@ impl Processes {
         waiter
     }
 
-    /// Queues more readers than a write loads, and then downgrades the exclusive hold that they wait for. Returns the
-    /// front of the queue, and the reader behind it.
+    /// Leaves a waiter of a dead process in the queue, where it stays for as long as the lock is held.
+    async fn queue_dead_waiter(&self) {
+        let dead = self.fixture.store().await;
+        refusal_of(dead.try_acquire(&queuing_for("k", LONG)).await.unwrap());
+        dead.close().await.unwrap();
+        let waiters = async || self.other.inspect_group(&key("k")).await.unwrap().waiters;
+        until(secs(20), async || waiters().await.is_empty()).await;
+    }
+
+    /// Queues a dead waiter and more readers than a write loads, and then downgrades the exclusive hold that they wait for.
+    /// Returns the front of the queue, and the reader behind it.
     async fn queue_readers(&self) -> (Vec<Claim>, Claim) {
         let holder = claim_for("k", LONG);
         assert!(joins(&self.other, &holder, Mode::Exclusive).await);
+        self.queue_dead_waiter().await;
         let front = join_all((0..FRONT).map(|_| self.queue(Mode::READ))).await;
         let behind = self.queue(Mode::READ).await;
         let mut renewals = self.other.renew_shared(&[(holder, Mode::READ)]).await;
@@ -69,7 +79,7 @@ impl Processes {
         let overtaking = async {
             self.fixture.until_blocked_on_latch().await;
             let waiter = meanwhile.await;
-            let listener = self.listen().await;
+            let listener = self.listen(&waiter).await;
             latch.close().await.unwrap();
             (waiter.hold, listener)
         };
@@ -82,11 +92,12 @@ impl Processes {
         notified.expect("the waiter was not notified");
     }
 
-    /// Listens on the channel of `other`.
-    async fn listen(&self) -> PgListener {
+    /// Listens on the channel of a waiter's process.
+    async fn listen(&self, waiter: &Claim) -> PgListener {
         let channel = format!(
-            "SELECT DISTINCT 'distlock_' || replace(process::text, '-', '') FROM {}",
-            self.fixture.table("queue")
+            "SELECT 'distlock_' || replace(process::text, '-', '') FROM {} WHERE hold = '{}'",
+            self.fixture.table("queue"),
+            waiter.hold
         );
         let server = &self.fixture.server;
         let channel: String = server.value(&channel).await;
@@ -118,6 +129,7 @@ async fn release(store: &PostgresLock, holder: &Claim) {
 async fn release_notifies_waiter_that_queued_meanwhile() {
     let both = Processes::start().await;
     let [holder, ..] = both.fill().await;
+    both.queue_dead_waiter().await;
     both.assert_notifies(release(&both.writer, &holder), both.queue(ONE_OF_THREE))
         .await;
 }
@@ -126,6 +138,7 @@ async fn release_notifies_waiter_that_queued_meanwhile() {
 async fn release_notifies_waiter_that_became_first_meanwhile() {
     let both = Processes::start().await;
     let [slow, fast, _] = both.fill().await;
+    both.queue_dead_waiter().await;
     let first = both.queue(ONE_OF_THREE).await;
     let second = both.queue(ONE_OF_THREE).await;
     let meanwhile = async {

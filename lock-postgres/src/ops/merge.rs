@@ -25,26 +25,24 @@ use crate::record::Version;
 /// A member that joins a different group than it loaded gets `changed`, so that its retry reads the right token.
 ///
 /// The client cannot know who is next if the row has changed, or if it [says so](is_next_unknown). The write then also
-/// notifies the first waiter (which notifies the next) and any waiter whose owner has joined. The statement's snapshot
-/// predates its wait for the latches, so `CURRENT_WAITER` looks for the first waiter again.
+/// notifies the first waiter (which notifies the next) and any waiter whose owner has joined.
 pub(super) const WRITE: &str = r#"
     SELECT CASE WHEN done.is_other_group THEN 'changed' ELSE (done.result).answer END AS answer, (done.result).wake,
         COMMIT_COLUMNS
     FROM (
         SELECT w.n, new.is_merged AND new.token IS DISTINCT FROM w.old_token AS is_other_group,
             SHARE(w.process, $2, w.key, new.was, new.token, new.owner, new.holds, new.members, new.label, new.host,
-                new.pid, new.since, new.expires, new.revocation, w.entered, w.notified || ARRAY(
-                    SELECT q.hold FROM (
-                        SELECT q.hold, q.owner, row_number() OVER (ORDER BY q.place) AS position FROM WAITERS q
-                        WHERE l.waiters > 0 AND next.is_unknown AND q.hold <> ALL (w.entered)) q
-                    WHERE q.position = 1 OR q.owner = ANY (w.joined)
-                    UNION SELECT CURRENT_WAITER WHERE l.waiters > w.dequeued AND next.is_unknown)) AS result
+                new.pid, new.since, new.expires, new.revocation, w.entered,
+                w.notified || CASE WHEN l.waiters > 0 AND (w.is_next_unknown OR new.was IS DISTINCT FROM w.was) THEN
+                    FIRST_WAITER || ARRAY(SELECT q.hold FROM WAITERS q
+                        WHERE w.joined <> '{}' AND q.owner = ANY (w.joined) AND q.hold <> ALL (w.entered))
+                END) AS result
         FROM (SELECT w.*, LATCHED AS process
             FROM json_to_recordset($3::text::json) AS w (n integer, key text, was text, token bigint, owner uuid,
                 holds uuid[], members text, label text, host text, pid bigint, since bigint, expires bigint,
                 revocation text, entered uuid[], notified uuid[], holders bigint, joined uuid[], patch jsonb,
                 only_joins boolean, old_token bigint, old_revocation text, new_revocation text, max_permits bigint,
-                max_waiters integer, old_limit bigint, is_next_unknown boolean, dequeued integer)
+                max_waiters integer, old_limit bigint, is_next_unknown boolean, skipped integer)
             ORDER BY w.key COLLATE "C" OFFSET 0) w
         LEFT JOIN LATERAL (CURRENT_ROW) l ON true
         CROSS JOIN LATERAL (
@@ -56,7 +54,6 @@ pub(super) const WRITE: &str = r#"
                 w.token, w.owner, w.holds, w.members, w.label, w.host, w.pid, w.since, w.expires, w.revocation
             UNION ALL MERGED
             ORDER BY is_merged DESC LIMIT 1) new
-        CROSS JOIN LATERAL (SELECT w.is_next_unknown OR new.was IS DISTINCT FROM w.was AS is_unknown) next
         OFFSET 0) done
     ORDER BY done.n"#;
 
@@ -125,12 +122,11 @@ pub(super) fn fields(was: &Version, update: &Update<'_>) -> serde_json::Result<V
     };
     let grown: Vec<_> = changed.iter().copied().filter(has_grown).collect();
     let joined: Vec<_> = grown.iter().map(|member| member.owner).collect();
-    let dequeued = was.front.iter().filter(|it| update.entered.contains(it));
     let mut fields = json!({
         "holders": was.holders,
         "joined": joined,
         "is_next_unknown": is_next_unknown(update),
-        "dequeued": dequeued.count(),
+        "skipped": rows_to_skip(was, update),
     });
     let has_new_token =
         matches!((before, after), (Some(one), Some(other)) if one.token != other.token);
@@ -186,6 +182,19 @@ fn is_next_unknown(update: &Update<'_>) -> bool {
     let mut members = update.before.iter().flat_map(|group| &group.members);
     let may_be_full = update.state.limit.is_some() || members.any(|it| it.mode() != Mode::READ);
     first.permits.is_none() && may_be_full
+}
+
+/// How many rows of the queue the write skips to find the first waiter: those that are dead, and those that it admits.
+fn rows_to_skip(was: &Version, update: &Update<'_>) -> i64 {
+    let Some(first) = update.state.waiters().first() else {
+        return was.front_rows;
+    };
+    let behind = was.front.iter().skip_while(|it| **it != first.hold);
+    let admitted = behind.filter(|it| update.entered.contains(it)).count();
+    // A first waiter that fits is notified anyway. It may have left by now, so the one behind the admitted is wanted.
+    let mut next = update.state.next();
+    let fits = next.next().is_some_and(|it| it.hold == first.hold);
+    first.seq - 1 + if fits { admitted as i64 } else { 0 }
 }
 
 /// The maximum queue length at which the write may still be merged, or `None` for no limit. Queued requests have left

@@ -34,7 +34,7 @@ const HEARTBEAT: &str = "(SELECT p.alive FROM public.distlock_process p
     WHERE p.id >= q.process AND p.id <= q.process ORDER BY p.id DESC LIMIT 1)";
 
 /// Replaces the placeholders in a statement: the constants above, `SHARE` for the function that writes a group,
-/// [`WAITERS`](schema::waiters) and [`CURRENT_WAITER`](schema::current_waiter).
+/// [`WAITERS`](schema::waiters) and [`FIRST_WAITER`](schema::first_waiter).
 pub(super) fn expand(sql: &str, session: &Session, names: &Names) -> Arc<str> {
     let version = session.facts.version.unwrap_or_default();
     let sql = sql
@@ -42,7 +42,7 @@ pub(super) fn expand(sql: &str, session: &Session, names: &Names) -> Arc<str> {
         .replace("HOLDERS", HOLDERS)
         .replace("HEARTBEAT", HEARTBEAT)
         .replace("SHARE(", &format!("{}(", schema::share(version)))
-        .replace("CURRENT_WAITER", schema::current_waiter(version))
+        .replace("FIRST_WAITER", schema::first_waiter(version))
         .replace("WAITERS", schema::waiters(version));
     names.sql(&sql)
 }
@@ -61,7 +61,7 @@ pub(crate) struct Read {
 }
 
 /// `$1` keys, `$2` how many waiters to read from the front of each queue (NULL: all), `$3` the holds and `$4` the
-/// owners of further waiters to read, `$5` the shortcuts.
+/// owners of further waiters to read, `$5` the shortcuts. A waiter's `seq` counts the rows of the queue from 1, dead ones too.
 const LOAD: &str = "
     SELECT asked.n, asked.key, asked.shortcut,
         (extract(epoch FROM c.t) * 1000000)::bigint AS now, greatest(l.token, c.floor, 0) AS last_token,
@@ -78,7 +78,7 @@ const LOAD: &str = "
                         pg_postmaster_start_time(), (SELECT alive FROM public.distlock_process
                             WHERE id = '00000000-0000-0000-0000-000000000000'))
                 ORDER BY q.place LIMIT asked.front)
-            SELECT coalesce(json_agg(json_build_object('seq', q.place, 'owner', q.owner,
+            SELECT coalesce(json_agg(json_build_object('seq', q.rank, 'owner', q.owner,
                 'hold', q.hold, 'label', q.label, 'host', q.host, 'pid', q.pid,
                 'since', (extract(epoch FROM q.since) * 1000)::bigint,
                 'alive_until', (extract(epoch FROM c.t) * 1000)::bigint + 2000,

@@ -95,17 +95,20 @@ pub(crate) fn waiters(version: i32) -> &'static str {
     }
 }
 
-/// The hold of the waiter behind the first `w.dequeued` in the queue of the lock `l`. Before version 4, that of the first.
+/// An array with the hold that is first in the queue of the lock `l` after the write `w`, if there is one.
 ///
-/// The function is volatile, so it sees what was committed after the statement began. As of 1970 no waiter is late, so it
-/// removes none. <https://www.postgresql.org/docs/current/xfunc-volatility.html>
-pub(crate) fn current_waiter(version: i32) -> &'static str {
+/// A statement's snapshot predates its wait for the latches, but a volatile function sees what was committed since
+/// (<https://www.postgresql.org/docs/current/xfunc-volatility.html>). This one counts from the end of the queue. As of 1970
+/// no waiter is late, so it removes none. Its predecessor cannot skip rows.
+pub(crate) fn first_waiter(version: i32) -> &'static str {
     match version {
         ..STEADY_COST => {
-            "(public.distlock_turn_v2(l.key, 'epoch', 'epoch', l.waiters, NULL, NULL)).turn"
+            "ARRAY(SELECT hold FROM public.distlock_queue WHERE key = l.key AND hold <> ALL (w.entered)
+                ORDER BY place LIMIT 1)"
         }
         _ => {
-            "(public.distlock_turn_v4(l.key, 'epoch', 'epoch', l.waiters - w.dequeued, NULL, NULL)).turn"
+            "CASE WHEN l.waiters > w.skipped THEN
+                ARRAY[(public.distlock_turn_v4(l.key, 'epoch', 'epoch', l.waiters - w.skipped, NULL, NULL)).turn] END"
         }
     }
 }
