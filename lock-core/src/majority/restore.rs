@@ -1,6 +1,6 @@
 //! Restoring the votes that a holder has lost, with the ticket of its grant.
 
-use std::sync::Arc;
+use std::{cmp::Reverse, sync::Arc};
 
 use super::{
     Majority,
@@ -94,9 +94,19 @@ async fn try_restore(
             release.await.ok();
         }
     } else if let Some(ticket) = own_ticket(known, claim, &tickets, missing) {
-        // The grant has outlasted the restored votes' creation, so no other grant lies between the two tokens.
+        let kept = kept_tickets(&tickets, missing);
+        let is_disputed = !mode.is_exclusive() && agreed_ticket(&kept, tickets.majority).is_none();
         for (store, own) in restored {
-            if own == ticket || store.replace_ticket(own.token, &ticket).await.is_ok() {
+            // A store that has reached a disputed token may have completed a reader's majority for it. Restoring a
+            // smaller one would give the next reader a smaller token.
+            let may_be_granted = |it: &&Ticket| is_disputed && it.token <= own.token;
+            let granted = kept.iter().copied().filter(may_be_granted);
+            let largest = granted.min_by_key(|it| Reverse(it.token));
+            let ticket = largest
+                .filter(|it| it.token > ticket.token)
+                .unwrap_or(&ticket);
+            // The grant has outlasted the restored votes' creation, so no other grant lies between the two tokens.
+            if own == *ticket || store.replace_ticket(own.token, ticket).await.is_ok() {
                 finished += 1;
             }
         }
@@ -127,23 +137,29 @@ fn own_ticket(
     tickets: &Answers<Option<Ticket>>,
     missing: &[usize],
 ) -> Option<Ticket> {
-    let majority = tickets.majority;
-    let mut kept = Vec::new();
-    for (index, answer) in tickets.by_store.iter().enumerate() {
-        if let Ok(Some(ticket)) = answer
-            && !missing.contains(&index)
-        {
-            kept.push(ticket);
-        }
-    }
-    if kept.len() < majority {
+    let kept = kept_tickets(tickets, missing);
+    if kept.len() < tickets.majority {
         return None;
     }
-    let votes = |token| kept.iter().filter(|it| it.token == token).count();
-    // As for a grant, the earliest store with the token names the founder.
-    let agreed = kept.iter().copied().find(|it| votes(it.token) >= majority);
-    known.confirm(claim, agreed.cloned());
+    known.confirm(claim, agreed_ticket(&kept, tickets.majority).cloned());
     known.get(claim)
+}
+
+/// The tickets of the hold in the stores that are not `missing`.
+fn kept_tickets<'a>(tickets: &'a Answers<Option<Ticket>>, missing: &[usize]) -> Vec<&'a Ticket> {
+    let by_store = tickets.by_store.iter().enumerate();
+    let kept = by_store.filter(|(index, _)| !missing.contains(index));
+    kept.filter_map(|(_, it)| it.as_ref().ok()?.as_ref())
+        .collect()
+}
+
+/// The ticket whose token a majority has. As for a grant, the earliest store with the token names the founder.
+fn agreed_ticket<'a>(tickets: &[&'a Ticket], majority: usize) -> Option<&'a Ticket> {
+    let votes = |token| tickets.iter().filter(|it| it.token == token).count();
+    tickets
+        .iter()
+        .copied()
+        .find(|it| votes(it.token) >= majority)
 }
 
 /// Renews a hold in one store, and returns its ticket there; `None` if the store does not have the hold.

@@ -380,6 +380,33 @@ fn renew_shared_ignores_token_of_minority() {
     });
 }
 
+/// A forced release has missed the second server, and reached the first before the long reader and the third after it.
+#[test]
+fn restored_vote_does_not_lower_token_of_next_reader() {
+    run(async || {
+        let servers = voters();
+        let founder = claim();
+        for server in &servers[1..] {
+            vote(server, &founder, Mode::READ, 10).await;
+        }
+        vote(&servers[0], &claim(), Mode::READ, 20).await;
+        let long = client(&servers).read("k").await.unwrap();
+        assert_eq!(long.token().as_u64(), 10);
+        let third = servers[2].connect();
+        assert!(third.force_release(&key(), None).await.unwrap());
+        let earlier = client(&servers).read("k").await.unwrap();
+        let ticket = earlier.ticket();
+        earlier.release().await.unwrap();
+        for _ in 0..2 {
+            long.renew(TTL).await.unwrap();
+            sleep(SECOND).await;
+        }
+        let later = client(&servers).read("k").await.unwrap();
+        assert_eq!(later.ticket(), ticket);
+        assert_eq!(long.ticket(), ticket);
+    });
+}
+
 /// The first server has an older group, and the owner's upgrade has reached only the second.
 #[test]
 fn renewal_keeps_token_of_grant_while_servers_disagree() {
