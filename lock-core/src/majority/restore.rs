@@ -97,10 +97,11 @@ async fn try_restore(
         let kept = kept_tickets(&tickets, missing);
         let is_disputed = !mode.is_exclusive() && agreed_ticket(&kept, tickets.majority).is_none();
         for (store, own) in restored {
-            // A store that has reached a disputed token may have completed a reader's majority for it. Restoring a
-            // smaller one would give the next reader a smaller token.
-            let may_be_granted = |it: &&Ticket| is_disputed && it.token <= own.token;
-            let granted = kept.iter().copied().filter(may_be_granted);
+            // Restoring a token below a reader's would give the next reader a smaller one.
+            let granted = kept
+                .iter()
+                .copied()
+                .filter(|it| is_disputed && may_have_voted(claim, &own, it));
             let largest = granted.min_by_key(|it| Reverse(it.token));
             let ticket = largest
                 .filter(|it| it.token > ticket.token)
@@ -112,6 +113,12 @@ async fn try_restore(
         }
     }
     finished
+}
+
+/// Whether a store that has restored a hold with the ticket `own` may have completed a reader's majority for `other`.
+/// If the hold has founded the group there, its token is new.
+fn may_have_voted(claim: &Claim, own: &Ticket, other: &Ticket) -> bool {
+    other.token < own.token || other.token == own.token && own.owner != claim.owner
 }
 
 async fn may_be_reader(voters: &Voters, claim: &Claim) -> bool {

@@ -383,27 +383,50 @@ fn renew_shared_ignores_token_of_minority() {
 /// A forced release has missed the second server, and reached the first before the long reader and the third after it.
 #[test]
 fn restored_vote_does_not_lower_token_of_next_reader() {
+    for has_left in [false, true] {
+        run(|| async move {
+            let (servers, founder) = (voters(), claim());
+            for server in &servers[1..] {
+                vote(server, &founder, Mode::READ, 10).await;
+            }
+            vote(&servers[0], &claim(), Mode::READ, 20).await;
+            let long = client(&servers).read("k").await.unwrap();
+            assert_eq!(long.token().as_u64(), 10);
+            let third = servers[2].connect();
+            assert!(third.force_release(&key(), None).await.unwrap());
+            let earlier = client(&servers).read("k").await.unwrap();
+            let ticket = earlier.ticket();
+            if has_left {
+                earlier.release().await.unwrap();
+            }
+            for _ in 0..2 {
+                long.renew(TTL).await.unwrap();
+                sleep(SECOND).await;
+            }
+            let later = client(&servers).read("k").await.unwrap();
+            assert_eq!(later.ticket(), ticket);
+            assert_eq!(long.ticket(), ticket);
+        });
+    }
+}
+
+/// The founder's release has reached the third server before the long reader, who has a larger token there.
+#[test]
+fn restored_vote_does_not_adopt_token_that_no_reader_has() {
     run(async || {
-        let servers = voters();
-        let founder = claim();
-        for server in &servers[1..] {
+        let (servers, founder) = (voters(), claim());
+        for server in &servers {
             vote(server, &founder, Mode::READ, 10).await;
         }
-        vote(&servers[0], &claim(), Mode::READ, 20).await;
-        let long = client(&servers).read("k").await.unwrap();
-        assert_eq!(long.token().as_u64(), 10);
         let third = servers[2].connect();
-        assert!(third.force_release(&key(), None).await.unwrap());
-        let earlier = client(&servers).read("k").await.unwrap();
-        let ticket = earlier.ticket();
-        earlier.release().await.unwrap();
-        for _ in 0..2 {
-            long.renew(TTL).await.unwrap();
-            sleep(SECOND).await;
-        }
+        third.release_shared(&founder).await.unwrap();
+        let long = client(&servers).read("k").await.unwrap();
+        let (ticket, first) = (long.ticket(), servers[0].connect());
+        assert!(first.force_release(&key(), None).await.unwrap());
+        long.renew(TTL).await.unwrap();
+        sleep(SECOND).await;
         let later = client(&servers).read("k").await.unwrap();
         assert_eq!(later.ticket(), ticket);
-        assert_eq!(long.ticket(), ticket);
     });
 }
 
