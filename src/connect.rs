@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use lock_core::backend::config::{Opening, StoreConfig, Target};
+use lock_core::{
+    backend::config::{Opening, StoreConfig, Target},
+    with_recorded_offset,
+};
 
 use crate::{
     DistributedLock, Error, LockClient, Result, TokenOffset, split_token_offset,
@@ -13,19 +16,20 @@ use crate::{
 ///
 /// # Errors
 ///
-/// Same as [`open`].
+/// Same as [`open`], and [`Error::InvalidConfig`] for a store that can grant a lock twice while it is healthy; see
+/// [`allow`](crate::LockClientBuilder::allow).
 ///
 /// # Cancel safety
 ///
 /// This function is cancel safe.
 pub async fn connect(url: &str) -> Result<LockClient> {
-    open(url).await.map(LockClient::new)
+    LockClient::builder(open(url).await?).build()
 }
 
 /// Opens the store of `url`; the [crate's page](crate) lists the schemes.
 ///
 /// Each call with `memory:` opens a new store. Every URL accepts the parameter `token_offset`; see
-/// [`TokenOffset`]. Unlike `LockConfig`, this does not read the offset that a move has recorded in the store.
+/// [`TokenOffset`]. If a move has recorded a larger offset in the store, that one applies.
 ///
 /// # Errors
 ///
@@ -76,7 +80,9 @@ pub(crate) fn prepare_with(
         None => prepare_defaults(target)?,
     };
     let offset = in_url.unwrap_or(offset);
-    Ok(Box::pin(async move { Ok(offset.apply(opening.await?)) }))
+    Ok(Box::pin(async move {
+        Ok(with_recorded_offset(offset.apply(opening.await?)))
+    }))
 }
 
 fn prepare_defaults(target: Target<'_>) -> Result<Opening> {

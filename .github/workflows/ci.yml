@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-latest
     # The Debian release whose servers the tests expect.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The outage tests create network namespaces, and the servers keep their data in /dev/shm.
       options: --privileged --shm-size 6g
     timeout-minutes: 90
@@ -41,7 +41,7 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
-      - run: rustup default 1.95
+      - run: rustup default 1.100
       - run: cargo test --locked --features sqlite
       - run: cargo run --locked --features sqlite --example flash_sale
 
@@ -63,7 +63,7 @@ jobs:
         check: ${{ fromJSON(needs.checks.outputs.names) }}
     runs-on: ubuntu-latest
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --shm-size 6g
     timeout-minutes: 40
     steps:

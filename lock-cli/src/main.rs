@@ -154,6 +154,7 @@ fn on_store(
             )
         })?;
     let result = runtime.block_on(work(&store));
+    runtime.block_on(store.close());
     // Dropping the runtime would wait for a name lookup that hangs.
     runtime.shutdown_background();
     result.map_err(|failure| failure.on(store.name()))

@@ -1,8 +1,19 @@
 //! Selects the store from the options, the configuration file and the environment.
 
-use std::{env, path::Path, sync::Arc};
+use std::{
+    env,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    mem,
+    path::Path,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
-use distlock::{Both, LockClient, LockConfig, SettingInForce, StoreSettings};
+use distlock::{
+    Both, DistributedLock, Finding, LockClient, LockConfig, SettingInForce, StoreSettings,
+};
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     args::global::Global,
@@ -18,6 +29,11 @@ const DEFAULT_STORE: Option<&str> = None;
 
 const URL_VARIABLE: &str = "DISTLOCK_URL";
 const BY_DEFAULT: &str = "by default";
+const STORE_OPTION: &str = "--store";
+
+/// Lists the keys with which an enclosing `run` has selected its locks, and that the environment lacks. Applications reject an
+/// unknown variable that begins with `DISTLOCK_`.
+const OUTER_KEYS: &str = "_DISTLOCK_OUTER_KEYS";
 
 /// A store that is not connected yet.
 #[derive(Clone, Debug)]
@@ -26,6 +42,8 @@ pub(crate) struct Store {
     /// Whether to print JSON.
     pub(crate) json: bool,
     verbose: bool,
+    /// The open stores that must be [closed](Self::close).
+    opened: Arc<Mutex<Vec<Arc<dyn DistributedLock>>>>,
 }
 
 impl Store {
@@ -47,7 +65,7 @@ impl Store {
                 return Err(usage("the URL in DISTLOCK_URL or --store is empty"));
             }
             Some(url) if env::var(URL_VARIABLE).ok().as_ref() != Some(url) => {
-                loader = loader.set("url", url, "--store");
+                loader = loader.set("url", url, STORE_OPTION);
             }
             _ => {}
         }
@@ -77,16 +95,29 @@ impl Store {
                 "`also` names the old store, but no new store is set: set DISTLOCK_URL",
             ));
         }
-        if is_default && let Some(name) = misnamed_url_variable(&settings) {
+        let in_pod =
+            env::var_os("KUBERNETES_SERVICE_HOST").map(|_| "this is a Kubernetes pod".to_owned());
+        if let Some(sign) = settings
+            .for_other_store
+            .clone()
+            .or(in_pod)
+            .filter(|_| is_default)
+        {
             return Err(usage(&format!(
-                "{name} has no effect, and the default store is local to this machine: set DISTLOCK_URL to the \
-                 store's URL, or to `sqlite:` for the per-user file"
+                "{sign}, and the default store is local to this machine: set DISTLOCK_URL to the store's URL, or to \
+                 `sqlite:` for the per-user file"
+            )));
+        }
+        if let Some(key) = missing_outer_key(&settings).filter(|_| global.config.is_none()) {
+            return Err(usage(&format!(
+                "the enclosing `run` has its `{key}` from --store or --config, which it does not pass on; repeat that \
+                 option, or set that key for this command"
             )));
         }
         for what in &settings.passed_over {
             warn(global.json, what);
         }
-        if is_default && is_in_container() {
+        if is_default && Path::new("/.dockerenv").exists() {
             let what = "DISTLOCK_URL is not set, so the locks are only for this container; if you want that, \
                         set it to `sqlite:`";
             warn(global.json, what);
@@ -95,14 +126,49 @@ impl Store {
             settings,
             json: global.json,
             verbose: global.verbose,
+            opened: Arc::default(),
         })
+    }
+
+    /// Returns where the setting `key` comes from.
+    pub(crate) fn origin(&self, key: &str) -> Option<&str> {
+        origin(&self.settings, key)
+    }
+
+    /// The variables that let a nested command find the same locks, or refuse to use others.
+    pub(crate) fn environment(&self) -> Vec<(&'static str, String)> {
+        let is_default_file = Some(self.settings.config.url.expose()) == DEFAULT_STORE;
+        let is_missing = |key: &&str| {
+            let is_option = self
+                .origin(key)
+                .is_some_and(|it| !it.starts_with("variable "));
+            is_option && !(*key == "url" && is_default_file)
+        };
+        let keys = ["url", "also", "prefix", "postgres.schema", "mysql.schema"];
+        let mut keys = Vec::from_iter(keys.into_iter().filter(is_missing)).join(" ");
+        if is_missing(&"url") {
+            keys += &format!(" {}", url_variable_hash());
+        }
+        let urls = [URL_VARIABLE, "DISTLOCK_ALSO"]
+            .into_iter()
+            .filter_map(absolute_url_variable);
+        let is_needed = !keys.is_empty() || env::var_os(OUTER_KEYS).is_some();
+        urls.chain(is_needed.then_some((OUTER_KEYS, keys)))
+            .collect()
+    }
+
+    /// The same store for a command that acquires no lock for work, and so runs none of the store's risks.
+    pub(crate) fn despite_risks(&self) -> Self {
+        let mut store = self.clone();
+        store.settings.config.allow = Some(Finding::RISKS.join(","));
+        store
     }
 
     /// The same store for a command that only reads, which must create nothing in it.
     ///
     /// During a move, connecting acquires a lock to compare the two stores, and so needs their tables.
     pub(crate) fn for_reading(&self) -> Self {
-        let mut store = self.clone();
+        let mut store = self.despite_risks();
         let config = &mut store.settings.config;
         if config.also.is_some() {
             return store;
@@ -152,10 +218,32 @@ impl Store {
     pub(crate) async fn connect_both(&self) -> Result<(LockClient, Option<Both>), Failure> {
         self.print_name_if_verbose();
         let config = &self.settings.config;
-        Ok(match config.open_both().await? {
+        let (client, both) = match config.open_both().await? {
             Some(both) => (config.client(Arc::new(both.clone()))?, Some(both)),
             None => (config.connect().await?, None),
-        })
+        };
+        let found = client.capabilities();
+        // Only this server logs a connection that ends without notice. Closing other stores would take time.
+        if [Some(found.store), found.also].contains(&Some("mysql"))
+            && let Ok(mut opened) = self.opened.lock()
+        {
+            opened.push(client.store().clone());
+        }
+        Ok((client, both))
+    }
+
+    /// Closes the connections in order, unless the server is slow.
+    pub(crate) async fn close(&self) {
+        let opened = self.opened.lock().map(|mut it| mem::take(&mut *it));
+        let opened = opened.unwrap_or_default();
+        let closed = join_all(opened.iter().map(async |store| {
+            drop(store.close().await);
+            // A client's background thread keeps the store until it has closed its own connection.
+            while Arc::strong_count(store) > 1 {
+                sleep(Duration::from_millis(1)).await;
+            }
+        }));
+        drop(timeout(Duration::from_millis(200), closed).await);
     }
 
     fn print_name_if_verbose(&self) {
@@ -196,9 +284,41 @@ impl Store {
     }
 }
 
+/// Returns a key with which the enclosing `run` has selected its locks, and that applies here but is not set.
+fn missing_outer_key(settings: &StoreSettings) -> Option<&'static str> {
+    let outer = env::var(OUTER_KEYS).ok()?;
+    let has = |word: &str| outer.split(' ').any(|it| it == word);
+    let is_missing = |setting: &&SettingInForce| match setting.origin.as_deref() {
+        None | Some(BY_DEFAULT) => has(setting.key),
+        // The enclosing `run` has overridden this very variable.
+        Some(origin) => {
+            origin.ends_with(URL_VARIABLE) && setting.key == "url" && has(&url_variable_hash())
+        }
+    };
+    let missing = settings.in_force.iter().find(is_missing).map(|it| it.key);
+    // Settings without a default are not listed.
+    let is_mysql = distlock::store_of(settings.config.url.expose()) == Some("mysql");
+    let others = ["also"]
+        .into_iter()
+        .chain(is_mysql.then_some("mysql.schema"));
+    missing.or_else(|| {
+        others
+            .into_iter()
+            .find(|key| has(key) && origin(settings, key).is_none())
+    })
+}
+
+/// Identifies the value of the variable without its password.
+fn url_variable_hash() -> String {
+    BuildHasherDefault::<DefaultHasher>::default()
+        .hash_one(env::var_os(URL_VARIABLE))
+        .to_string()
+}
+
 /// `distlock config`.
 pub(crate) fn config(global: &Global) -> Result<i32, Failure> {
     let store = Store::from_options(global)?;
+    store.settings.config.check_files()?;
     let settings = &store.settings.in_force;
     output::print(&if global.json {
         let settings = settings.iter().map(
@@ -214,20 +334,13 @@ pub(crate) fn config(global: &Global) -> Result<i32, Failure> {
     Ok(0)
 }
 
-/// Replacements for inherited variables that name a relative SQLite file, so that a nested command finds the
-/// same file from any directory.
-pub(crate) fn absolute_url_variables() -> impl Iterator<Item = (&'static str, String)> {
-    [URL_VARIABLE, "DISTLOCK_ALSO"]
-        .into_iter()
-        .filter_map(absolute_url_variable)
-}
-
 #[cfg(feature = "sqlite")]
 fn sqlite_store(url: &str) -> Option<distlock::sqlite::SqliteLockBuilder> {
     let (url, _) = distlock::split_token_offset(url).ok()?;
     distlock::sqlite::SqliteLockBuilder::from_url(&url).ok()
 }
 
+/// Replaces an inherited variable that names a relative SQLite file, so that it works from any directory.
 #[cfg(feature = "sqlite")]
 fn absolute_url_variable(variable: &'static str) -> Option<(&'static str, String)> {
     use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
@@ -258,37 +371,4 @@ fn origin<'a>(settings: &'a StoreSettings, key: &str) -> Option<&'a str> {
         .iter()
         .find(|setting| setting.key == key)?;
     setting.origin.as_deref()
-}
-
-/// Returns an ignored variable that evidently names the store.
-fn misnamed_url_variable(settings: &StoreSettings) -> Option<String> {
-    env::vars_os().find_map(|(name, value)| {
-        let name = name.into_string().ok()?;
-        let key = name.strip_prefix("DISTLOCK_")?.to_lowercase();
-        let origin = format!("(variable {})", name.to_uppercase());
-        let is_ignored = settings.passed_over.iter().any(|it| it.ends_with(&origin));
-        let value = value.to_string_lossy();
-        let is_url = value.contains(":/") && distlock::store_of(&value).is_some();
-        (is_ignored && (is_url || is_name_for_store(&key))).then_some(name)
-    })
-}
-
-/// Accepts names such as `store`, `database_url_file` and `redis_host`, but not `webhook_url` or `host`.
-fn is_name_for_store(key: &str) -> bool {
-    let words = Vec::from_iter(key.split('_').filter(|it| !["", "file"].contains(it)));
-    let is_url = |word: &str| ["url", "urls", "uri", "dsn", "store", "backend"].contains(&word);
-    let is_store = |word: &str| {
-        ["store", "database", "db"].contains(&word)
-            || distlock::store_of(&format!("{word}://")).is_some()
-    };
-    let is_address = |word: &str| ["host", "hosts", "address", "endpoints"].contains(&word);
-    match words[..] {
-        [word] => is_url(word),
-        [store, word] => is_store(store) && (is_url(word) || is_address(word)),
-        _ => false,
-    }
-}
-
-fn is_in_container() -> bool {
-    Path::new("/.dockerenv").exists() || env::var_os("KUBERNETES_SERVICE_HOST").is_some()
 }

@@ -265,6 +265,27 @@ pub(crate) fn spawn_thread(
     started.recv().map_err(io::Error::other)?
 }
 
+/// Starts a thread whose runtime has no tasks, and so wakes only for its sockets and timers. It calls `on_wake` each time,
+/// after it has woken the futures that wait for them. The thread exits when the returned sender is dropped.
+///
+/// Returns `None` if the system has no thread or file descriptor left. Simulated stores have no sockets.
+pub(crate) async fn spawn_reactor(
+    name: &str,
+    on_wake: impl Fn() + Send + Sync + 'static,
+) -> Option<(runtime::Handle, oneshot::Sender<()>)> {
+    let (report, started) = oneshot::channel();
+    let run = move || {
+        let mut builder = runtime::Builder::new_current_thread();
+        if let Ok(runtime) = builder.enable_all().on_thread_unpark(on_wake).build() {
+            let (stop, stopped) = oneshot::channel();
+            drop(report.send((runtime.handle().clone(), stop)));
+            runtime.block_on(stopped).ok();
+        }
+    };
+    thread::Builder::new().name(name.into()).spawn(run).ok()?;
+    started.await.ok()
+}
+
 /// Calls code of the application, such as a subscriber, a recorder or a waker. Returns `None` if it panics, as
 /// `tracing_subscriber` does on a full disk. The panic hook has reported that by then.
 pub(crate) fn contain<T>(call: impl FnOnce() -> T) -> Option<T> {

@@ -191,7 +191,7 @@ impl Metrics {
         self.renewal.record(after);
     }
 
-    /// Counts a failover or server restart.
+    /// Counts a closed connection, a failover or a server restart.
     pub(crate) fn server_changed(&self) {
         self.server_changes.increment(1);
     }
@@ -342,6 +342,6 @@ fn describe() {
     );
     describe_counter!(
         "distlock_server_changes_total",
-        "Failovers and server restarts."
+        "Closed connections, failovers and server restarts."
     );
 }

@@ -209,7 +209,7 @@ impl EtcdLockBuilder {
     }
 
     fn connect_boxed(self) -> Boxed<Result<EtcdLock>> {
-        Box::pin(self.connect_inner())
+        Box::pin(async { lock_core::read_recorded_offset(self.connect_inner().await?).await })
     }
 
     async fn connect_inner(self) -> Result<EtcdLock> {

@@ -22,7 +22,8 @@ pub(crate) async fn examine(connection: &Connection) -> Result<Capabilities, Sto
     // etcd grants no lease that is shorter than an election; that is two seconds with its defaults.
     const DEFAULT_MIN_TTL_SECS: u64 = 2;
     let lease = match grant(connection, 1).await {
-        Ok(lease) => Some(lease),
+        // The leases of other copies expire within seconds.
+        Ok((lease, _)) => Some(lease),
         // Locks can still be inspected and released.
         Err(error) if error.recovery == Recovery::FreeSpace => None,
         Err(error) => return Err(error.error),
@@ -38,6 +39,8 @@ pub(crate) async fn examine(connection: &Connection) -> Result<Capabilities, Sto
     let min_ttl = lease.map_or(DEFAULT_MIN_TTL_SECS, |lease| lease.seconds.max(1));
     let mut capabilities = Capabilities::new("etcd", TokenSource::Revision, Durability::Disk);
     capabilities.sharing = Sharing::Full;
+    // A hedged release takes a missing hold for the work of its other copy.
+    capabilities.may_confirm_release_twice = true;
     capabilities.min_ttl = Ttl::new(Duration::from_secs(min_ttl))
         .map_err(|error| StoreError::permanent(error.to_string()))?;
     if let Ok(Some(voters)) = voters

@@ -48,8 +48,10 @@
 //! to its pool. It revokes the lease instead if another process created it, or if the key has moved to a longer one.
 //!
 //! A revocation has no condition, and deletes the key with any holds that its owner has added. So a lease is left to expire if
-//! its key was found gone, or if a put with it may still be in flight. The exception is a waiter whose owner no other
-//! request can know.
+//! its key was found gone. The exceptions are a retired lease, and a waiter whose owner no other request can know.
+//!
+//! A lease is *retired* if a put with it got no reply. It then has the empty key `PREFIX:%retired-LEASE`, and no key of a lock is
+//! created with it any more. No lock's name is encoded like that.
 //!
 //! # Batches
 //!
@@ -146,6 +148,11 @@ impl Names {
     /// `PREFIX:NAME`, the key with the limit of a lock.
     pub(crate) fn limit(&self, key: &LockKey) -> String {
         self.locks(key.as_str())
+    }
+
+    /// `PREFIX:%retired-LEASE`, the key that marks a lease as retired.
+    pub(crate) fn retired(&self, lease: i64) -> String {
+        format!("{}%retired-{lease:016x}", self.prefix)
     }
 
     /// The lock that a key belongs to.

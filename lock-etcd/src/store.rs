@@ -114,6 +114,10 @@ impl DistributedLock for EtcdLock {
         view::inspect_group(&self.handle, key).await
     }
 
+    async fn shorten(&self, claim: &Claim) -> Result<(), StoreError> {
+        self.handle.shorten(claim).await
+    }
+
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         self.handle.remove_member(key, owner).await
     }
@@ -170,6 +174,11 @@ impl DistributedLock for EtcdLock {
         // The handle connects lazily, on the runtime that first uses it.
         let handle = self.handle.dedicated()?;
         Ok(Arc::new(Self { handle }))
+    }
+
+    async fn server_changed(&self) {
+        let cluster = self.handle.connection.cluster();
+        cluster.connection_broken.notified().await;
     }
 
     async fn close(&self) -> Result<(), StoreError> {

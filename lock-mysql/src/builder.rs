@@ -4,7 +4,11 @@ use std::{fmt, time::Duration};
 
 use lock_core::{
     Error, Result,
-    backend::{Boxed, DEFAULT_PREFIX, certificates::Certificates, parameter::warn_ignored},
+    backend::{
+        Boxed, DEFAULT_PREFIX,
+        certificates::Certificates,
+        parameter::{Ignored, check_ignored, warn_ignored},
+    },
 };
 use serde::Deserialize;
 use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
@@ -34,7 +38,7 @@ pub struct MySqlLockBuilder {
     server: Server,
     schema: Option<String>,
     /// The parameters of the URL that have no effect.
-    pub(crate) ignored: Vec<String>,
+    pub(crate) ignored: Vec<Ignored>,
     /// The files of the `tls` settings.
     pub(crate) certificates: Option<Certificates>,
     pub(crate) prefix: String,
@@ -152,17 +156,25 @@ impl MySqlLockBuilder {
     /// If the future is dropped, the tables may have been created.
     pub async fn connect(self) -> Result<MySqlLock> {
         self.check()?;
+        self.check_parameters()?;
         warn_ignored("MySQL", &self.ignored);
         self.connect_boxed().await
     }
 
+    pub(crate) fn check_parameters(&self) -> Result<()> {
+        check_ignored("MySQL", &self.ignored, |key, value| {
+            key == "prefix" && value == self.prefix
+        })
+    }
+
     fn connect_boxed(self) -> Boxed<Result<MySqlLock>> {
         Box::pin(async {
-            MySqlLock::open(self).await.map_err(|source| Error::Store {
+            let store = MySqlLock::open(self).await.map_err(|source| Error::Store {
                 operation: "connect",
                 key: None,
                 source,
-            })
+            })?;
+            lock_core::read_recorded_offset(store).await
         })
     }
 

@@ -22,6 +22,7 @@ use crate::{MySqlLock, SchemaMode, settings, url};
 #[non_exhaustive]
 pub struct MySqlConfig {
     /// The database of the tables, if it is not the one in the URL.
+    #[serde(deserialize_with = "lock_core::backend::config::not_null")]
     pub schema: Option<String>,
     /// Whether to create missing tables.
     pub schema_mode: SchemaMode,
@@ -94,6 +95,12 @@ impl StoreConfig for MySqlConfig {
         ]
     }
 
+    fn check_target(&self, target: Target<'_>, _: Option<Duration>) -> Result<()> {
+        MySqlLock::builder(target.url)?
+            .prefix(target.prefix)
+            .check_parameters()
+    }
+
     fn open(&self, target: Target<'_>) -> Result<Opening> {
         let (mut options, ignored) = url::parse(target.url)?;
         let mut certificates = None;
@@ -131,7 +138,7 @@ fn with_certificates(
         return Err(InvalidSetting::new("tls", message));
     }
     if let Some(ca) = &files.ca {
-        options = url::with_verification(options.ssl_ca(ca), MySqlSslMode::VerifyIdentity);
+        options = url::with_verification(options.ssl_ca(ca));
     }
     if let (Some(certificate), Some(key)) = (&files.certificate, &files.key) {
         options = options.ssl_client_cert(certificate).ssl_client_key(key);

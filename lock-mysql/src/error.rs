@@ -69,6 +69,13 @@ impl Failure {
     }
 }
 
+/// Whether a [broken](Failure::Broken) connection was lost, between this client and the server or behind a proxy. Otherwise the
+/// server has refused the statement, and it is the client that closes the connection.
+pub(crate) fn is_disconnect(error: &sqlx::Error) -> bool {
+    let number = server_error(error).map(MySqlDatabaseError::number);
+    number.is_none_or(|it| matches!(it, 1053 | 2006 | 2013) || !UNAVAILABLE.contains(&it))
+}
+
 fn server_error(error: &sqlx::Error) -> Option<&MySqlDatabaseError> {
     error.as_database_error()?.try_downcast_ref()
 }
@@ -112,6 +119,9 @@ pub(crate) fn login_error(error: sqlx::Error, options: &MySqlConnectOptions) -> 
                  ssl-mode=disabled: {cause}"
             ))
         }
+        (sqlx::Error::Io(cause), _) if tls::is_about_name(&cause.to_string()) => Some(format!(
+            "the server cannot be trusted: {cause}; connect by a name in its certificate, or set ssl-mode=verify_ca"
+        )),
         (sqlx::Error::Io(cause), _) if !matches!(mode, Disabled) => {
             unreadable_file(options, cause.kind())
         }

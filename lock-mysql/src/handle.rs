@@ -64,7 +64,7 @@ impl MySqlLock {
         capabilities.in_order = true;
         let mode = options.schema_mode;
         let sweeps = options.sweep_interval.map(SweepSchedule::new);
-        let mut store = Self::new(Arc::new(Connector::new(options)), capabilities);
+        let mut store = Self::new(Arc::new(Connector::new(options)), capabilities, None);
         store.sweeps = sweeps;
         // Concurrent, so that they share a round trip.
         let (has_tables, findings) = tokio::try_join!(
@@ -81,13 +81,20 @@ impl MySqlLock {
 
     /// Returns a handle with its own connection.
     pub(crate) fn dedicated_handle(&self) -> Self {
-        let mut store = Self::new(self.connection.connector.clone(), self.capabilities.clone());
-        store.origin = Some(self.waiters.clone());
-        store
+        let connector = self.connection.connector.clone();
+        Self::new(
+            connector,
+            self.capabilities.clone(),
+            Some(self.waiters.clone()),
+        )
     }
 
-    fn new(connector: Arc<Connector>, capabilities: Capabilities) -> Self {
-        let connection = Arc::new(Connection::new(connector));
+    fn new(
+        connector: Arc<Connector>,
+        capabilities: Capabilities,
+        origin: Option<Arc<Waiters>>,
+    ) -> Self {
+        let connection = Arc::new(Connection::new(connector, origin.is_some()));
         let waiters = Arc::new(Waiters::new(connection.clone()));
         Self {
             engine: RowEngine::new(Tables {
@@ -97,7 +104,7 @@ impl MySqlLock {
             waiters,
             connection,
             capabilities,
-            origin: None,
+            origin,
             sweeps: None,
             may_lack_tables: false,
         }

@@ -170,12 +170,16 @@ impl ServerVariables {
         let replicas = self
             .count("slaves_connected")
             .max(self.count("binlog_dumps"));
-        // Group replication and MariaDB have system threads on a primary too.
+        // Group replication, Galera and MariaDB have system threads on a primary too.
         let is_replica = self.count("slaves_running") > 0
-            || !self.is_mariadb() && !is_group && self.count("system_threads") > 0;
+            || !self.is_mariadb()
+                && !is_group
+                && self.get("wsrep_on") != "ON"
+                && self.count("system_threads") > 0;
         let warning = |what: &str, meaning| Finding::warning("replication", what, meaning);
         if is_replica {
-            warning(
+            Finding::risk(
+                "replication",
                 "the server is a replica, but accepts writes",
                 "its primary can grant the same locks, which also breaks replication; connect to the primary, and set \
                  read_only on replicas",

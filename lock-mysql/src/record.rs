@@ -17,8 +17,8 @@
 //! A lock with a `holder` is granted, renewed and released by one conditional statement. Another statement renews a
 //! shared hold in a group, by replacing the digits of its member's `expires`; for that, `state` must have no
 //! whitespace, and a member's `owner` must come first. For any other change, the client reads the row and the queue,
-//! decides, and writes the row if `version` is unchanged. If `version` has grown by at most 2^16, only renewals
-//! intervened, and the write keeps their leases.
+//! decides, and writes the row if the server, `version` and `expires` are unchanged. If a group's `version` has grown by at
+//! most 2^16, only renewals intervened, and the write keeps their leases.
 //!
 //! `distlock_waiter` has a row per waiter: `name`, `id` (owner and hold), `mode`, `place` (order), `since`, `asker`
 //! (the requester as JSON) and `alive_until`. Every 0.6 s, a client sets `alive_until` of its waiters 1.9 s ahead. Rows

@@ -7,10 +7,7 @@ use futures_util::future::join_all;
 use lock_core::{
     Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
     LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError, Ttl,
-    backend::{
-        Change, Holds, Operations, Outcome, RenewalResult, Renewed, connection::warn_of_failover,
-        timeout,
-    },
+    backend::{Change, Holds, Operations, Outcome, RenewalResult, Renewed, timeout},
 };
 use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
 
@@ -154,6 +151,10 @@ impl DistributedLock for MySqlLock {
         self.engine.request_release(key, token, reason).await
     }
 
+    async fn shorten(&self, claim: &Claim) -> Result<(), StoreError> {
+        self.engine.shorten(claim).await
+    }
+
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         self.engine.remove(key, owner).await
     }
@@ -176,7 +177,6 @@ impl DistributedLock for MySqlLock {
     async fn server_changed(&self) {
         let mut changes = self.connection.connector.server_changes.subscribe();
         let _ = changes.changed().await;
-        warn_of_failover();
     }
 
     async fn close(&self) -> Result<(), StoreError> {

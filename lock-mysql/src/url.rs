@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use lock_core::{
     Error, Result,
     backend::{
-        parameter::{advice, shown_name},
+        parameter::{Ignored, advice, shown_name},
         security::{Demand, Demands, Protection},
         url::{Parts, has_scheme, redact},
     },
@@ -78,7 +78,7 @@ const IGNORED: [&str; 32] = [
 ];
 
 /// Parses a URL into options and ignored parameters. Errors never quote the URL, which may contain a password.
-pub(crate) fn parse(url: &str) -> Result<(MySqlConnectOptions, Vec<String>)> {
+pub(crate) fn parse(url: &str) -> Result<(MySqlConnectOptions, Vec<Ignored>)> {
     let parts = Parts::split(url).filter(|_| has_scheme(url, SCHEMES));
     let parts = parts.ok_or_else(|| invalid("it does not start with mysql:// or mariadb://"))?;
     let url = &parts.with_host(&host(&parts)?);
@@ -103,7 +103,7 @@ pub(crate) fn parse(url: &str) -> Result<(MySqlConnectOptions, Vec<String>)> {
                 .add(demand, shown, &value)
                 .map_err(|it| invalid(&it))?;
         } else if IGNORED.contains(&&*name) {
-            demands.ignored.push(name);
+            demands.ignored.push(Ignored::new(&name, &value, None));
         } else {
             return Err(invalid(&format!(
                 "the parameter `{shown}` is unknown; remove it, or use one of {}{}",
@@ -121,7 +121,7 @@ pub(crate) fn parse(url: &str) -> Result<(MySqlConnectOptions, Vec<String>)> {
         .iter()
         .any(|(name, _)| name == "ssl-ca" || name == "sslca")
     {
-        options = with_verification(options, MySqlSslMode::VerifyCa);
+        options = with_verification(options);
     }
     Ok((options, demands.ignored))
 }
@@ -177,13 +177,13 @@ fn host(parts: &Parts<'_>) -> Result<String> {
     .to_owned())
 }
 
-/// Turns on verification for options that have a CA. sqlx would ignore the CA in the weaker modes.
-pub(crate) fn with_verification(
-    options: MySqlConnectOptions,
-    mode: MySqlSslMode,
-) -> MySqlConnectOptions {
+/// Turns on verification for options that have a CA. sqlx would ignore the CA in the weaker modes. It also trusts the system's
+/// roots, from which anyone can get a certificate, so the name is verified too.
+pub(crate) fn with_verification(options: MySqlConnectOptions) -> MySqlConnectOptions {
     match options.get_ssl_mode() {
-        MySqlSslMode::Preferred | MySqlSslMode::Required => options.ssl_mode(mode),
+        MySqlSslMode::Preferred | MySqlSslMode::Required => {
+            options.ssl_mode(MySqlSslMode::VerifyIdentity)
+        }
         _ => options,
     }
 }
@@ -241,9 +241,12 @@ mod tests {
     }
 
     #[test]
-    fn ssl_ca_implies_verify_ca() {
+    fn ssl_ca_implies_verify_identity() {
         let (options, _) = parse("mysql://h/d?ssl-ca=ca.pem").expect("valid URL");
-        assert!(matches!(options.get_ssl_mode(), MySqlSslMode::VerifyCa));
+        assert!(matches!(
+            options.get_ssl_mode(),
+            MySqlSslMode::VerifyIdentity
+        ));
     }
 
     #[test]

@@ -26,7 +26,7 @@
 //! | --- | --- |
 //! | `distlock_run_vN` | Executes a batch in key order. It reports rows locked by other sessions instead of waiting, and the client retries. |
 //! | `distlock_tell_v1` | Notifies the channel `distlock_` plus the process ID in 32 hex digits, with the hold as payload. |
-//! | `distlock_share_vN` | Replaces a group if its row has a given version. A free lock with waiters is first acquired exclusively. |
+//! | `distlock_share_vN` | Replaces a group if its row has a given version. |
 //!
 //! Member renewals, and writes to a row that changed after it was loaded, lock the row and compute the new `members` in
 //! the statement that calls `distlock_share_vN`.
@@ -74,7 +74,7 @@ use uuid::Uuid;
 pub(crate) struct Version {
     /// Its `ctid` and `xmin`; `None` if the lock had no row.
     pub(crate) row: Option<String>,
-    /// A hash of the columns that describe the holders.
+    /// A hash of the columns that describe the holders, and of the server that they were loaded from.
     pub(crate) holders: Option<i64>,
     pub(crate) revocation: Option<String>,
     /// The live waiters at the front of the queue.

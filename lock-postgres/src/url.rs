@@ -1,11 +1,11 @@
 //! Parses libpq's URLs with several hosts, and passes each host to sqlx.
 
-use std::time::Duration;
+use std::{env, time::Duration};
 
 use lock_core::{
     Error, Result,
     backend::{
-        parameter::shown_name,
+        parameter::{Ignored, shown_name},
         security::{Demand, Demands, Protection},
         url::Parts,
     },
@@ -20,7 +20,7 @@ use url::Url;
 pub(crate) struct Target {
     pub(crate) hosts: Hosts,
     /// Parameters that have no effect.
-    pub(crate) ignored: Vec<String>,
+    pub(crate) ignored: Vec<Ignored>,
 }
 
 /// Several servers, one of which is the primary.
@@ -46,6 +46,8 @@ impl From<PgConnectOptions> for Hosts {
         }
     }
 }
+
+const MODES: &str = "disable, allow, prefer, require, verify-ca or verify-full";
 
 /// The parameters with a value for each host.
 const LISTS: [&str; 3] = ["host", "hostaddr", "port"];
@@ -94,9 +96,7 @@ pub(crate) fn parse(url: &str) -> Result<Target> {
         let (shown, demand) = (shown_name(&name, parts.query), Demand::of(&name, &value));
         let is_foreign_mode = is_mode(&name) && value.parse::<PgSslMode>().is_err();
         if is_foreign_mode && !matches!(demand, Some(Demand::Tls(_))) {
-            return Err(invalid(
-                "sslmode must be disable, allow, prefer, require, verify-ca or verify-full",
-            ));
+            return Err(invalid(&format!("sslmode must be {MODES}")));
         } else if is_known(&name) && !is_foreign_mode {
             known.push((name, value));
         } else if let Some(demand) = demand {
@@ -104,7 +104,7 @@ pub(crate) fn parse(url: &str) -> Result<Target> {
                 .add(demand, shown, &value)
                 .map_err(|it| invalid(&it))?;
         } else if !hosts.apply(&name, &value, count)? {
-            ignored.push(shown);
+            ignored.push(Ignored::new(&name, &value, parts.query));
         }
     }
     // The last value counts, so libpq's own parameter takes precedence.
@@ -115,6 +115,7 @@ pub(crate) fn parse(url: &str) -> Result<Target> {
     let is_ca = |name: &str| ["sslrootcert", "ssl-root-cert", "ssl-ca"].contains(&name);
     let ca = known.iter().rfind(|(name, _)| is_ca(name));
     let has_mode = known.iter().any(|(name, _)| is_mode(name));
+    add_variables(&mut demands, &urls[0], has_mode).map_err(|it| invalid(&it))?;
     for (index, url) in urls.into_iter().enumerate() {
         let mut options = host_options(url, &known, index, count)?;
         // Without a mode in the URL, this comes from PGSSLMODE.
@@ -127,12 +128,106 @@ pub(crate) fn parse(url: &str) -> Result<Target> {
             options = options.ssl_mode(mode_for(*protection));
             hosts.raised_by = Some(parameter.clone());
         }
-        hosts
-            .each
-            .push(with_ca(options, ca.map(|(_, value)| value.as_str())));
+        // As in libpq, a CA in the environment demands nothing of a connection that may be plaintext.
+        let is_required = matches!(options.get_ssl_mode(), PgSslMode::Require);
+        let in_variable = variable("PGSSLROOTCERT").filter(|it| is_required || it == "system");
+        let ca = ca.map(|(_, value)| value.clone()).or(in_variable);
+        hosts.each.push(with_ca(options, ca.as_deref()));
     }
     ignored.extend(demands.ignored);
     Ok(Target { hosts, ignored })
+}
+
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|it| !it.is_empty())
+}
+
+/// Adds the demands of libpq's variables that sqlx does not read ("Environment Variables" in libpq's manual). A parameter
+/// of the URL takes precedence.
+fn add_variables(demands: &mut Demands, url: &Url, has_mode: bool) -> Result<(), String> {
+    const PARAMETERS: [(&str, &str); 3] = [
+        ("PGCHANNELBINDING", "channel_binding"),
+        ("PGREQUIREAUTH", "require_auth"),
+        ("PGGSSENCMODE", "gssencmode"),
+    ];
+    let mode = variable("PGSSLMODE").filter(|_| !has_mode);
+    // sqlx falls back to `prefer` for a mode that it does not know, such as node-postgres's `no-verify`.
+    if let Some(mode) = mode.as_ref().filter(|it| it.parse::<PgSslMode>().is_err()) {
+        match Demand::of("sslmode", mode) {
+            Some(demand @ Demand::Tls(_)) => demands.add(demand, "PGSSLMODE".to_owned(), "")?,
+            _ => return Err(format!("the variable PGSSLMODE must be {MODES}")),
+        }
+    }
+    let older_mode = (!has_mode && mode.is_none()).then_some(("PGREQUIRESSL", "requiressl"));
+    for (name, parameter) in PARAMETERS.into_iter().chain(older_mode) {
+        let value = variable(name).filter(|_| url.query_pairs().all(|(it, _)| it != parameter));
+        let demand = value.and_then(|value| Demand::of(parameter, &value));
+        if let Some(demand) = demand.filter(|it| *it != Demand::Nothing) {
+            demands.add(demand, name.to_owned(), "")?;
+        }
+    }
+    let origins = origins(url);
+    if variable("PGSERVICE").is_some()
+        && [origins[0], origins[2]]
+            .iter()
+            .any(|it| *it != Some(IN_URL))
+    {
+        return Err(
+            "the variable PGSERVICE would be ignored; write the host and the database in the URL"
+                .to_owned(),
+        );
+    }
+    Ok(())
+}
+
+const IN_URL: &str = "url";
+
+/// Where sqlx takes the host, port and database from: [`IN_URL`], a variable, or else its default (`new_without_pgpass` in
+/// sqlx-postgres 0.9). The default database is named after the user.
+fn origins(url: &Url) -> [Option<&'static str>; 3] {
+    let has = |names: &[&str]| url.query_pairs().any(|(name, _)| names.contains(&&*name));
+    let origin = |is_in_url: bool, variables: &[&'static str]| {
+        let set = variables.iter().copied().find(|it| env::var(it).is_ok());
+        is_in_url.then_some(IN_URL).or(set)
+    };
+    let has_host = url.host_str().is_some_and(|it| !it.is_empty());
+    let has_user = !url.username().is_empty() || has(&["user"]);
+    let database: &[_] = if has_user {
+        &["PGDATABASE"]
+    } else {
+        &["PGDATABASE", "PGUSER"]
+    };
+    [
+        origin(
+            has_host || has(&["host", "hostaddr"]),
+            &["PGHOSTADDR", "PGHOST"],
+        ),
+        origin(url.port().is_some() || has(&["port"]), &["PGPORT"]),
+        origin(url.path().len() > 1 || has(&["dbname"]), database),
+    ]
+}
+
+/// Returns the hosts, ports and database in force, each with its [origin](origins).
+pub(crate) fn address(url: &str) -> Option<[(&'static str, String, Option<&'static str>); 3]> {
+    let hosts = parse(url).ok()?.hosts;
+    let [host, port, database] = origins(&host_urls(&Parts::split(url)?).ok()?[0]);
+    let list =
+        |of: fn(&PgConnectOptions) -> String| Vec::from_iter(hosts.each.iter().map(of)).join(",");
+    let host_of = |it: &PgConnectOptions| match it.get_socket() {
+        Some(socket) => socket.display().to_string(),
+        None => it.get_host().to_owned(),
+    };
+    // libpq also accepts a connection string as the name, which may have a password.
+    let name = Some(database_of(&hosts.each[0])).filter(|it| !it.contains(['=', ':']));
+    Some([
+        ("url.host", list(host_of), host),
+        ("url.port", list(|it| it.get_port().to_string()), port),
+        ("url.database", name.unwrap_or("…").to_owned(), database),
+    ])
+}
+
+pub(crate) fn database_of(options: &PgConnectOptions) -> &str {
+    options.get_database().unwrap_or(options.get_username())
 }
 
 fn is_mode(parameter: &str) -> bool {
@@ -235,15 +330,17 @@ fn host_options(
 }
 
 /// Applies `sslrootcert` as libpq does ("Parameter Key Words" in its manual): a CA implies verifying the server, which
-/// sqlx does only in the modes `verify-ca` and `verify-full`. The value `system` selects the system's roots, which sqlx
-/// always trusts; anyone can get a certificate from those, so the name is checked too.
+/// sqlx does only in the modes `verify-ca` and `verify-full`. The value `system` selects the system's roots. sqlx trusts those
+/// beside any CA, and anyone can get a certificate from them, so the name is checked too.
 fn with_ca(options: PgConnectOptions, ca: Option<&str>) -> PgConnectOptions {
     match (ca, options.get_ssl_mode()) {
         (None, _) | (_, PgSslMode::Disable) => options,
         (Some("system"), _) => options
             .ssl_root_cert_from_pem(Vec::new())
             .ssl_mode(PgSslMode::VerifyFull),
-        (Some(_), PgSslMode::Prefer | PgSslMode::Require) => options.ssl_mode(PgSslMode::VerifyCa),
+        (Some(_), PgSslMode::Prefer | PgSslMode::Require) => {
+            options.ssl_mode(PgSslMode::VerifyFull)
+        }
         _ => options,
     }
 }
@@ -318,22 +415,23 @@ mod tests {
     }
 
     #[test]
-    fn sslrootcert_implies_verify_ca() {
+    fn sslrootcert_implies_verify_full() {
         for (parameters, expected) in [
             ("", PgSslMode::Prefer),
             ("sslmode=require", PgSslMode::Require),
-            ("sslrootcert=ca.pem", PgSslMode::VerifyCa),
-            ("sslmode=prefer&sslrootcert=ca.pem", PgSslMode::VerifyCa),
-            ("sslrootcert=ca.pem&sslmode=require", PgSslMode::VerifyCa),
-            ("ssl-mode=require&ssl-ca=ca.pem", PgSslMode::VerifyCa),
+            ("sslrootcert=ca.pem", PgSslMode::VerifyFull),
+            ("sslmode=prefer&sslrootcert=ca.pem", PgSslMode::VerifyFull),
+            ("sslrootcert=ca.pem&sslmode=require", PgSslMode::VerifyFull),
+            ("ssl-mode=require&ssl-ca=ca.pem", PgSslMode::VerifyFull),
             (
                 "sslmode=verify-full&sslrootcert=ca.pem",
                 PgSslMode::VerifyFull,
             ),
             ("sslrootcert=system", PgSslMode::VerifyFull),
             ("sslmode=disable&sslrootcert=ca.pem", PgSslMode::Disable),
+            ("sslmode=verify-ca&sslrootcert=ca.pem", PgSslMode::VerifyCa),
             ("ssl=true", PgSslMode::Require),
-            ("ssl=true&sslrootcert=ca.pem", PgSslMode::VerifyCa),
+            ("ssl=true&sslrootcert=ca.pem", PgSslMode::VerifyFull),
             ("sslmode=verify-full&ssl=true", PgSslMode::VerifyFull),
             ("ssl_mode=verify_full", PgSslMode::VerifyFull),
             ("ssl=false", PgSslMode::Prefer),

@@ -10,7 +10,9 @@ use std::{
 use lock_core::{
     DistributedLock, Error, Result, StoreError,
     backend::{
-        Boxed, Credentials, DEFAULT_PREFIX, certificates::Certificates, parameter::warn_ignored,
+        Boxed, Credentials, DEFAULT_PREFIX,
+        certificates::Certificates,
+        parameter::{Ignored, check_ignored, warn_ignored},
     },
 };
 use redis::{Client, ConnectionInfo, io::tcp::TcpSettings};
@@ -51,12 +53,14 @@ pub struct RedisLockBuilder {
     /// The login for each of `nodes`; empty if all have the client's.
     logins: Vec<ConnectionInfo>,
     /// The parameters of the URL that have no effect.
-    ignored: Vec<String>,
+    ignored: Vec<Ignored>,
     /// Whether `nodes` are independent servers.
-    is_redlock: bool,
+    pub(crate) is_redlock: bool,
     credentials: Option<Credentials>,
     /// The files of the `tls` settings, which each connection reads again.
     certificates: Option<Certificates>,
+    /// Whether certificates were given, as files or as data.
+    has_certificates: bool,
     pub(crate) options: Options,
 }
 
@@ -134,6 +138,7 @@ impl RedisLockBuilder {
             is_redlock: false,
             credentials: None,
             certificates: None,
+            has_certificates: false,
             options: Options::default(),
         }
     }
@@ -245,6 +250,7 @@ impl RedisLockBuilder {
             Client::build_with_tls(info, certificates).map_err(|error| Error::InvalidConfig {
                 what: format!("the certificates cannot be used: {}", reason(&error)),
             })?;
+        self.has_certificates = true;
         Ok(self)
     }
 
@@ -254,6 +260,15 @@ impl RedisLockBuilder {
         Ok(Self {
             certificates: Some(files),
             ..self.tls(first)?
+        })
+    }
+
+    pub(crate) fn check_parameters(&self, has_certificates: bool) -> Result<()> {
+        let database = self.client.get_connection_info().redis_settings().db();
+        check_ignored("Redis", &self.ignored, |key, value| match key {
+            "url" => value.parse() == Ok(database),
+            "prefix" => value == self.options.prefix,
+            key => key.starts_with("tls.") && has_certificates,
         })
     }
 
@@ -276,7 +291,7 @@ impl RedisLockBuilder {
     }
 
     fn connect_boxed(self) -> Boxed<Result<RedisLock>> {
-        Box::pin(self.connect_inner())
+        Box::pin(async { lock_core::read_recorded_offset(self.connect_inner().await?).await })
     }
 
     async fn connect_inner(self) -> Result<RedisLock> {
@@ -328,6 +343,7 @@ impl RedisLockBuilder {
     /// Validates the options. Returns the URL's first server, and all its nodes for a cluster or Redlock.
     fn servers(self) -> Result<(Server, Vec<Server>, Options)> {
         self.options.check()?;
+        self.check_parameters(self.has_certificates)?;
         warn_ignored("Redis", &self.ignored);
         #[cfg(feature = "tls-no-provider")]
         if let redis::ConnectionAddr::TcpTls { .. } = self.client.get_connection_info().addr() {

@@ -5,13 +5,17 @@ use std::time::Duration;
 use lock_core::{
     Result,
     backend::{
-        config::{Descriptor, Key, Opening, StoreConfig, Target, duration, opening},
+        config::{
+            Descriptor, InvalidSetting, Key, Opening, StoreConfig, Target, duration, opening,
+        },
         url::has_scheme,
     },
 };
 use serde::Deserialize;
 
 use crate::{PlainLock, RedisLockBuilder, plain, settings};
+
+const PLAIN: &[&str] = &["redis+plain", "rediss+plain"];
 
 /// The `redis` section of the settings, with the options of [`RedisLockBuilder`].
 #[derive(Clone, Debug, Deserialize, PartialEq)]
@@ -106,8 +110,23 @@ impl StoreConfig for RedisConfig {
         keys
     }
 
+    fn check_target(&self, target: Target<'_>, ttl: Option<Duration>) -> Result<()> {
+        if has_scheme(target.url, PLAIN) {
+            return Ok(());
+        }
+        let builder = self.builder(target.url)?.prefix(target.prefix);
+        let max_ttl = builder.options.max_ttl;
+        if let Some(ttl) = ttl.filter(|ttl| builder.is_redlock && *ttl > max_ttl) {
+            let message = format!(
+                "it is {ttl:?}; on Redlock it must be at most `redis.max_ttl`, {max_ttl:?}"
+            );
+            return Err(InvalidSetting::new("ttl", message).into());
+        }
+        builder.check_parameters(target.tls.is_some())
+    }
+
     fn open(&self, target: Target<'_>) -> Result<Opening> {
-        let is_plain = has_scheme(target.url, &["redis+plain", "rediss+plain"]);
+        let is_plain = has_scheme(target.url, PLAIN);
         let plain = is_plain
             .then(|| plain::url::split(target.url))
             .transpose()?;

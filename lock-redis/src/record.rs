@@ -37,7 +37,8 @@
 //! # Channels
 //!
 //! A client subscribes to `PREFIX:wake:DATABASE:ID`, with a random `ID`, before it first queues. It changes the `ID`
-//! after a restart or failover, so that its former waiters in an old copy of a queue count as dead. The database number
+//! after a restart or failover, so that its former waiters in an old copy of a queue count as dead. On a cluster, the `ID`
+//! ends with `@` and the node's `run_id`, so that another node does not take the waiter for dead. The database number
 //! is included because pub/sub ignores databases. A message is a space-separated list: `HOLD` means retry now, and
 //! `+HOLD` means retry after the claim window. Clients must also accept `HOLD=TOKEN@MICROS` for the former. The channel
 //! `-` marks a polling waiter. A release may name its own channel to receive those notifications in the reply.
@@ -50,6 +51,7 @@
 //! * *Acquire* grants the lock if it has no holder or waiter, comparing tokens as decimal strings. For the current
 //!   owner, it adds the hold and extends the lease. If there is a queue but no holder, it first performs a handover.
 //!   Otherwise the hold may join the queue, at the back or at its previous position.
+//!   If a waiter finds that the server has lost data, it first sets `claim` for one lease, with an owner of 32 times `e`.
 //! * *Renew* requires a matching owner and hold. No operation shortens a lease.
 //! * *Release* removes the hold from `claim` or the queue. Removing the last hold triggers a handover.
 //! * *Request release* appends `REVOCATION` if absent.
@@ -470,7 +472,7 @@ fn remaining_time(millis: i64) -> Duration {
 pub(crate) fn entry<'a>(reply: Option<&'a Value>, name: &str) -> Option<&'a str> {
     match reply? {
         Value::Array(parts) => {
-            let mut pairs = parts.chunks_exact(2);
+            let mut pairs = parts.as_chunks::<2>().0.iter();
             text(&pairs.find(|pair| text(&pair[0]) == Some(name))?[1])
         }
         Value::Map(pairs) => text(&pairs.iter().find(|(key, _)| text(key) == Some(name))?.1),

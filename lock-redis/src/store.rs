@@ -258,6 +258,12 @@ impl DistributedLock for RedisLock {
         self.with_node(key, RetryPolicy::Always, inspect).await
     }
 
+    async fn shorten(&self, claim: &Claim) -> Result<(), StoreError> {
+        let shorten = |node: Arc<Node>| async move { node.shorten(claim).await };
+        self.with_node(&claim.key, RetryPolicy::Always, shorten)
+            .await
+    }
+
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         let remove = |node: Arc<Node>| async move { node.remove_member(key, owner).await };
         self.with_node(key, RetryPolicy::IfNotApplied, remove).await

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fmt, time::Duration};
 
 use lock_core::backend::{
-    parameter::{advice, shown_name},
+    parameter::{Ignored, advice, shown_name},
     security::{needs_tls, without_tls_requests},
     tls::NEEDS_FEATURE,
     url::{Parts, split_port},
@@ -29,7 +29,7 @@ pub(crate) struct Target {
     /// The maximum TTL on independent servers.
     pub(crate) max_ttl: Option<Duration>,
     /// Parameters that have no effect.
-    pub(crate) ignored: Vec<String>,
+    pub(crate) ignored: Vec<Ignored>,
 }
 
 impl Target {
@@ -139,7 +139,7 @@ fn single(url: &str, is_redlock: bool) -> Result<Target, String> {
             _ => false,
         };
         if !has_effect {
-            target.ignored.push(shown_name(&name, query));
+            target.ignored.push(Ignored::new(&name, &value, query));
         }
     }
     Ok(target)

@@ -199,7 +199,13 @@ impl SqliteLockBuilder {
     }
 
     fn open_boxed(self) -> Boxed<Result<SqliteLock, StoreError>> {
-        Box::pin(self.open_inner())
+        Box::pin(async {
+            let store = lock_core::read_recorded_offset(self.open_inner().await?).await;
+            store.map_err(|error| match error {
+                lock_core::Error::Store { source, .. } => source,
+                other => StoreError::permanent(other.to_string()),
+            })
+        })
     }
 
     async fn open_inner(self) -> Result<SqliteLock, StoreError> {

@@ -1,17 +1,34 @@
 //! Checks the file and its directory without opening the file.
 //!
-//! Only SQLite may open the file: if any other descriptor of it is closed, the process loses SQLite's
+//! While a connection is open, no other code may open and close the file: if any descriptor of it is closed, the process loses SQLite's
 //! locks on it, <https://www.sqlite.org/howtocorrupt.html#_posix_advisory_locks_canceled_by_a_separate_thread_doing_close_>.
 
-use std::{io, path::Path};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 use lock_core::Finding;
 
 /// Reports whether the file is on a local disk.
 pub(crate) fn finding(file: &Path) -> Finding {
     let path = file.display();
+    if let Some(what) = second_name(file) {
+        return Finding::risk(
+            "disk",
+            format!("the file {path} {what}"),
+            "each name has its own side files, and so its own locks; share the file's directory instead",
+        );
+    }
+    // "All processes using a database must be on the same host computer", <https://www.sqlite.org/wal.html>
     match network_fs_name(file) {
-        Some(name) => Finding::warning(
+        // These also serve local directories, as in gVisor, and then all processes may well share one kernel.
+        Some(name @ ("FUSE" | "9P")) => Finding::warning(
+            "disk",
+            format!("the file {path} may be on a network file system ({name})"),
+            "locks do not work across machines, nor between a virtual machine and its host",
+        ),
+        Some(name) => Finding::risk(
             "disk",
             format!("the file {path} is on a network file system ({name})"),
             "locks do not work across machines and may be unreliable on one; move the file to a local disk",
@@ -23,6 +40,28 @@ pub(crate) fn finding(file: &Path) -> Finding {
         ),
         None => Finding::ok("disk", format!("the file is {path}")),
     }
+}
+
+/// Describes how the file has a name in another place, apart from symbolic links, which SQLite resolves.
+/// <https://www.sqlite.org/howtocorrupt.html#_multiple_links_to_the_same_file>
+#[cfg(unix)]
+fn second_name(path: &Path) -> Option<&'static str> {
+    use std::os::unix::fs::MetadataExt;
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+        // statx(2) reports this since Linux 5.8.
+        let found = statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
+        if found.is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)) {
+            return Some("is mounted without its directory");
+        }
+    }
+    (path.metadata().ok()?.nlink() > 1).then_some("has another hard link")
+}
+
+#[cfg(not(unix))]
+fn second_name(_path: &Path) -> Option<&'static str> {
+    None
 }
 
 /// The name of the network file system that the file is on.
@@ -51,6 +90,43 @@ fn network_fs_name(path: &Path) -> Option<&'static str> {
 #[cfg(not(target_os = "linux"))]
 fn network_fs_name(_path: &Path) -> Option<&'static str> {
     None
+}
+
+/// The device and inode of a file.
+pub(crate) type FileId = (u64, u64);
+
+/// Returns the identity of a file, or `None` if it does not exist.
+#[cfg(unix)]
+pub(crate) fn file_id(path: &Path) -> io::Result<Option<FileId>> {
+    use std::os::unix::fs::MetadataExt;
+    match path.metadata() {
+        Ok(file) => Ok(Some((file.dev(), file.ino()))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Windows does not delete a file that SQLite has open (`winOpen` in its source omits `FILE_SHARE_DELETE`).
+#[cfg(not(unix))]
+pub(crate) fn file_id(_path: &Path) -> io::Result<Option<FileId>> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Resolves the symbolic links in the path of a file that may not exist yet. SQLite keeps the side files beside that path
+/// (`unixFullPathname` in its source).
+pub(crate) fn resolve(path: &Path) -> PathBuf {
+    const MAX_LINKS: usize = 40;
+    let mut path = path.to_owned();
+    for _ in 0..MAX_LINKS {
+        let Ok(target) = path.read_link() else { break };
+        path.pop();
+        path.push(target);
+    }
+    let directory = path.parent().and_then(|it| it.canonicalize().ok());
+    match (directory, path.file_name()) {
+        (Some(directory), Some(name)) => directory.join(name),
+        _ => path,
+    }
 }
 
 /// Checks that this user has write permission for `path`.

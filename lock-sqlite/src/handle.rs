@@ -39,9 +39,7 @@ pub struct SqliteLock {
     pub(crate) reader: Connection,
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) groups: RowEngine<GroupRows>,
-    /// Set when the file has the tables for shared locks.
-    pub(crate) can_share: AtomicBool,
-    /// Lets concurrent requests share one migration that adds those tables.
+    /// Lets concurrent requests share one migration that adds the tables for shared locks.
     pub(crate) migration: KeyBatcher<(), (), ()>,
     pub(crate) handle: HandleId,
     pub(crate) file: File,
@@ -89,27 +87,32 @@ impl SqliteLock {
         if self.is_closed() {
             return Err(StoreError::closed());
         }
-        if self.can_share.load(Ordering::Acquire) {
+        let has_sharing = &self.file.files.has_sharing;
+        if has_sharing.load(Ordering::Acquire) {
             return Ok(());
         }
         let file = self.file.clone();
         let add = move |requests: Vec<()>| {
             let file = file.clone();
             async move {
-                file.with_timeout(schema::add_sharing(&file)).await?;
+                let add = async {
+                    let mut session = schema::open(&file).await?;
+                    schema::add_sharing(&mut session.connection, &file).await
+                };
+                file.with_timeout(add).await?;
                 Ok(requests)
             }
         };
         self.migration.send((), (), add).await?;
-        self.can_share.store(true, Ordering::Release);
+        has_sharing.store(true, Ordering::Release);
         Ok(())
     }
 }
 
 pub(crate) async fn open(path: PathBuf, settings: Settings) -> Result<SqliteLock, StoreError> {
     let file = File::new(path, settings.busy_timeout);
-    let mut connection = file.with_timeout(schema::open(&file)).await?;
-    let version = schema::sqlite_version(&mut connection).await;
+    let mut session = file.with_timeout(schema::open(&file)).await?;
+    let version = schema::sqlite_version(&mut session.connection).await;
     let version = version.map_err(|error| file.error(error))?;
     let mut capabilities = Capabilities::new("sqlite", TokenSource::ServerClock, Durability::Disk);
     capabilities.sharing = Sharing::Full;
@@ -118,7 +121,7 @@ pub(crate) async fn open(path: PathBuf, settings: Settings) -> Result<SqliteLock
     for warning in &capabilities.warnings {
         tracing::warn!(finding = true, file = %file.path.display(), "{warning}");
     }
-    let writer = Connection::open(file.clone(), connection).await?;
+    let writer = Connection::open(file.clone(), session).await?;
     let waiters = waiters_of(&file.path, settings.claim_window);
     Ok(SqliteLock {
         capabilities,
@@ -130,7 +133,6 @@ pub(crate) async fn open(path: PathBuf, settings: Settings) -> Result<SqliteLock
         writer,
         reader: Connection::unopened(file.clone()),
         waiters,
-        can_share: AtomicBool::new(false),
         migration: KeyBatcher::default(),
         handle: HandleId::new(),
         file,

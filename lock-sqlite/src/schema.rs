@@ -2,13 +2,17 @@
 
 use std::{
     io,
+    sync::atomic::Ordering,
     time::{Duration, Instant},
 };
 
 use lock_core::StoreError;
-use sqlx::{ConnectOptions, Connection as _, Row, SqliteConnection};
+use sqlx::{Connection as _, Row, SqliteConnection};
 
-use crate::{connection::File, disk};
+use crate::{
+    connection::{File, Session},
+    disk,
+};
 
 /// "dlck": marks a file as distlock's, <https://www.sqlite.org/fileformat.html#application_id>.
 const APPLICATION_ID: i64 = 0x646c_636b;
@@ -24,7 +28,7 @@ const CREATE: &str = concat!(
 );
 
 /// Opens a connection, and creates the schema if the file is empty.
-pub(crate) async fn open(file: &File) -> Result<SqliteConnection, StoreError> {
+pub(crate) async fn open(file: &File) -> Result<Session, StoreError> {
     let until = Instant::now() + file.busy_timeout;
     loop {
         match try_open(file).await {
@@ -37,12 +41,20 @@ pub(crate) async fn open(file: &File) -> Result<SqliteConnection, StoreError> {
     }
 }
 
-async fn try_open(file: &File) -> Result<SqliteConnection, StoreError> {
+async fn try_open(file: &File) -> Result<Session, StoreError> {
     check_permissions(file)?;
+    let mut session = file.connect().await?;
+    check_or_create(&mut session.connection, file).await?;
+    if file.files.has_sharing.load(Ordering::Acquire) {
+        add_sharing(&mut session.connection, file).await?;
+    }
+    session.record_open();
+    Ok(session)
+}
+
+async fn check_or_create(connection: &mut SqliteConnection, file: &File) -> Result<(), StoreError> {
     let to_store_error = |error| file.error(error);
-    let options = file.options().create_if_missing(true);
-    let mut connection = options.connect().await.map_err(to_store_error)?;
-    let state = state(&mut connection).await.map_err(to_store_error)?;
+    let state = state(connection).await.map_err(to_store_error)?;
     let refuse = |what: String| {
         let path = file.path.display();
         Err(StoreError::permanent(format!("lock file {path}: {what}")))
@@ -52,7 +64,7 @@ async fn try_open(file: &File) -> Result<SqliteConnection, StoreError> {
             version: VERSION,
             has_old_clock,
         } => {
-            if let Some(table) = table_without_key(&mut connection)
+            if let Some(table) = table_without_key(connection)
                 .await
                 .map_err(to_store_error)?
             {
@@ -61,15 +73,15 @@ async fn try_open(file: &File) -> Result<SqliteConnection, StoreError> {
                      that use it and delete the file"
                 ));
             }
-            if has_old_clock && let Err(error) = replace_clock_view(&mut connection).await {
+            if has_old_clock && let Err(error) = replace_clock_view(connection).await {
                 tracing::debug!(%error, "cannot update the clock view");
             }
         }
         FileState::Empty => {
-            use_wal(&mut connection, file).await?;
+            use_wal(connection, file).await?;
             // An error drops the connection, which rolls back the transaction.
             sqlx::raw_sql(CREATE)
-                .execute(&mut connection)
+                .execute(&mut *connection)
                 .await
                 .map_err(to_store_error)?;
         }
@@ -83,33 +95,38 @@ async fn try_open(file: &File) -> Result<SqliteConnection, StoreError> {
             return refuse("it is a database of another program; it was left untouched".to_owned());
         }
     }
-    use_wal(&mut connection, file).await?;
-    Ok(connection)
+    use_wal(connection, file).await?;
+    // SQLite opens the side files with the first read in WAL mode.
+    let read = sqlx::raw_sql("PRAGMA schema_version")
+        .execute(connection)
+        .await;
+    read.map(drop).map_err(to_store_error)
 }
 
 /// Adds the tables and columns for shared locks, if they are missing.
-pub(crate) async fn add_sharing(file: &File) -> Result<(), StoreError> {
+pub(crate) async fn add_sharing(
+    connection: &mut SqliteConnection,
+    file: &File,
+) -> Result<(), StoreError> {
     let to_store_error = |error| file.error(error);
     let has_sharing = async |connection: &mut SqliteConnection| {
         let tables = "SELECT count(*) FROM sqlite_schema WHERE name = 'limits'";
         let tables = sqlx::query_scalar(tables).fetch_one(connection).await;
         tables.map(|tables: i64| tables > 0)
     };
-    let mut connection = file.options().connect().await.map_err(to_store_error)?;
-    if has_sharing(&mut connection).await.map_err(to_store_error)? {
+    if has_sharing(connection).await.map_err(to_store_error)? {
         return Ok(());
     }
-    // An error drops the connection, which rolls back the transaction.
     let added = sqlx::raw_sql(include_str!("sharing.sql"))
-        .execute(&mut connection)
+        .execute(&mut *connection)
         .await;
     let Err(error) = added else {
         return Ok(());
     };
-    drop(connection);
+    // This fails if the transaction has not begun.
+    let _ = sqlx::raw_sql("ROLLBACK").execute(&mut *connection).await;
     // Another process may have migrated the file first.
-    let mut connection = file.options().connect().await.map_err(to_store_error)?;
-    match has_sharing(&mut connection).await {
+    match has_sharing(connection).await {
         Ok(true) => Ok(()),
         _ => Err(to_store_error(error)),
     }

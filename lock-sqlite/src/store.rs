@@ -95,6 +95,11 @@ impl DistributedLock for SqliteLock {
         self.group(key).await
     }
 
+    async fn shorten(&self, claim: &Claim) -> Result<(), StoreError> {
+        self.ensure_sharing().await?;
+        self.groups.shorten(claim).await
+    }
+
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         self.ensure_sharing().await?;
         self.groups.remove(key, owner).await

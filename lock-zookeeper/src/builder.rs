@@ -212,7 +212,7 @@ impl ZooKeeperLockBuilder {
     }
 
     fn connect_boxed(self) -> Boxed<Result<ZooKeeperLock>> {
-        Box::pin(self.connect_inner())
+        Box::pin(async { lock_core::read_recorded_offset(self.connect_inner().await?).await })
     }
 
     async fn connect_inner(#[allow(unused_mut)] mut self) -> Result<ZooKeeperLock> {

@@ -63,7 +63,7 @@ impl Drop for CreationGuard {
 #[derive(Clone, Debug)]
 pub(crate) struct ClaimNode {
     pub(crate) session: Client,
-    _slot: Arc<Slot>,
+    pub(crate) slot: Arc<Slot>,
     pub(crate) path: String,
     pub(crate) data: Data,
     /// The data version that this process last wrote. A later version may contain a release request.
@@ -126,7 +126,7 @@ impl ClaimNode {
     pub(crate) fn new(slot: Arc<Slot>, path: String, data: Data, stat: &Stat) -> Self {
         Self {
             session: slot.session.clone(),
-            _slot: slot,
+            slot,
             path,
             data,
             version: stat.version,

@@ -45,6 +45,7 @@ impl StoreState {
         Data {
             ttl: data.ttl.max(self.granted_ttl(claim).as_millis()),
             waited: waited.or(data.waited),
+            expires: false,
             ..data.clone()
         }
     }

@@ -8,7 +8,7 @@
 //!
 //! | Child node | Content |
 //! | --- | --- |
-//! | `OWNER-HOLD-SEQUENCE` | An ephemeral exclusive request: JSON with `ttl` in ms, `host`, `pid`, `label` and optionally `revocation` and `waited`, the ms until the grant, which counts only in a holder |
+//! | `OWNER-HOLD-SEQUENCE` | An ephemeral exclusive request: JSON with `ttl` in ms, `host`, `pid`, `label` and optionally `revocation`; `waited`, the ms until the grant, which counts only in a holder; and `expires`, which lets others delete the node `ttl` after its last write |
 //! | `OWNER-HOLD-PERMITS.LIMIT_SEQUENCE` | The same, for a shared request |
 //! | `limit-NUMBER` | The persistent `set_limit` override |
 //!
@@ -131,6 +131,9 @@ pub(crate) struct Data {
     /// The milliseconds between its creation and the grant, if it had to wait. It means nothing in a waiter's node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) waited: Option<u64>,
+    /// Whether its guard is gone, so that any client may delete the node `ttl` after its `mtime`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) expires: bool,
 }
 
 /// The data of a lock's node, as JSON; empty while it has a single hold.
@@ -233,7 +236,7 @@ mod tests {
             junk in "[\",:0-9a\u{e9}{}\\[\\]-]{0,4}",
         ) {
             let asker = Arc::new(Asker::new(label, "host".to_owned(), 7).unwrap());
-            let data = Data { ttl, asker, revocation: reason.map(Arc::from), waited };
+            let data = Data { ttl, asker, revocation: reason.map(Arc::from), waited, expires: waited.is_some() };
             let nodes = modes.keys().cloned().collect();
             let entries = Entries { token, nodes, founder: founder.map(OwnerId::from_u128), modes };
             let stored = [to_bytes(&data), to_bytes(&entries)];

@@ -184,6 +184,10 @@ impl DistributedLock for ZooKeeperLock {
         self.with_retries(|| self.shared.inspect_group(key)).await
     }
 
+    async fn shorten(&self, claim: &Claim) -> Result<(), StoreError> {
+        self.with_retries(|| self.shared.shorten(claim)).await
+    }
+
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         self.with_operation_timeout(self.shared.remove_member(key, owner))
             .await
@@ -243,6 +247,10 @@ impl DistributedLock for ZooKeeperLock {
             shared: self.shared.clone(),
             closed: AtomicBool::new(false),
         }))
+    }
+
+    async fn server_changed(&self) {
+        self.shared.sessions.connection_broken.notified().await;
     }
 
     async fn close(&self) -> Result<(), StoreError> {

@@ -61,6 +61,9 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
     if parts.fragment.is_some() {
         return Err("it contains a `#`; encode that as `%23`".to_owned());
     }
+    if parts.path.contains(',') {
+        return Err("its path has a comma; write the path once, after the last host, and a comma in it as `%2C`".to_owned());
+    }
     let chroot = decode(parts.path.trim_end_matches('/'))?;
     if !chroot.split('/').skip(1).all(is_name) {
         return Err("its path is not a valid node path".to_owned());

@@ -26,9 +26,21 @@ impl StoreState {
         };
         let _kept = self.claims.keep_position(&id);
         let notified = claim_node.turn.notified();
-        if let Either::Right((true, _)) =
-            select(pin!(notified), pin!(watch(&claim_node, &lock))).await
-            && !claim_node.is_far_back()
+        let Some(wait_for) = claim_node.wait_for.clone() else {
+            return;
+        };
+        let is_far_back = claim_node.is_far_back();
+        let watch = Watch {
+            wait_for,
+            lock,
+            seen: claim_node.seen,
+            is_far_back,
+        };
+        let bytes = watch.path_bytes();
+        let changed = move |session| watch.clone().changed(session);
+        let changed = self.sessions.watch(&claim_node.slot, bytes, changed);
+        if let Either::Right((Some(true), _)) = select(pin!(notified), pin!(changed)).await
+            && !is_far_back
         {
             self.claims.update(&id, |node| node.expects_turn = true);
         }
@@ -65,40 +77,55 @@ impl ClaimNode {
     }
 }
 
-/// Waits for a change, and returns whether that was the deletion of the node in [`WaitFor::Gone`].
-async fn watch(claim_node: &ClaimNode, lock: &str) -> bool {
-    let session = &claim_node.session;
-    let watcher = match &claim_node.wait_for {
-        // The node has no children, so this only reports its deletion.
-        Some(WaitFor::Gone(node)) => match session.list_and_watch_children(node).await {
-            Ok((_, watcher)) => {
-                return watcher.changed().await.event_type == EventType::NodeDeleted;
-            }
-            Err(Error::NoNode) => return true,
-            Err(_) => None,
-        },
-        Some(WaitFor::Changed(node)) => match session.check_and_watch_stat(node).await {
-            Ok((Some(stat), watcher)) if stat.version == 0 && claim_node.is_far_back() => {
-                Some(watcher)
-            }
-            Ok((Some(_), watcher)) => match session.check_stat(lock).await {
-                Ok(Some(now)) if (now.version, now.cversion) != claim_node.seen => return false,
-                _ => Some(watcher),
-            },
-            Ok((None, _)) => return false,
-            Err(_) => None,
-        },
-        Some(WaitFor::Lock) => {
-            changed_since(session, lock, claim_node.seen).await;
-            return false;
+/// What a waiter watches, and what it knew when it was refused.
+#[derive(Clone)]
+struct Watch {
+    wait_for: WaitFor,
+    lock: String,
+    seen: Versions,
+    is_far_back: bool,
+}
+
+impl Watch {
+    /// The length of the watched paths.
+    fn path_bytes(&self) -> usize {
+        match &self.wait_for {
+            WaitFor::Gone(node) | WaitFor::Changed(node) => node.len(),
+            WaitFor::Lock => 2 * self.lock.len(),
         }
-        None => return false,
-    };
-    match watcher {
-        Some(watcher) => drop(watcher.changed().await),
-        None => pending().await,
     }
-    false
+
+    /// Waits for a change, and returns whether that was the deletion of the node in [`WaitFor::Gone`].
+    async fn changed(self, session: Client) -> bool {
+        let watcher = match &self.wait_for {
+            // The node has no children, so this only reports its deletion.
+            WaitFor::Gone(node) => match session.list_and_watch_children(node).await {
+                Ok((_, watcher)) => {
+                    return watcher.changed().await.event_type == EventType::NodeDeleted;
+                }
+                Err(Error::NoNode) => return true,
+                Err(_) => None,
+            },
+            WaitFor::Changed(node) => match session.check_and_watch_stat(node).await {
+                Ok((Some(stat), watcher)) if stat.version == 0 && self.is_far_back => Some(watcher),
+                Ok((Some(_), watcher)) => match session.check_stat(&self.lock).await {
+                    Ok(Some(now)) if (now.version, now.cversion) != self.seen => return false,
+                    _ => Some(watcher),
+                },
+                Ok((None, _)) => return false,
+                Err(_) => None,
+            },
+            WaitFor::Lock => {
+                changed_since(&session, &self.lock, self.seen).await;
+                return false;
+            }
+        };
+        match watcher {
+            Some(watcher) => drop(watcher.changed().await),
+            None => pending().await,
+        }
+        false
+    }
 }
 
 /// Waits until the lock node's versions differ from `seen`.

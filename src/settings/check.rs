@@ -74,12 +74,14 @@ fn check_options(config: &LockConfig) -> Result<(), InvalidSetting> {
     if let Some(prefix) = &config.prefix {
         let users = if config.also_prefix.is_some() { 1 } else { 2 };
         check_prefix("prefix", prefix, config.urls().take(users))?;
+        check_plain_prefix(prefix)?;
     }
     for (name, section) in config.sections() {
         let fits = |url: &&str| store_of(url) == Some(name) && section.conflict_with(url).is_none();
         check_section(name, section, config.urls().find(fits).unwrap_or(url))?;
     }
-    check_tls(config)
+    check_tls(config)?;
+    check_targets(config)
 }
 
 fn check_token_offset(config: &LockConfig) -> Result<(), InvalidSetting> {
@@ -252,6 +254,18 @@ fn check_name(key: &str, rule: NameRule, name: &str) -> Result<(), InvalidSettin
     Err(InvalidSetting::new(key, message))
 }
 
+/// Describes a URL to which the `tls` settings do not apply.
+pub(super) fn without_tls(url: &str) -> String {
+    let descriptor = Store::of(url).and_then(Store::descriptor);
+    match descriptor.map_or(&[][..], |it| it.tls_schemes) {
+        [] => "the store of `url` does not use TLS".to_owned(),
+        schemes => format!(
+            "`url` does not use TLS; a TLS URL begins with `{}:`",
+            schemes.join(":` or `")
+        ),
+    }
+}
+
 fn check_tls(config: &LockConfig) -> Result<(), InvalidSetting> {
     let Some(tls) = &config.tls else {
         return Ok(());
@@ -263,15 +277,7 @@ fn check_tls(config: &LockConfig) -> Result<(), InvalidSetting> {
     let descriptor = |url| Store::of(url)?.descriptor();
     let may_use_tls = |url| descriptor(url).is_none_or(|it| it.may_use_tls(url));
     if !config.urls().any(may_use_tls) {
-        let schemes = descriptor(config.url.expose()).map_or(&[][..], |it| it.tls_schemes);
-        let message = match schemes {
-            [] => "the store of `url` does not use TLS".to_owned(),
-            _ => format!(
-                "`url` does not use TLS; a TLS URL begins with `{}:`",
-                schemes.join(":` or `")
-            ),
-        };
-        return Err(InvalidSetting::new("tls", message));
+        return Err(InvalidSetting::new("tls", without_tls(config.url.expose())));
     }
     match (&tls.certificate, &tls.key) {
         (Some(_), None) => Err(InvalidSetting::new(
@@ -286,15 +292,37 @@ fn check_tls(config: &LockConfig) -> Result<(), InvalidSetting> {
     }
 }
 
-/// Returns a warning if the prefix has quotes or whitespace around it. Some sources of settings strip
-/// them and others do not, so two programs could use different locks.
-pub(super) fn ambiguous_prefix(config: &LockConfig) -> Option<String> {
-    let prefix = config.prefix.as_deref()?;
-    let is_around = |c: char| c.is_whitespace() || matches!(c, '"' | '\'');
-    let plain = prefix.trim_matches(is_around);
-    (plain != prefix).then(|| {
-        format!("`prefix` is {prefix:?}; a program whose prefix is {plain:?} uses different locks")
-    })
+/// Rejects quotes and whitespace around the prefix. Some sources of settings strip them and others do not, so two programs
+/// would use different locks.
+fn check_plain_prefix(prefix: &str) -> Result<(), InvalidSetting> {
+    let plain = prefix.trim_matches(|c: char| c.is_whitespace() || matches!(c, '"' | '\''));
+    if plain == prefix {
+        return Ok(());
+    }
+    let message = format!(
+        "it is {prefix:?}, which selects other locks than {plain:?}; remove the quotes or whitespace around it"
+    );
+    Err(InvalidSetting::new("prefix", message))
+}
+
+/// Checks each URL against the other settings.
+fn check_targets(config: &LockConfig) -> Result<(), InvalidSetting> {
+    let ttl = Some(config.ttl).filter(|ttl| *ttl != LockConfig::default().ttl);
+    let stores = [("url", config.new_prefix()), ("also", config.old_prefix())];
+    for (url, (key, prefix)) in config.urls().zip(stores) {
+        let (url, _) = split_token_offset(url).unwrap_or_default();
+        let (target, section) = config.target(&url, prefix);
+        let defaults = Store::of(&url).and_then(Store::defaults);
+        if let Some(section) = section.or(defaults.as_deref())
+            && let Err(Error::InvalidConfig { what }) = section.check_target(target, ttl)
+        {
+            // A message that begins with a key is about that setting.
+            let named = what.strip_prefix('`').and_then(|it| it.split_once("`: "));
+            let (key, what) = named.unwrap_or((key, &what));
+            return Err(InvalidSetting::new(key, what));
+        }
+    }
+    Ok(())
 }
 
 /// Whether `text` is a valid duration for the key `name`.

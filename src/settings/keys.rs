@@ -10,7 +10,7 @@ use lock_core::backend::{
 
 use super::LockConfig;
 use crate::{
-    Both, TokenOffset, Wait,
+    Both, Finding, TokenOffset, Wait,
     stores::{MEMORY, STORES, Store},
 };
 
@@ -82,6 +82,14 @@ const POSITIVE: Range = Range::Count(1, u32::MAX as u64);
 const LABEL: NameRule = NameRule {
     expected: "1 to 255 bytes, without control characters",
     is_valid: |label| (1..=255).contains(&label.len()) && !label.contains(char::is_control),
+};
+
+const ALLOW: NameRule = NameRule {
+    expected: "any of `disk`, `eviction`, `replication` and `version`, separated by commas",
+    is_valid: |list| {
+        list.split(',')
+            .all(|it| Finding::RISKS.contains(&it.trim()))
+    },
 };
 
 const MOVE: NameRule = NameRule {
@@ -202,6 +210,12 @@ pub(super) fn client_keys(config: &LockConfig) -> Vec<Key> {
             "metrics_by_key",
             config.metrics_by_key,
             "Labels metrics with the lock key, adding series for every key.",
+        ),
+        Key::new(
+            "allow",
+            Range::Name(ALLOW),
+            config.allow.as_deref(),
+            "Accepts [risks](#risky-stores) with which a healthy store can grant a lock twice.",
         ),
         file(
             "tls.ca",

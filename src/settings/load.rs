@@ -9,12 +9,9 @@ use std::{
 };
 
 use config::{Config, ConfigError, Environment, Map, Value, ValueKind};
-use lock_core::backend::config::{InvalidSetting, Key};
+use lock_core::backend::config::InvalidSetting;
 
-use super::{
-    LockConfig, check, file,
-    keys::{self, KEYS},
-};
+use super::{LockConfig, check, file, keys, unknown};
 use crate::{Error, Result};
 
 /// The sources of settings; later ones take precedence.
@@ -259,13 +256,22 @@ impl Source {
             let what = if store.is_some_and(|store| store.defaults().is_none()) {
                 format!("the store is not compiled in; enable the feature `{section}`")
             } else if !is_section && keys::find(name).is_none() {
-                format!("there is no such setting{}", suggestion(name))
+                let hint = unknown::suggestion(name).map(|key| self.hint(key));
+                format!("there is no such setting{}", hint.unwrap_or_default())
             } else {
                 continue;
             };
             return Err(invalid(format!("`{name}`: {what} ({})", self.origin(name))));
         }
         Ok(names)
+    }
+
+    /// Returns a clause with the right spelling of `key` in this source.
+    pub(super) fn hint(&self, key: &str) -> String {
+        match self {
+            Self::Variables { .. } => format!("; did you mean `{key}`, the {}?", self.origin(key)),
+            _ => format!("; did you mean `{key}`?"),
+        }
     }
 
     /// Describes where this source sets `key`, for error messages.
@@ -346,24 +352,6 @@ impl config::Source for ParsedSource {
 
     fn collect(&self) -> Result<Map<String, Value>, ConfigError> {
         Ok(self.0.clone())
-    }
-}
-
-/// Suggests a similar key.
-fn suggestion(name: &str) -> String {
-    let name = name.to_lowercase().replace('-', "_");
-    let last_of = |name: &'_ str| name.rsplit('.').next().unwrap_or_default().to_owned();
-    let last = last_of(&name);
-    let shares = |key: &&Key| {
-        let known = last_of(&key.name);
-        known == last || known.contains(&last) || last.contains(&known)
-    };
-    let distance = |key: &&Key| strsim::damerau_levenshtein(&last_of(&key.name), &last);
-    let keys = || KEYS.iter().filter(|_| (1..100).contains(&last.len()));
-    let nearest = || keys().min_by_key(distance).filter(|key| distance(key) <= 2);
-    match keys().find(shares).or_else(nearest) {
-        Some(key) => format!("; did you mean `{}`?", key.name),
-        None => String::new(),
     }
 }
 

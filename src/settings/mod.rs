@@ -8,10 +8,11 @@ mod open;
 #[cfg(test)]
 mod page;
 mod tools;
+mod unknown;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use lock_core::backend::config::{StoreConfig, StoreUrl, TlsConfig, duration};
+use lock_core::backend::config::{StoreConfig, StoreUrl, TlsConfig, duration, not_null};
 use serde::Deserialize;
 
 use crate::{DistributedLock, LockClient, Result, Wait, stores::with_stores};
@@ -71,6 +72,7 @@ macro_rules! define_config {
             /// The store. Required.
             pub url: StoreUrl,
             /// A namespace that separates applications sharing a store; `None` selects the store's default.
+            #[serde(deserialize_with = "not_null")]
             pub prefix: Option<String>,
             /// The old store during a move: every lock is held there too; see [`Both`](crate::Both).
             pub also: Option<StoreUrl>,
@@ -108,6 +110,8 @@ macro_rules! define_config {
             pub label: Option<String>,
             /// Whether every metric has the lock's key as a label.
             pub metrics_by_key: bool,
+            /// The accepted [risks](crate::LockClientBuilder::allow) of the store, separated by commas.
+            pub allow: Option<String>,
             /// Certificates for a store with TLS.
             pub tls: Option<TlsConfig>,
             $(
@@ -137,6 +141,7 @@ macro_rules! define_config {
                     strict_fifo: false,
                     label: None,
                     metrics_by_key: false,
+                    allow: None,
                     tls: None,
                     $(
                         #[cfg(feature = $feature)]
@@ -209,7 +214,7 @@ impl LockConfig {
     /// # Errors
     ///
     /// * [`Error::InvalidConfig`](crate::Error::InvalidConfig) like [`check`](Self::check), for a certificate
-    ///   that cannot be read, and for a store that is not compiled in.
+    ///   that cannot be read, a store that is not compiled in, and a risk that is not in [`allow`](Self::allow).
     /// * [`Error::Store`](crate::Error::Store) if the store is unreachable or rejects the client.
     ///
     /// # Cancel safety
@@ -245,9 +250,21 @@ impl LockConfig {
         if let Some(interval) = self.renewal {
             client = client.renew_every(interval);
         }
+        for subject in self.allowed() {
+            client = client.allow(subject);
+        }
         if let Some(label) = &self.label {
             client = client.label(label);
         }
         client.build()
+    }
+
+    /// Returns the subjects in `allow`.
+    #[doc(hidden)]
+    pub fn allowed(&self) -> impl Iterator<Item = &str> {
+        self.allow
+            .iter()
+            .flat_map(|it| it.split(','))
+            .map(str::trim)
     }
 }

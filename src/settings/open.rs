@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use lock_core::backend::{
     DEFAULT_PREFIX,
-    config::{Opening, StoreUrl, Target},
+    config::{InvalidSetting, Opening, StoreConfig, StoreUrl, Target},
 };
 
-use super::{LockConfig, check};
+use super::LockConfig;
 use crate::{
     Both, DistributedLock, Error, Result, TokenOffset, connect::prepare_with, stores::Store,
 };
@@ -44,11 +44,8 @@ impl LockConfig {
 
     pub(super) async fn open(&self) -> Result<Arc<dyn DistributedLock>> {
         self.check()?;
-        if let Some(warning) = check::ambiguous_prefix(self) {
-            tracing::warn!("{warning}");
-        }
         let Some(both) = self.open_both().await? else {
-            return TokenOffset::apply_recorded(self.prepare_new()?.await?).await;
+            return self.prepare_new()?.await;
         };
         let findings = both.capabilities().findings();
         if let Some(warning) = findings.iter().find(|finding| finding.subject == "move") {
@@ -78,9 +75,17 @@ impl LockConfig {
         self.prepare(&self.url, self.new_prefix(), offset)
     }
 
-    /// Prepares to open `url`, with the store section and the TLS settings if they apply to it.
     fn prepare(&self, url: &StoreUrl, prefix: &str, offset: TokenOffset) -> Result<Opening> {
-        let url = url.expose();
+        let (target, section) = self.target(url.expose(), prefix);
+        prepare_with(target, section, offset)
+    }
+
+    /// Returns the TLS settings and the store section that apply to `url`.
+    pub(super) fn target<'a>(
+        &'a self,
+        url: &'a str,
+        prefix: &'a str,
+    ) -> (Target<'a>, Option<&'a dyn StoreConfig>) {
         let store = Store::of(url);
         let descriptor = store.and_then(Store::descriptor);
         let uses_tls = descriptor.is_some_and(|it| it.may_use_tls(url));
@@ -88,8 +93,32 @@ impl LockConfig {
         let section = self.sections().find(|(name, section)| {
             store.is_some_and(|store| store.name == *name) && section.conflict_with(url).is_none()
         });
-        let section = section.map(|(_, section)| section);
-        prepare_with(Target { url, prefix, tls }, section, offset)
+        (
+            Target { url, prefix, tls },
+            section.map(|(_, section)| section),
+        )
+    }
+
+    /// Checks the certificate files, which [`check`](Self::check) does not read.
+    #[doc(hidden)]
+    pub fn check_files(&self) -> Result<()> {
+        let Some(tls) = &self.tls else {
+            return Ok(());
+        };
+        let files = [
+            ("tls.ca", &tls.ca),
+            ("tls.certificate", &tls.certificate),
+            ("tls.key", &tls.key),
+        ];
+        for (key, file) in files {
+            if let Some(file) = file
+                && let Err(error) = file.metadata()
+            {
+                let message = format!("{} cannot be read: {error}", file.display());
+                return Err(InvalidSetting::new(key, message).into());
+            }
+        }
+        self.prepare_new().map(drop)
     }
 }
 

@@ -137,7 +137,7 @@ fn check_enforces_every_key_range() {
             Range::Time(min, max, words) => {
                 let text = |time| json!(format_limit(time));
                 let mut invalid = vec![json!("soon"), text(max * 2)];
-                if let Some(half) = Some(min / 2).filter(|_| !min.is_zero()) {
+                if let Some(half) = (!min.is_zero()).then_some(min / 2) {
                     invalid.push(text(half));
                 }
                 let words = words.iter().map(|word| json!(word));

@@ -1,18 +1,21 @@
 //! Loads only the settings that select the locks, for tools that share an application's configuration.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 use config::{Map, Value, ValueKind};
 use lock_core::backend::{
     config::{Key, Range, Value as KeyValue},
-    url::redact,
+    parameter::is_decisive,
+    security::{Demand, needs_tls},
+    url::{Parts, redact},
 };
 
 use super::{
     LockConfig, StoreUrl,
-    check::{ambiguous_prefix, check, is_valid_duration},
+    check::{check, is_valid_duration, without_tls},
     keys::{self, KEYS, format_value, in_section},
-    load::{LockConfigLoader, Source, merge},
+    load::{LockConfigLoader, Source, invalid, merge},
+    unknown::meant_key,
 };
 use crate::{Result, split_token_offset, store_of, stores::Store};
 
@@ -26,6 +29,9 @@ pub struct StoreSettings {
     pub in_force: Vec<SettingInForce>,
     /// Warnings about settings that are ignored or may have an unintended effect.
     pub passed_over: Vec<String>,
+    /// The first setting that was ignored because it is for another store, with its origin.
+    #[doc(hidden)]
+    pub for_other_store: Option<String>,
 }
 
 /// A setting with its value and its origin.
@@ -42,10 +48,11 @@ pub struct SettingInForce {
 
 impl LockConfigLoader {
     /// Reads only the settings that decide which locks are used: `url`, `prefix`, `tls`, the section of the
-    /// store and the settings of a move; and also `ttl` and `operation_timeout`.
+    /// store and the settings of a move; and also `allow`, `ttl` and `operation_timeout`.
     ///
     /// This is for tools that use an application's locks, but have their own options for holding and waiting. It
-    /// ignores unknown variables and settings for other stores; [`StoreSettings::passed_over`] lists them.
+    /// ignores unknown variables and settings for other stores, unless they could select other locks or protect them.
+    /// [`StoreSettings::passed_over`] lists them.
     ///
     /// # Errors
     ///
@@ -58,12 +65,11 @@ impl LockConfigLoader {
         };
         let urls = [Some(last("url").unwrap_or_default()), last("also")];
         let urls: Vec<_> = urls.into_iter().flatten().collect();
-        let mut passed_over = Vec::new();
+        let mut ignored = Vec::new();
         for (source, values) in &mut sources {
-            retain(source, values, &urls, &mut passed_over);
+            retain(source, values, &urls, &mut ignored);
         }
         let (config, origins, values) = merge(sources, check)?;
-        passed_over.extend(ambiguous_prefix(&config));
         let values = flatten(&values);
         let used = KEYS
             .iter()
@@ -84,12 +90,140 @@ impl LockConfigLoader {
                 origin: origins.get(source).cloned(),
             })
         });
+        let mut in_force = Vec::from_iter(in_force);
+        for setting in &ignored {
+            setting.check(&config, &in_force)?;
+        }
+        in_force.splice(1..1, address(&config, origins.get("url")));
+        let for_other_store = ignored.iter().find(|it| it.reason == OTHER_STORE);
         Ok(StoreSettings {
-            in_force: in_force.collect(),
+            in_force,
             config,
-            passed_over,
+            for_other_store: for_other_store.map(IgnoredSetting::to_string),
+            passed_over: ignored.iter().map(IgnoredSetting::to_string).collect(),
         })
     }
+}
+
+const OTHER_STORE: &str = "it does not apply to this store";
+const UNKNOWN: &str = "there is no such setting";
+
+/// A key or a variable that has no effect.
+struct IgnoredSetting {
+    name: String,
+    /// It may be a secret.
+    value: String,
+    reason: &'static str,
+    source: Source,
+}
+
+impl IgnoredSetting {
+    /// Applies the rule of [`lock_core::backend::parameter`].
+    fn check(&self, config: &LockConfig, in_force: &[SettingInForce]) -> Result<()> {
+        let Self {
+            name,
+            value,
+            source,
+            ..
+        } = self;
+        let (url, origin) = (config.url.expose(), source.origin(name));
+        let store = store_of(url).unwrap_or_default();
+        // Beside a chosen store, a URL under a name that resembles no setting is for something else.
+        let is_url = url == "sqlite:" && value.contains(":/") && store_of(value).is_some();
+        let key = match self.reason {
+            UNKNOWN => meant_key(name, store).or(is_url.then(|| "url".to_owned())),
+            _ => Some(name.clone()),
+        };
+        // A variable such as `DISTLOCK_SSL=true` needs a URL that uses TLS.
+        let asks_for_tls = Demand::of(name, value).is_some_and(|it| it != Demand::Nothing);
+        let asks_for_tls = asks_for_tls && !needs_tls(url.split_once('?').map(|it| it.1));
+        let key = key.filter(|key| is_decisive(key));
+        let Some(key) = key.or(asks_for_tls
+            .then(|| "tls.".to_owned())
+            .filter(|_| !has_tls_scheme(url)))
+        else {
+            return Ok(());
+        };
+        let is_harmless = match in_force.iter().find(|it| it.key == key) {
+            // A script may have read the file, or passed it as an option.
+            Some(setting)
+                if name.ends_with("_file") && setting.origin.is_some() && url != "sqlite:" =>
+            {
+                true
+            }
+            _ if in_force
+                .iter()
+                .any(|it| it.origin == Some(format!("in {value}"))) =>
+            {
+                true
+            }
+            // A template may have built the URL from such variables.
+            _ if key == "url" && store == "redis" && value == "0" => {
+                Parts::split(url).is_some_and(|it| ["", "/", "/0"].contains(&it.path))
+            }
+            _ if key == "url" => config.urls().any(|url| has_part(url, value)),
+            Some(setting) => setting.value == *value,
+            // A file has no connection to protect.
+            None if key.starts_with("tls.") => store == "sqlite",
+            None => relevance_for(&key, &config.url) == Relevance::OtherStore,
+        };
+        match self.reason {
+            _ if is_harmless => Ok(()),
+            UNKNOWN if key == "tls." => Err(invalid(format!(
+                "`{name}`: {UNKNOWN}; ask for TLS in `url` ({origin})"
+            ))),
+            UNKNOWN => Err(invalid(format!(
+                "`{name}`: {UNKNOWN}{} ({origin})",
+                source.hint(&key)
+            ))),
+            _ => Err(invalid(format!(
+                "`{name}`: {} ({origin})",
+                without_tls(url)
+            ))),
+        }
+    }
+}
+
+impl fmt::Display for IgnoredSetting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, reason, .. } = self;
+        write!(
+            f,
+            "`{name}` has no effect: {reason} ({})",
+            self.source.origin(name)
+        )
+    }
+}
+
+/// Whether `part` is all of `url`, or lies between two of its delimiters.
+fn has_part(url: &str, part: &str) -> bool {
+    let delimited = |text: &str| format!("/{}/", text.replace([':', '@', ',', '?', '&', '='], "/"));
+    delimited(url).contains(&delimited(part))
+}
+
+/// Whether the scheme alone turns on TLS.
+fn has_tls_scheme(url: &str) -> bool {
+    let descriptor = Store::of(url).and_then(Store::descriptor);
+    descriptor.is_some_and(|it| it.tls_schemes != it.schemes && it.may_use_tls(url))
+}
+
+/// Returns the parts of the server's address that the environment can supply.
+fn address(config: &LockConfig, url_origin: Option<&String>) -> Vec<SettingInForce> {
+    let (url, _) = split_token_offset(config.url.expose()).unwrap_or_default();
+    let defaults = Store::of(&url).and_then(Store::defaults);
+    // A URL that cannot be redacted may have a part of its password in these places.
+    let parts = defaults
+        .filter(|_| redact(&url) != "…")
+        .map(|it| it.address(&url));
+    let setting = |(key, value, origin): (_, _, Option<&str>)| SettingInForce {
+        key,
+        value,
+        origin: match origin {
+            Some("url") => url_origin.cloned(),
+            variable => variable.map(|name| format!("variable {name}")),
+        },
+    };
+    parts.into_iter().flatten().map(setting).collect()
 }
 
 /// Returns the keys that take their value from the URL.
@@ -143,9 +277,8 @@ fn relevance_for(name: &str, url: &StoreUrl) -> Relevance {
     let defaults = Store::of(url).and_then(Store::defaults);
     let descriptor = defaults.as_ref().map(|it| it.descriptor());
     let fits = match name.split('.').next().unwrap_or(name) {
-        "url" | "also" | "also_prefix" | "move" | "token_offset" | "ttl" | "operation_timeout" => {
-            true
-        }
+        "url" | "also" | "also_prefix" | "move" | "token_offset" | "allow" | "ttl"
+        | "operation_timeout" => true,
         "prefix" => descriptor.is_none_or(|it| it.prefix.is_ok()),
         "tls" => descriptor.is_none_or(|it| it.may_use_tls(url)),
         section if keys::store_of_section(section).is_some() => {
@@ -166,37 +299,35 @@ fn retain(
     source: &Source,
     values: &mut Map<String, Value>,
     urls: &[StoreUrl],
-    passed_over: &mut Vec<String>,
+    ignored: &mut Vec<IgnoredSetting>,
 ) {
     let is_known = |name: &str| keys::find(name).is_some();
-    let mut warn = |name: &str, reason: &str| {
-        passed_over.push(format!(
-            "`{name}` has no effect: {reason} ({})",
-            source.origin(name)
-        ));
+    let mut warn = |name: &str, value: &Value, reason| {
+        ignored.push(IgnoredSetting {
+            name: name.to_owned(),
+            value: value.to_string(),
+            reason,
+            source: source.clone(),
+        });
     };
-    let (other_store, unknown) = (
-        "it does not apply to this store",
-        "there is no such setting",
-    );
     values.retain(
         |name, value| match (&mut value.kind, relevance(name, urls)) {
             (ValueKind::Table(section), Relevance::OtherStore) => {
-                for key in section.keys() {
-                    warn(&format!("{name}.{key}"), other_store);
+                for (key, value) in section {
+                    warn(&format!("{name}.{key}"), value, OTHER_STORE);
                 }
                 false
             }
             (_, Relevance::OtherStore) => {
-                warn(name, other_store);
+                warn(name, value, OTHER_STORE);
                 false
             }
             (ValueKind::Table(section), Relevance::Used) if source.is_variables() => {
-                section.retain(|key, _| {
+                section.retain(|key, value| {
                     let name = format!("{name}.{key}");
                     let is_known = is_known(&name);
                     if !is_known {
-                        warn(&name, unknown);
+                        warn(&name, value, UNKNOWN);
                     }
                     is_known
                 });
@@ -208,14 +339,24 @@ fn retain(
             {
                 let is_valid = is_valid_duration(name, &value.to_string());
                 if !is_valid {
-                    warn(name, "it is not a duration such as 30s, or out of range");
+                    warn(
+                        name,
+                        value,
+                        "it is not a duration such as 30s, or out of range",
+                    );
                 }
                 is_valid
             }
             (_, Relevance::Used) => true,
             (_, Relevance::Ignored) if is_known(name) => false,
+            (ValueKind::Table(section), Relevance::Ignored) if source.is_variables() => {
+                for (key, value) in section {
+                    warn(&format!("{name}.{key}"), value, UNKNOWN);
+                }
+                false
+            }
             (_, Relevance::Ignored) if source.is_variables() => {
-                warn(name, unknown);
+                warn(name, value, UNKNOWN);
                 false
             }
             (_, Relevance::Ignored) => true,

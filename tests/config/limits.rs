@@ -55,14 +55,9 @@ fn load_accepts_yaml_aliases_within_limit() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn load_store_shows_default_for_empty_value() {
+fn load_store_rejects_blank_prefix() {
     let directory = ConfigDir::new();
     let file = directory.write("a.yaml", "url: redis://h\nprefix:\n");
-    let in_force = LockConfig::loader()
-        .file(file)
-        .load_store()
-        .unwrap()
-        .in_force;
-    let prefix = in_force.iter().find(|it| it.key == "prefix").unwrap();
-    assert_eq!(prefix.value, "distlock");
+    let error = LockConfig::loader().file(file).load_store().unwrap_err();
+    assert!(error.to_string().contains("`prefix`"), "{error}");
 }

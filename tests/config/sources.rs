@@ -368,8 +368,8 @@ fn label_loads_verbatim_from_every_source() {
 /// `docker --env-file` keeps the quotes around a value, but systemd removes them.
 #[cfg(feature = "redis")]
 #[test]
-fn load_store_warns_of_quoted_or_padded_prefix() {
-    for (prefix, warns) in [
+fn rejects_quoted_or_padded_prefix() {
+    for (prefix, is_rejected) in [
         ("shop", false),
         ("my shop", false),
         ("\"shop\"", true),
@@ -378,14 +378,10 @@ fn load_store_warns_of_quoted_or_padded_prefix() {
     ] {
         let loader =
             LockConfig::loader().variables("D", [("D_URL", "redis://h"), ("D_PREFIX", prefix)]);
-        let settings = loader.load_store().unwrap();
-        assert_eq!(settings.config.prefix.as_deref(), Some(prefix));
-        let warnings = settings.passed_over.join("\n");
-        assert_eq!(
-            warnings.contains(&format!("{prefix:?}")),
-            warns,
-            "{warnings}"
-        );
+        for error in [loader.clone().load().err(), loader.load_store().err()] {
+            let names_it = error.map(|it| it.to_string().contains(&format!("{prefix:?}")));
+            assert_eq!(names_it, is_rejected.then_some(true), "{prefix}");
+        }
     }
 }
 

@@ -21,6 +21,8 @@ fn modules_export_the_same_types_as_the_root() {
     #[expect(unused_imports, reason = "the paths must exist")]
     use {
         distlock::{
+            DistributedLock, Grant, HoldId, Membership, Release, Renewal, SharedAttempt,
+            SharedRenewal, admitted,
             clocks::Clock,
             error_types::RunError,
             fencing::{FenceGate, Passage},

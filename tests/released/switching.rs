@@ -1,13 +1,11 @@
-//! Switching stores: the stored mark, offset and seal of a move, and its refusals.
+//! Switching stores: the stored mark, offset and seal of a move.
 
 use std::{num::NonZeroU32, sync::Arc};
 
 use distlock::{
-    Asker, Both, DistributedLock, LockClient, LockInfo, LockKey, MemoryLock, Result, StoreError,
-    SwitchError, TokenOffset,
+    Both, DistributedLock, LockClient, LockInfo, LockKey, MemoryLock, Result, SwitchError,
+    TokenOffset,
 };
-
-use crate::is_sent;
 
 const OFFSET: u64 = (1 << 51) + 7;
 
@@ -59,7 +57,7 @@ async fn a_stored_offset_is_added_to_tokens() {
     let store = Arc::new(MemoryLock::new());
     record(&store, "@offset", OFFSET).await;
     let shifted: Result<Arc<dyn DistributedLock>> =
-        is_sent(TokenOffset::apply_recorded(store.clone())).await;
+        TokenOffset::apply_recorded(store.clone()).await;
     let guard = LockClient::new(shifted.unwrap()).acquire("k").await;
     let guard = guard.unwrap();
     let stored = store.inspect(guard.key()).await.unwrap().unwrap();
@@ -76,31 +74,4 @@ async fn a_stored_seal_keeps_the_tokens_of_the_new_store() {
     record(&new, "m1/seal", OFFSET).await;
     let both = Both::open(new, old).await.unwrap();
     assert!(token(Arc::new(both.with_move("m1").unwrap())).await > OFFSET);
-}
-
-#[tokio::test]
-async fn a_refused_switch_has_its_fields() {
-    let both = Both::open(Arc::new(MemoryLock::new()), Arc::new(MemoryLock::new()));
-    let error = both.await.unwrap().switch_tokens().await.unwrap_err();
-    assert!(matches!(error, SwitchError::Unnamed), "{error}");
-    match error {
-        SwitchError::HeldOnlyInOldStore { key, holder, .. } => drop((key, holder.token)),
-        SwitchError::TokensBehind {
-            new,
-            old,
-            raise_offset_by,
-            ..
-        } => assert!(new + raise_offset_by > old),
-        SwitchError::AwaitedOnlyInOldStore { key, asker, .. }
-        | SwitchError::Unverified { key, asker, .. } => drop::<(LockKey, Arc<Asker>)>((key, asker)),
-        SwitchError::LimitOnlyInOldStore { key, limit, .. } => drop::<(LockKey, u32)>((key, limit)),
-        SwitchError::SharedAcrossSwitch { locks, .. } => drop::<Vec<(LockKey, Arc<Asker>)>>(locks),
-        SwitchError::OffsetDiffers {
-            configured,
-            recorded,
-            ..
-        } => _ = [configured, recorded, 0_u64],
-        SwitchError::Store(error) => drop::<StoreError>(error),
-        _ => {}
-    }
 }

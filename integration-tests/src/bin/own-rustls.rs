@@ -19,6 +19,7 @@ async fn main() {
         None => println!("provider: none"),
     }
     // This panics if no provider is installed and a dependency has compiled in a second one.
+    #[expect(deprecated, reason = "applications and their libraries still call it")]
     let own = rustls::ClientConfig::builder();
     println!("own TLS: {:?}", own.crypto_provider().secure_random);
 }

@@ -152,7 +152,10 @@ impl MySqlServer {
     /// A global status variable.
     pub async fn status(&self, name: &str) -> u64 {
         let show = sqlx::raw_sql(AssertSqlSafe(format!("SHOW GLOBAL STATUS LIKE '{name}'")));
-        let row = show.fetch_one(&mut self.admin().await).await.expect(name);
+        let mut connection = self.admin().await;
+        let row = show.fetch_one(&mut connection).await.expect(name);
+        // Dropping it would count toward `Aborted_clients`.
+        connection.close().await.expect("the connection closes");
         row.get_unchecked::<String, _>(1).parse().expect("a number")
     }
 
@@ -277,11 +280,10 @@ fn common_options(command: &mut Command, data: &Path) {
         .stderr(Stdio::null());
 }
 
-/// Returns an initialized data directory to copy for each server. It is cached next to the test executables, so that
+/// Returns an initialized data directory to copy for each server. It is cached in the target directory, so that
 /// all test processes share it.
 fn template() -> PathBuf {
-    let tests = std::env::current_exe().expect("the path of this program");
-    let template = tests.with_file_name(format!("mysql-{}-data", *VERSION));
+    let template = crate::program::profile_directory().join(format!("mysql-{}-data", *VERSION));
     if template.exists() {
         return template;
     }

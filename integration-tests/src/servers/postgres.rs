@@ -473,7 +473,7 @@ fn binaries() -> &'static Path {
     })
 }
 
-/// Returns an initialized data directory to copy for each server. It is cached next to the test executables, so that
+/// Returns an initialized data directory to copy for each server. It is cached in the target directory, so that
 /// all test processes share it.
 fn template() -> &'static Path {
     static TEMPLATE: OnceLock<PathBuf> = OnceLock::new();
@@ -482,8 +482,7 @@ fn template() -> &'static Path {
         let version =
             String::from_utf8(version.expect("postgres runs").stdout).expect("valid UTF-8");
         let version = version.split_whitespace().nth(2).expect("a version");
-        let tests = std::env::current_exe().expect("the path of this program");
-        let template = tests.with_file_name(format!("postgres-{version}-data"));
+        let template = crate::program::profile_directory().join(format!("postgres-{version}-data"));
         if !template.exists() {
             make_cluster(&template);
         }

@@ -11,7 +11,7 @@ use serde_json::Value;
 #[derive(Clone)]
 pub(crate) struct Store {
     pub(crate) url: String,
-    /// Extra environment variables. The first release ignores them.
+    /// Extra environment variables.
     settings: Vec<(&'static str, String)>,
 }
 
@@ -103,6 +103,19 @@ impl Cli {
             .unwrap()
             .unwrap_or_default()
     }
+}
+
+/// Takes a lock that stays held after the process has exited.
+pub(crate) fn take(cli: &Cli, args: &str) -> Value {
+    cli.json(&format!("try {args} --ttl {}", cli.store.long_ttl()))
+}
+
+pub(crate) fn owner(grant: &Value) -> &str {
+    grant["owner"].as_str().unwrap()
+}
+
+pub(crate) fn token(grant: &Value) -> u64 {
+    grant["token"].as_u64().unwrap()
 }
 
 fn remove_times(value: &mut Value) {

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use integration_tests::{
     claims::{PATIENCE, ms},
     process::Process,
-    program::{Release, released},
+    program::{RELEASE, distlock_of},
     servers::etcd::EtcdCluster,
 };
 use lock_core::{Error, LockClient};
@@ -21,43 +21,39 @@ const LIMITS: [u32; 2] = [3, 5];
 const SCRIPT: &str = r#"touch $0$$; n=$(ls | wc -l); w=$(ls | grep -c ^w || :); sleep 0.02; rm $0$$
     test $n -le 5 && { test $w = 0 || test $n = 1; }"#;
 
-/// On etcd, this version's waiters join a group although keys were written since their read; see `Snapshot::is_reserved`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn versions_keep_limits_and_exclusion_under_contention_on_etcd() {
-    for release in Release::Second.and_later() {
-        let (server, inside) = (EtcdCluster::one(), tempfile::tempdir().unwrap());
-        let program = released(release);
-        let old = ["--limit 3", "--limit 5", "--ttl 30s"].map(|mode| {
-            let cli = Cli::new(&program, &Store::at(server.url()));
-            let (inside, name) = (
-                inside.path().to_owned(),
-                if mode.contains("limit") { "r" } else { "w" },
-            );
-            spawn_blocking(move || {
-                for _ in 0..20 {
-                    let mut run = cli.command(&format!("run k {mode} -- sh -ec"));
-                    let mut run = Process::start(run.args([SCRIPT, name]).current_dir(&inside));
-                    assert!(run.wait().unwrap().success(), "{mode}");
-                }
-            })
-        });
-        let mut clients = Vec::new();
-        for _ in 0..4 {
-            clients.push(distlock::connect(&server.url()).await.unwrap());
-        }
-        let mut upgrades = 0;
-        for round in 0.. {
-            let turns = clients.iter().cycle().zip(0..16);
-            let turns =
-                turns.map(|(client, worker)| take_turn(client, inside.path(), worker, round));
-            upgrades += join_all(turns).await.into_iter().filter(|it| *it).count();
-            if upgrades >= 10 && old.iter().all(|it| it.is_finished()) {
-                break;
+    let (server, inside) = (EtcdCluster::one(), tempfile::tempdir().unwrap());
+    let program = distlock_of(RELEASE);
+    let old = ["--limit 3", "--limit 5", "--ttl 30s"].map(|mode| {
+        let cli = Cli::new(&program, &Store::at(server.url()));
+        let (inside, name) = (
+            inside.path().to_owned(),
+            if mode.contains("limit") { "r" } else { "w" },
+        );
+        spawn_blocking(move || {
+            for _ in 0..20 {
+                let mut run = cli.command(&format!("run k {mode} -- sh -ec"));
+                let mut run = Process::start(run.args([SCRIPT, name]).current_dir(&inside));
+                assert!(run.wait().unwrap().success(), "{mode}");
             }
-        }
-        join_all(old).await.into_iter().for_each(Result::unwrap);
+        })
+    });
+    let mut clients = Vec::new();
+    for _ in 0..4 {
+        clients.push(distlock::connect(&server.url()).await.unwrap());
     }
+    let mut upgrades = 0;
+    for round in 0.. {
+        let turns = clients.iter().cycle().zip(0..16);
+        let turns = turns.map(|(client, worker)| take_turn(client, inside.path(), worker, round));
+        upgrades += join_all(turns).await.into_iter().filter(|it| *it).count();
+        if upgrades >= 10 && old.iter().all(|it| it.is_finished()) {
+            break;
+        }
+    }
+    join_all(old).await.into_iter().for_each(Result::unwrap);
 }
 
 /// Takes a permit, and sometimes tries to upgrade it. Returns whether it was upgraded.

@@ -1,4 +1,4 @@
-//! Exclusive locks, which every release has.
+//! Exclusive locks.
 
 use std::{fs, process::Stdio};
 
@@ -35,33 +35,12 @@ impl Cli {
         assert_eq!(self.code("try left"), 200);
     }
 
-    /// The first release has no shared locks, so it sees a group of readers as one holder until the last reader
-    /// releases. No new reader is admitted while it waits.
-    pub(crate) fn waits_for_readers(&self, new: &Self) {
-        let read = "try prices --shared --ttl 10m";
-        let readers = [new.json(read), new.json(read)];
-        assert_eq!(self.code("try prices"), 200);
-        assert!(self.json("inspect prices")["holder"].is_object());
-        let mut writer = self.command("run prices --ttl 6s -- true");
-        let mut writer = Process::start(writer.stdin(Stdio::null()));
-        until("a queued writer", || new.waiters("prices") == 1);
-        assert_eq!(new.code(read), 200);
-        for reader in readers {
-            assert!(matches!(writer.child().try_wait(), Ok(None)));
-            let owner = reader["owner"].as_str().unwrap();
-            assert_eq!(new.code(&format!("release prices --member {owner}")), 0);
-        }
-        assert!(writer.wait().unwrap().success());
-        new.json(read);
-    }
-
     /// Commands of both versions wait in one queue, and run in FIFO order.
     pub(crate) fn check_fifo_with(&self, other: &Self) {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
         let run = |cli: &Self, name: &str| {
-            // The grace period must be shorter than the initial lease after a handover in the first release.
-            let mut command = cli.command("run queue --grace 100ms -- sh -c");
+            let mut command = cli.command("run queue -- sh -c");
             // `cat` holds the lock until stdin closes.
             command.arg(format!(
                 "echo {name} begins >>log; cat; echo {name} ends >>log"

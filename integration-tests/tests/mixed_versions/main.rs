@@ -1,21 +1,23 @@
-//! Runs a release and this version on the same store, as during a rolling upgrade. Each must read the other's data and
+//! Runs the release and this version on the same store, as during a rolling upgrade. Each must read the other's data and
 //! wait for the other's locks.
 //!
-//! The releases are built from the git history.
+//! The release is built from the git history.
 
 #![allow(clippy::unwrap_used)]
 
 mod cli;
 mod contention;
+mod documentation;
 mod exclusive;
+mod formats;
 mod shared;
 mod switching;
 
-use std::{fs, process::Stdio};
+use std::{fs, path::PathBuf, process::Stdio};
 
 use integration_tests::{
     process::Process,
-    program::{Release, distlock, released},
+    program::{RELEASE, distlock, distlock_of},
     servers::{
         cluster::RedisCluster, etcd::EtcdCluster, mysql::MySqlServer, postgres::PostgresServer,
         redis::RedisServer, sentinel::SentinelDeployment, until, zookeeper::ZooKeeper,
@@ -27,61 +29,44 @@ use cli::{Cli, Store};
 #[test]
 #[ignore = "slow"]
 fn versions_share_locks_on_sqlite() {
-    for release in Release::First.and_later() {
-        let directory = tempfile::tempdir().unwrap();
-        let url = |name| format!("sqlite://{}", directory.path().join(name).display());
-        share(release, ["old.db", "new.db"].map(url).map(Store::at));
-    }
+    let directory = tempfile::tempdir().unwrap();
+    let url = |name| format!("sqlite://{}", directory.path().join(name).display());
+    share(["old.db", "new.db"].map(url).map(Store::at));
 }
 
 #[test]
 #[ignore = "slow"]
 fn versions_share_locks_on_redis() {
-    for release in Release::First.and_later() {
-        let servers = [RedisServer::start(), RedisServer::start()];
-        share(
-            release,
-            servers.each_ref().map(|server| Store::at(server.url())),
-        );
-    }
+    let servers = [RedisServer::start(), RedisServer::start()];
+    share(servers.each_ref().map(|server| Store::at(server.url())));
 }
 
 #[test]
 #[ignore = "slow"]
 fn versions_share_locks_on_postgres() {
-    for release in Release::First.and_later() {
-        let servers = [PostgresServer::start(), PostgresServer::start()];
-        share(
-            release,
-            servers.each_ref().map(|server| Store::at(server.url())),
-        );
-    }
+    let servers = [PostgresServer::start(), PostgresServer::start()];
+    share(servers.each_ref().map(|server| Store::at(server.url())));
 }
 
 #[test]
 #[ignore = "slow"]
 fn versions_share_locks_on_etcd() {
-    for release in Release::First.and_later() {
-        let servers = [EtcdCluster::one(), EtcdCluster::one()];
-        share(
-            release,
-            servers.each_ref().map(|server| Store::at(server.url())),
-        );
-    }
+    let servers = [EtcdCluster::one(), EtcdCluster::one()];
+    share(servers.each_ref().map(|server| Store::at(server.url())));
 }
 
 #[test]
 #[ignore = "slow"]
 fn versions_share_locks_on_sentinel() {
     let servers = SentinelDeployment::start();
-    share_by_prefix(Release::Second, &format!("{}?acks=1", servers.url()));
+    share_by_prefix(&format!("{}?acks=1", servers.url()));
 }
 
 #[test]
 #[ignore = "slow"]
 fn versions_share_locks_on_redis_cluster() {
     let cluster = RedisCluster::start();
-    share_by_prefix(Release::Second, &cluster.url());
+    share_by_prefix(&cluster.url());
 }
 
 #[test]
@@ -89,10 +74,7 @@ fn versions_share_locks_on_redis_cluster() {
 fn versions_share_locks_on_redlock() {
     let servers = [(); 3].map(|()| RedisServer::durable());
     let addresses = servers.each_ref().map(RedisServer::address);
-    share_by_prefix(
-        Release::Second,
-        &format!("redlock://{}", addresses.join(",")),
-    );
+    share_by_prefix(&format!("redlock://{}", addresses.join(",")));
 }
 
 #[test]
@@ -100,7 +82,7 @@ fn versions_share_locks_on_redlock() {
 fn versions_share_locks_on_zookeeper() {
     // The test leaves a lock with a TTL of ten minutes.
     let server = ZooKeeper::with(1, &["maxSessionTimeout=3600000"]);
-    share_by_prefix(Release::Second, &server.url());
+    share_by_prefix(&server.url());
 }
 
 #[test]
@@ -108,35 +90,17 @@ fn versions_share_locks_on_zookeeper() {
 fn versions_share_locks_on_mysql() {
     let server = MySqlServer::start();
     // Each prefix has its own tables.
-    share_by_prefix(Release::Third, &server.url());
+    share_by_prefix(&server.url());
 }
 
+/// This version migrates the release's schema while both versions use it. Holders keep their locks, waiters keep their
+/// positions, and no lock has two holders.
 #[tokio::test]
 #[ignore = "slow"]
 async fn postgres_schema_migration_keeps_holders_and_waiters() {
-    for release in Release::First.and_later() {
-        migrate_while_in_use(release).await;
-    }
-}
-
-/// This version migrates a release's schema while both versions use it. Holders keep their locks, waiters keep their
-/// positions, and no lock has two holders.
-async fn migrate_while_in_use(release: Release) {
     let server = PostgresServer::start();
     let directory = tempfile::tempdir().unwrap();
-    let [old, new] =
-        [released(release), distlock()].map(|program| Cli::new(&program, &Store::at(server.url())));
-    let old = if release < Release::Fifth {
-        old
-    } else {
-        // This release already has the newest schema step. Create the schema without that step, and keep the release
-        // from migrating it.
-        let schema = include_str!("../../../lock-postgres/sql/schema.sql");
-        server.psql(schema.rsplit_once("\n-- Step ").unwrap().0);
-        let store = old.store.with("DISTLOCK_POSTGRES__SCHEMA_MODE", "check");
-        Cli::new(&released(release), &store)
-    };
-    let newest_step = "SELECT count(*) FROM pg_proc WHERE proname = 'distlock_share_v4'";
+    let [old, new] = programs().map(|program| Cli::new(&program, &Store::at(server.url())));
     let run = |cli: &Cli, key: &str, script: &str| {
         let mut command = cli.command(&format!("run {key} --ttl 6s --grace 100ms -- sh -ec"));
         command.arg(script).current_dir(&directory);
@@ -148,7 +112,6 @@ async fn migrate_while_in_use(release: Release) {
     until("a holder", || log.exists());
     let mut second = run(&old, "held", &script("second"));
     until("a waiter", || old.waiters("held") == 1);
-    assert_eq!(server.value::<i64>(newest_step).await, 0);
 
     let exclusive = "mkdir inside; sleep 0.05; rmdir inside; echo >>visits";
     let clis = [&new, &old, &new].into_iter().cycle().take(18);
@@ -158,7 +121,11 @@ async fn migrate_while_in_use(release: Release) {
     }
     let visits = fs::read_to_string(directory.path().join("visits")).unwrap();
     assert_eq!(visits.lines().count(), 18);
-    assert_eq!(server.value::<i64>(newest_step).await, 1);
+    let schema = include_str!("../../../lock-postgres/sql/schema.sql");
+    let (_, newest) = schema.rsplit_once("REPLACE FUNCTION public.").unwrap();
+    let (newest, _) = newest.split_once('(').unwrap();
+    let exists = format!("SELECT count(*) FROM pg_proc WHERE proname = '{newest}'");
+    assert_eq!(server.value::<i64>(&exists).await, 1);
 
     assert_eq!(new.waiters("held"), 1);
     for process in [&mut first, &mut second] {
@@ -170,32 +137,26 @@ async fn migrate_while_in_use(release: Release) {
     assert!(!server.log().contains("ERROR"), "{}", server.log());
 }
 
-/// Like `share`, for every release from `since` on, with two prefixes in place of two servers.
-fn share_by_prefix(since: Release, url: &str) {
-    for release in since.and_later() {
-        let store = |first| {
-            let prefix = format!("{release:?}_{first}").to_lowercase();
-            Store::at(url.to_owned()).with("DISTLOCK_PREFIX", &prefix)
-        };
-        share(release, ["old", "new"].map(store));
-    }
+/// The release and this version.
+fn programs() -> [PathBuf; 2] {
+    [distlock_of(RELEASE), distlock()]
+}
+
+/// Like `share`, with two prefixes in place of two servers.
+fn share_by_prefix(url: &str) {
+    let store = |prefix| Store::at(url.to_owned()).with("DISTLOCK_PREFIX", prefix);
+    share(["old", "new"].map(store));
 }
 
 /// Runs all checks on two empty stores, so that each version initializes one of them.
-fn share(release: Release, stores: [Store; 2]) {
-    let programs = [released(release), distlock()];
+fn share(stores: [Store; 2]) {
+    let programs = programs();
     for (first, store) in stores.iter().enumerate() {
         let clis = programs.each_ref().map(|program| Cli::new(program, store));
         let (one, other) = (&clis[first], &clis[1 - first]);
-        println!(
-            "{release:?} release, {} version first",
-            ["old", "new"][first]
-        );
+        println!("the {} version is first", ["old", "new"][first]);
         one.check_lock_is_visible_to(other);
         one.check_fifo_with(other);
-        match release {
-            Release::First => clis[0].waits_for_readers(&clis[1]),
-            _ => shared::check(one, other),
-        }
+        shared::check(one, other);
     }
 }

@@ -1,11 +1,11 @@
-//! Read-write locks and semaphores, which the second release added.
+//! Read-write locks and semaphores.
 
 use std::process::Stdio;
 
 use integration_tests::{process::Process, servers::until};
 use serde_json::Value;
 
-use crate::cli::Cli;
+use crate::cli::{Cli, owner, take};
 
 pub(crate) fn check(one: &Cli, other: &Cli) {
     readers_form_one_group(one, other);
@@ -14,15 +14,6 @@ pub(crate) fn check(one: &Cli, other: &Cli) {
     if !one.store.is_redlock() {
         permits_count_against_one_limit(one, other);
     }
-}
-
-/// Takes a lock that stays held after the process has exited.
-fn take(cli: &Cli, args: &str) -> Value {
-    cli.json(&format!("try {args} --ttl {}", cli.store.long_ttl()))
-}
-
-fn owner(grant: &Value) -> &str {
-    grant["owner"].as_str().unwrap()
 }
 
 fn remove(cli: &Cli, key: &str, grant: &Value) {

@@ -1,26 +1,21 @@
-//! Locks in two stores: the switch marker and plain Redis locks since 0.1.1, and the recorded token offset since 0.1.2.
+//! Locks in two stores: the switch marker, the recorded token offset and plain Redis locks.
 
 use std::path::PathBuf;
 
-use integration_tests::{
-    program::{Release, distlock, released},
-    servers::redis::RedisServer,
-};
+use integration_tests::servers::redis::RedisServer;
 
-use crate::cli::{Cli, Store};
+use crate::{
+    cli::{Cli, Store},
+    programs,
+};
 
 /// Far more than clock-based tokens, which count microseconds, increase during the test.
 const OFFSET: u64 = 1_000_000_000_000;
 
-/// Pairs each release from `since` on with this version, in both orders.
-fn pairs(since: Release) -> impl Iterator<Item = [PathBuf; 2]> {
-    let both_orders = |release| {
-        [
-            [released(release), distlock()],
-            [distlock(), released(release)],
-        ]
-    };
-    since.and_later().flat_map(both_orders)
+/// The release and this version, in both orders.
+fn pairs() -> [[PathBuf; 2]; 2] {
+    let [old, new] = programs();
+    [[old.clone(), new.clone()], [new, old]]
 }
 
 fn clis(programs: &[PathBuf; 2], store: &Store) -> [Cli; 2] {
@@ -35,7 +30,7 @@ fn token(cli: &Cli, key: &str) -> u64 {
 #[test]
 #[ignore = "slow"]
 fn versions_read_each_others_switch_marker() {
-    for programs in pairs(Release::Third) {
+    for programs in pairs() {
         let directory = tempfile::tempdir().unwrap();
         let url = |name| format!("sqlite://{}", directory.path().join(name).display());
         let store = Store::at(url("new.db"))
@@ -59,7 +54,7 @@ fn versions_read_each_others_switch_marker() {
 #[test]
 #[ignore = "slow"]
 fn versions_apply_each_others_recorded_token_offset() {
-    for programs in pairs(Release::Fourth) {
+    for programs in pairs() {
         let directory = tempfile::tempdir().unwrap();
         let url = |name| format!("sqlite://{}", directory.path().join(name).display());
         let moved = Store::at(url("new.db"));
@@ -84,7 +79,7 @@ fn versions_apply_each_others_recorded_token_offset() {
 #[test]
 #[ignore = "slow"]
 fn versions_share_plain_redis_key() {
-    for programs in pairs(Release::Third) {
+    for programs in pairs() {
         let (directory, server) = (tempfile::tempdir().unwrap(), RedisServer::start());
         let plain = format!("redis+plain://{}/0?key=lock:{{}}", server.address());
         let store = |name| {

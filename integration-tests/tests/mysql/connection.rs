@@ -2,14 +2,16 @@
 
 use std::fs;
 
+use futures_util::poll;
 use integration_tests::{
-    claims::{busy, claim, eventually, granted},
+    claims::{PATIENCE, busy, claim, eventually, granted},
     proxy::Proxy,
     servers::{authority::Authority, mysql::MySqlServer},
 };
 use lock_core::{DistributedLock, Release, Severity, StoreErrorKind::Permanent};
 use lock_mysql::MySqlLock;
 use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
+use tokio::time::timeout;
 
 use crate::support::{Fixture, assert_connect_fails, builder};
 
@@ -46,6 +48,56 @@ async fn reconnects_if_connection_breaks_during_request() {
     proxy.faults().lose_reply(1);
     assert_eq!(granted(&store, &claim("k")).await.holds, 1);
     assert_eq!(proxy.opened(), 2);
+}
+
+#[tokio::test]
+async fn server_changed_reports_closed_idle_connection_of_dedicated_handle() {
+    let mut server = MySqlServer::start();
+    let store = builder(&server.url()).connect().await.unwrap();
+    let dedicated = store.dedicated().await.unwrap();
+    let held = claim("k");
+    granted(&store, &held).await;
+    for crashes in [false, true] {
+        let _ = dedicated.renew(&held).await.unwrap();
+        let mut waits = [(); 3].map(|()| store.server_changed());
+        for changed in &mut waits {
+            assert!(poll!(changed).is_pending());
+        }
+        let [dropped, first, second] = waits;
+        drop(dropped);
+        if crashes {
+            server.kill();
+        } else {
+            server.end_sessions().await;
+        }
+        timeout(PATIENCE, first).await.unwrap();
+        assert!(poll!(second).is_ready());
+    }
+}
+
+#[tokio::test]
+async fn server_changed_reports_resent_request_but_not_own_close() {
+    let fixture = Fixture::shared();
+    let proxy = Proxy::start(fixture.server.address()).await.unwrap();
+    let url = format!("mysql://admin@{}/test", proxy.address());
+    let store = fixture.builder_at(&url).connect().await.unwrap();
+    let mut changed = store.server_changed();
+    assert!(poll!(&mut changed).is_pending());
+
+    let (refused, closed) = (store.dedicated().await, store.dedicated().await);
+    let (refused, closed) = (refused.unwrap(), closed.unwrap());
+    let held = claim("k");
+    granted(&*closed, &held).await;
+    closed.close().await.unwrap();
+    proxy.faults().refuse(true);
+    refused.renew(&held).await.unwrap_err();
+    proxy.faults().refuse(false);
+    let _ = store.renew(&held).await.unwrap();
+    assert!(poll!(&mut changed).is_pending());
+
+    proxy.faults().lose_reply(1);
+    granted(&store, &held).await;
+    assert!(poll!(changed).is_ready());
 }
 
 #[tokio::test]
@@ -86,9 +138,16 @@ async fn tls_verifies_the_server() {
     let verified = at(format!("{ca_param}&ssl-mode=verify_identity"));
     let verified = verified.connect().await.unwrap();
     granted(&verified, &claim("k")).await;
+    let any_name = at(format!("{ca_param}&ssl-mode=verify_ca"));
+    let any_name = any_name.connect().await.unwrap();
+    // A CA without a mode verifies the name too.
     let ca_only = at(ca_param).connect().await.unwrap();
     busy(&ca_only, &claim("k")).await;
-    for (store, severity) in [(verified, Severity::Note), (ca_only, Severity::Warning)] {
+    for (store, severity) in [
+        (verified, Severity::Note),
+        (ca_only, Severity::Note),
+        (any_name, Severity::Warning),
+    ] {
         let findings = store.examine().await.unwrap();
         let tls = findings.iter().find(|it| it.subject == "tls").unwrap();
         assert!(

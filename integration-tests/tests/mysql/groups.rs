@@ -2,17 +2,11 @@
 
 use futures_util::future::join_all;
 use integration_tests::claims::{again, claim, eventually, with_ttl};
-use lock_core::{Claim, DistributedLock, Mode, SharedAttempt, SharedRenewal};
-use lock_mysql::MySqlLock;
+use lock_core::{Claim, DistributedLock, Mode, SharedRenewal};
 
-use crate::support::Fixture;
+use crate::support::{Fixture, join};
 
 const MINUTE: u64 = 60_000;
-
-async fn join(store: &MySqlLock, claim: &Claim) {
-    let attempt = store.try_acquire_shared(claim, Mode::READ).await.unwrap();
-    assert!(matches!(attempt, SharedAttempt::Admitted(_)), "{attempt:?}");
-}
 
 async fn version(fixture: &Fixture) -> i64 {
     let versions = fixture.sql("SELECT version FROM PREFIX_lock").await;

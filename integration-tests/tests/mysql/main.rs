@@ -6,6 +6,7 @@ mod conflicts;
 mod conformance;
 mod connection;
 mod groups;
+mod lost_commits;
 mod replication;
 mod scale;
 mod server;

@@ -9,7 +9,7 @@ use integration_tests::{
     proxy::Proxy,
     servers::mysql::MySqlServer,
 };
-use lock_core::{DistributedLock, Release, Renewal, Severity, StoreErrorKind::Transient};
+use lock_core::{DistributedLock, Page, Release, Renewal, Severity, StoreErrorKind::Transient};
 use tokio::time::timeout;
 
 use crate::support::{Fixture, assert_connect_fails, builder};
@@ -38,6 +38,32 @@ async fn works_with_unusual_sql_modes_and_session_defaults() {
             .sql(&format!("{reset}; SET GLOBAL sql_mode = '{mode}'"))
             .await;
         use_locks(&server).await;
+    }
+}
+
+#[tokio::test]
+async fn list_ignores_global_limits_on_results() {
+    let server = MySqlServer::start();
+    let mut admin = server.admin().await;
+    let store = builder(&server.url()).connect().await.unwrap();
+    // The keys differ only after `max_sort_length`.
+    let keys = Vec::from_iter((0..6).map(|number| format!("{number:0200}")));
+    for key in &keys {
+        granted(&store, &with_ttl(claim(key), 600_000)).await;
+    }
+    for setting in [
+        "max_sort_length = 64",
+        "max_join_size = 1",
+        "sql_select_limit = 2",
+        "sql_select_limit = 0",
+        "sql_auto_is_null = 1, GLOBAL completion_type = 2, GLOBAL div_precision_increment = 0",
+    ] {
+        let set = sqlx::raw_sql(sqlx::AssertSqlSafe(format!("SET GLOBAL {setting}")));
+        set.execute(&mut admin).await.unwrap();
+        let other = builder(&server.url()).connect().await.expect(setting);
+        let listed = other.list("", Page::default()).await.expect(setting).locks;
+        let listed = Vec::from_iter(listed.iter().map(|lock| lock.key.as_str()));
+        assert_eq!(listed, keys, "{setting}");
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use integration_tests::{claims::PATIENCE, servers::mysql::MySqlServer};
-use lock_core::{Error, HoldId, StoreErrorKind};
+use lock_core::{Claim, DistributedLock, Error, HoldId, Mode, SharedAttempt, StoreErrorKind};
 use lock_mysql::{MySqlLock, MySqlLockBuilder};
 
 /// A unique table prefix on the shared server.
@@ -43,6 +43,12 @@ impl Fixture {
 /// Returns a builder whose timeout is long enough for a loaded machine.
 pub(crate) fn builder(url: &str) -> MySqlLockBuilder {
     MySqlLock::builder(url).unwrap().operation_timeout(PATIENCE)
+}
+
+/// Acquires a read lock, which must be granted.
+pub(crate) async fn join(store: &MySqlLock, claim: &Claim) {
+    let attempt = store.try_acquire_shared(claim, Mode::READ).await.unwrap();
+    assert!(matches!(attempt, SharedAttempt::Admitted(_)), "{attempt:?}");
 }
 
 /// Checks that connecting fails with this kind of error and this advice, and returns the message.

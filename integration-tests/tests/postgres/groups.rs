@@ -9,7 +9,7 @@ use lock_core::{
 };
 use lock_postgres::{PostgresLock, SchemaMode};
 
-use crate::support::{Fixture, claim_for, key, ms, queuing_for, refusal_of, secs, until};
+use crate::support::{Fixture, claim_for, join, key, ms, queuing_for, refusal_of, secs, until};
 
 const LONG: u64 = 600_000;
 
@@ -21,13 +21,6 @@ async fn distant_store(fixture: &Fixture) -> (PostgresLock, Proxy) {
     let store = builder.operation_timeout(secs(30)).connect().await.unwrap();
     proxy.faults().delay_replies(ms(100));
     (store, proxy)
-}
-
-async fn join(store: &PostgresLock, claim: &Claim, mode: Mode) -> Membership {
-    match store.try_acquire_shared(claim, mode).await.unwrap() {
-        SharedAttempt::Admitted(membership) => membership,
-        other => panic!("{other:?}"),
-    }
 }
 
 async fn renew(store: &PostgresLock, claim: &Claim) -> Membership {

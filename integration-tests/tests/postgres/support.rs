@@ -6,7 +6,9 @@ pub(crate) use integration_tests::claims::{
     claim_for, grant_of, ms, queuing_for, refusal_of, until,
 };
 use integration_tests::servers::postgres::PostgresServer;
-use lock_core::{DistributedLock, HoldId, LockClient, LockKey};
+use lock_core::{
+    Claim, DistributedLock, HoldId, LockClient, LockKey, Membership, Mode, SharedAttempt,
+};
 use lock_postgres::{PostgresLock, PostgresLockBuilder};
 use sqlx::{AssertSqlSafe, PgConnection};
 
@@ -74,6 +76,14 @@ impl Fixture {
             self.schema
         );
         until(secs(60), async || self.server.value(&is_waiting).await).await;
+    }
+}
+
+/// Acquires a shared hold, which must be granted.
+pub(crate) async fn join(store: &PostgresLock, claim: &Claim, mode: Mode) -> Membership {
+    match store.try_acquire_shared(claim, mode).await.unwrap() {
+        SharedAttempt::Admitted(membership) => membership,
+        other => panic!("{other:?}"),
     }
 }
 

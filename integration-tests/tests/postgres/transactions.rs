@@ -7,7 +7,8 @@ use integration_tests::{
     servers::postgres::PostgresServer,
 };
 use lock_core::{
-    DistributedLock, Error, FencingToken, LockClient, LostReason, OwnerId, Ticket, Wait,
+    DistributedLock, Error, FencingToken, LockClient, LostReason, Mode, OwnerId, SharedAttempt,
+    Ticket, Wait,
 };
 use lock_postgres::{PostgresLock, RowFence};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgTransaction, postgres::PgPoolOptions};
@@ -70,6 +71,30 @@ async fn lock_in_transaction_and_lease_exclude_each_other() {
     let refused = store.lock_in_transaction(&mut transaction, &key("k")).await;
     assert!(matches!(refused, Err(Error::Busy { .. })), "{refused:?}");
     transaction.rollback().await.unwrap();
+}
+
+#[tokio::test]
+async fn reader_waits_for_transaction_lock_without_spinning() {
+    let fixture = Fixture::shared();
+    let store = fixture.store().await;
+    let mut connection = connection(&fixture).await;
+    let mut transaction = connection.begin().await.unwrap();
+    store
+        .lock_in_transaction(&mut transaction, &key("k"))
+        .await
+        .unwrap();
+
+    let reader = queuing_for("k", 30_000);
+    for _ in 0..2 {
+        let attempt = tokio::time::timeout(secs(10), store.try_acquire_shared(&reader, Mode::READ));
+        match attempt.await.expect("the attempt never ends").unwrap() {
+            SharedAttempt::Busy(busy) => assert_eq!(busy.position, Some(1)),
+            granted => panic!("{granted:?}"),
+        }
+    }
+    transaction.commit().await.unwrap();
+    let attempt = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
+    assert!(matches!(attempt, SharedAttempt::Admitted(_)), "{attempt:?}");
 }
 
 #[tokio::test]

@@ -51,6 +51,7 @@ async fn reports_eviction_persistence_and_replication_risks() {
         async |subject: &str| single_finding(&store.examine().await.unwrap(), subject).clone();
 
     server.command(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+    server.command(&["CONFIG", "SET", "maxmemory", "100mb"]);
     let eviction = found("eviction").await;
     assert_eq!(eviction.severity, Severity::Warning);
     assert!(eviction.what.contains("allkeys-lru"), "{eviction}");

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used)] // also in test helpers
 
 mod conformance;
+mod crashes;
 mod errors;
 mod examine;
 mod frozen;

@@ -127,3 +127,18 @@ pub(crate) async fn assert_readers_skip_dead_writer(subject: &dyn Subject) {
     assert!(died.elapsed() < ms(3000), "{:?}", died.elapsed());
     assert!(guards.iter().all(Result::is_ok), "{guards:?}");
 }
+
+#[tokio::test]
+async fn canceled_shared_waiter_leaves_no_field() {
+    let server = RedisServer::start();
+    let (store, waiters) = (store(&server).await, "distlock:{l}:waiters");
+    granted(&*store, &claim("l")).await;
+    // Earlier versions have left such fields.
+    server.command(&["HSET", waiters, "mode:0123", "1/1"]);
+    for _ in 0..3 {
+        let waiter = queuing("l");
+        drop(store.try_acquire_shared(&waiter, Mode::READ).await.unwrap());
+        store.release_shared(&waiter).await.unwrap();
+    }
+    assert_eq!(server.command(&["HLEN", waiters]), "0");
+}

@@ -17,16 +17,16 @@ use uuid::Uuid;
 fn limits(deployment: Deployment) -> [u64; 5] {
     match deployment {
         // New name, reader, handover, connect, `lock_all`.
-        Deployment::Redis     => [2, 2, 2,  4,  5],
-        Deployment::Cluster   => [2, 2, 2,  6,  5],
+        Deployment::Redis     => [2, 2, 2,  5,  5],
+        Deployment::Cluster   => [2, 2, 2,  7,  5],
         Deployment::Redlock   => [3, 4, 3,  7,  5],
-        Deployment::Postgres  => [2, 2, 2,  5,  5],
+        Deployment::Postgres  => [2, 2, 2,  6,  5],
         Deployment::Mysql if MySqlServer::is_mariadb()
                               => [2, 2, 5,  6,  5],
         // MySQL offers TLS by default.
         Deployment::Mysql     => [2, 2, 5,  8,  5],
-        Deployment::Etcd      => [2, 2, 1,  5,  5],
-        Deployment::Zookeeper => [2, 2, 2,  6,  5],
+        Deployment::Etcd      => [2, 2, 1,  6,  5],
+        Deployment::Zookeeper => [2, 2, 2,  8,  5],
         _ => unreachable!("{deployment:?} is not measured"),
     }
 }
@@ -78,7 +78,7 @@ enum Operation {
     Reader,
     /// From a release to the grant in another client.
     Handover,
-    /// Connecting, and acquiring a new name.
+    /// Connecting, reading the token offset, and acquiring a new name.
     Connect,
     /// Acquiring and releasing 20 new names with `lock_all`.
     LockAll,

@@ -9,7 +9,7 @@ use std::{
 use futures_util::future::join_all;
 use lock_core::{
     Claim, DistributedLock, LockKey, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
-    StoreError, StoreErrorKind,
+    SharedRenewal, StoreError, StoreErrorKind,
 };
 use lock_sqlite::SqliteLock;
 use sqlx::Connection;
@@ -45,8 +45,9 @@ async fn locks_and_waiters_share_two_connections() {
     for holder in &held {
         claims::queued(&*store, holder.key.as_str(), 1).await;
     }
-    // Each connection opens the database, the write-ahead log and the shared-memory file.
-    assert!(open() <= 6, "{} open files", open());
+    // Each connection opens the database and the write-ahead log. They share the `-shm` file, and two descriptors that mark
+    // the files as in use.
+    assert!(open() <= 7, "{} open files", open());
     for renewal in store
         .renew_all(&held.iter().map(Claim::clone).collect::<Vec<_>>())
         .await
@@ -278,6 +279,126 @@ async fn examine_preserves_file_locks() {
         late.release().await.unwrap();
     }
     early.release().await.unwrap();
+}
+
+/// Copying a file closes a descriptor of it, which drops all of the process's POSIX locks on that file.
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+#[tokio::test]
+async fn holder_keeps_lock_after_copying_the_directory() {
+    let (file, backup) = (TempDb::new(), TempDir::new().unwrap());
+    let store = file.store().await;
+    let early = claim_for("early", 600_000);
+    granted(&store, &early).await;
+    for entry in std::fs::read_dir(file.0.path()).unwrap() {
+        let entry = entry.unwrap();
+        std::fs::copy(entry.path(), backup.path().join(entry.file_name())).unwrap();
+    }
+    // The last process to close the file deletes the write-ahead log.
+    let mut other = file.worker(&["close"]);
+    other.assert_success();
+    granted(&store, &claim_for("late", 600_000)).await;
+    for held in ["early", "late"] {
+        let mut rival = file.worker(&["try", held]);
+        assert_ne!(rival.read_line(), "granted", "{held} has two holders");
+        rival.assert_success();
+    }
+    let renewal = store.renew(&early).await.unwrap();
+    assert!(matches!(renewal, Renewal::Renewed { .. }), "{renewal:?}");
+
+    store.close().await.unwrap();
+    file.store().await.close().await.unwrap();
+    assert_eq!(std::fs::read_dir(file.0.path()).unwrap().count(), 1);
+}
+
+/// That includes the write lock of a statement in progress, which a trigger prolongs here.
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+#[tokio::test]
+async fn copying_the_directory_during_a_grant_admits_no_second_holder() {
+    let file = TempDb::new();
+    let store = file.store().await;
+    let slow = "CREATE TRIGGER slow AFTER INSERT ON locks BEGIN SELECT count(*) FROM
+        (WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 200000) SELECT i FROM n); END";
+    // Closing this connection would drop the locks too early.
+    let mut raw = file.raw_connection().await;
+    sqlx::raw_sql(slow).execute(&mut raw).await.unwrap();
+    let claim = claim_for("k", 600_000);
+    let rival = async {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        for entry in std::fs::read_dir(file.0.path()).unwrap() {
+            std::fs::read(entry.unwrap().path()).unwrap();
+        }
+        file.worker(&["try", "k"])
+    };
+    let (own, mut rival) = tokio::join!(store.try_acquire(&claim), rival);
+    let is_granted = matches!(own, Ok(lock_core::Attempt::Granted(_)));
+    assert!(!(is_granted && rival.read_line() == "granted"));
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn renew_reports_loss_after_files_are_deleted() {
+    for suffixes in [
+        &["", "-wal", "-shm"][..],
+        &["-wal", "-shm"],
+        &[""],
+        &["-wal"],
+    ] {
+        for has_rival in [false, true] {
+            // Until a running process notices, a new one would find the index of a log that is gone.
+            if has_rival && suffixes == ["-wal"] {
+                continue;
+            }
+            let case = format!("{suffixes:?}, {has_rival}");
+            let file = TempDb::new();
+            let store = file.store().await;
+            let dedicated = store.dedicated().await.unwrap();
+            let (held, reader) = (claim_for("k", 600_000), claim_for("shared", 600_000));
+            granted(&store, &held).await;
+            let _ = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
+            store.inspect(&held.key).await.unwrap();
+            for suffix in suffixes {
+                std::fs::remove_file(format!("{}{suffix}", file.path().display())).unwrap();
+            }
+            let _rival = has_rival.then(|| {
+                let mut rival = file.worker(&["hold", "k", "600000"]);
+                assert!(rival.read_line().starts_with("held"), "{case}");
+                rival
+            });
+
+            let renewal = dedicated.renew(&held).await.expect(&case);
+            let taken_over = has_rival;
+            assert_eq!(renewal, Renewal::Gone { taken_over }, "{case}");
+            let renewal = store.renew_shared(&[(reader, Mode::READ)]).await;
+            assert!(
+                matches!(renewal[0], Ok(SharedRenewal::Gone { .. })),
+                "{case}: {renewal:?}"
+            );
+            granted(&store, &claim_for("new", 600_000)).await;
+            let mut late = file.worker(&["try", "new"]);
+            assert!(late.read_line().contains("new"), "{case}");
+            late.assert_success();
+        }
+    }
+}
+
+/// The row of a granted waiter is deleted by a second statement, which a dropped call does not send.
+#[tokio::test]
+async fn release_finds_upgraded_hold_that_is_still_queued() {
+    let file = TempDb::new();
+    let store = file.store().await;
+    let reader = claim_for("k", 600_000);
+    let _ = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
+    let writer = claims::again(&reader);
+    granted(&store, &writer).await;
+    let enqueue = "INSERT INTO waiters (key, owner, hold, host, pid, since, alive_until)
+        SELECT 'k', ?1, ?2, 'host', 1, now, now + 2000 FROM clock";
+    let enqueue = sqlx::query(enqueue)
+        .bind(writer.owner.to_string())
+        .bind(writer.hold.to_string());
+    let mut raw = file.raw_connection().await;
+    enqueue.execute(&mut raw).await.unwrap();
+    let released = store.release(&writer).await.unwrap();
+    assert_eq!(released, Release::Released { holds: 1 });
 }
 
 /// SQLite 3.7.0 to 3.51.2 can lose committed data; Cargo.lock decides which version is built in.

@@ -21,6 +21,7 @@ test_deployments! {
     run_completes_command_after_handover, except MysqlPair: "replication does not affect this test";
     run_shared_admits_readers_and_excludes_writer, except MysqlPair: "replication does not affect this test";
     doctor_finds_no_failure;
+    lock_ends_with_min_hold_after_run_has_exited, except MysqlPair: "replication does not affect this test";
     run_waits_for_unreachable_store, except Sqlite: "it has no network",
         except MysqlPair: "replication does not affect this test";
 }
@@ -58,6 +59,15 @@ fn run_completes_command_after_handover(deployment: Deployment) {
             (Some(code.into()), "begins\nends\n")
         );
     }
+}
+
+/// The lease of 30 s would outlast the wait.
+fn lock_ends_with_min_hold_after_run_has_exited(deployment: Deployment) {
+    let (servers, begin) = (deployment.shared(), Instant::now());
+    let code = |args| command(&servers.url(), args).status().unwrap().code();
+    assert_eq!(code("run --min-hold 2s scheduled -- true"), Some(0));
+    assert_eq!(code("run --wait 20s scheduled -- true"), Some(0));
+    assert!(begin.elapsed() >= Duration::from_secs(2));
 }
 
 fn run_shared_admits_readers_and_excludes_writer(deployment: Deployment) {
@@ -244,8 +254,8 @@ fn cli_prints_library_warnings() {
         String::from_utf8(output.stderr).unwrap()
     };
     for (url, parameter, variable) in [
-        (redis.url(), "prefix", "DISTLOCK_PREFIX"),
-        (postgres.url(), "schema", "DISTLOCK_POSTGRES__SCHEMA"),
+        (redis.url(), "wait", "DISTLOCK_WAIT"),
+        (postgres.url(), "pooler", "DISTLOCK_POSTGRES__POOLER"),
     ] {
         assert_eq!(stderr(&url, "run k -- true"), "");
         let url = format!("{url}?{parameter}=hunter2");

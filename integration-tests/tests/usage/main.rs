@@ -13,3 +13,4 @@ mod layers;
 mod postgres_setups;
 mod processes;
 mod recipes;
+mod risks;

@@ -55,17 +55,55 @@ fn search_path_that_does_not_separate_the_locks_names_postgres_schema() {
 }
 
 #[test]
+fn tables_are_closed_to_roles_of_web_api() {
+    let server = PostgresServer::start();
+    server.psql(
+        "CREATE ROLE anon; CREATE ROLE authenticated; CREATE ROLE writers; CREATE ROLE app LOGIN IN ROLE writers;
+         ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON TABLES TO anon, authenticated, writers",
+    );
+    assert_eq!(distlock(&server.url(), "try k").0, 0);
+    let (code, _, error) = distlock(
+        &server.url_of("app", "postgres"),
+        "run --shared other -- true",
+    );
+    assert_eq!(code, 0, "{error}");
+    let grantees =
+        "SELECT string_agg(DISTINCT grantee, ' ') FROM information_schema.table_privileges
+        WHERE table_name LIKE 'distlock%'";
+    assert_eq!(server.psql(grantees).trim(), "postgres writers");
+}
+
+#[test]
+fn config_shows_address_from_libpq_variables() {
+    let mut config = command("postgres://app@db.example", "config");
+    let output = config
+        .env("PGDATABASE", "reports")
+        .env_remove("PGPORT")
+        .output()
+        .unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    let text = Vec::from_iter(text.split_whitespace()).join(" ");
+    for row in [
+        "url.host db.example variable DISTLOCK_URL",
+        "url.port 5432 by default",
+        "url.database reports variable PGDATABASE",
+    ] {
+        assert!(text.contains(row), "{text}");
+    }
+}
+
+#[test]
 fn other_writers_and_row_level_security_are_reported() {
     let server = PostgresServer::start();
     server.psql(
-        "CREATE ROLE anon; CREATE ROLE reader; CREATE ROLE app LOGIN;
-         ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON TABLES TO anon, app;
+        "CREATE ROLE api; CREATE ROLE reader; CREATE ROLE app LOGIN;
+         ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON TABLES TO api, app;
          ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT ON TABLES TO reader",
     );
     let (owner, app) = (server.url(), server.url_of("app", "postgres"));
     assert_eq!(distlock(&owner, "try k --ttl 10m").0, 0);
     let (_, report, _) = distlock(&owner, "doctor");
-    let names_both = |line: &str| line.starts_with("note") && line.ends_with(": anon, app");
+    let names_both = |line: &str| line.starts_with("note") && line.ends_with(": api, app");
     assert!(report.lines().any(names_both), "{report}");
 
     server.psql("ALTER TABLE distlock_lock ENABLE ROW LEVEL SECURITY");

@@ -8,6 +8,7 @@ mod credentials;
 mod failover;
 mod limits;
 mod neighbors;
+mod reconnects;
 mod views;
 
 use std::sync::Arc;

@@ -150,7 +150,7 @@ pub(crate) struct Claim {
 
     /// Lease duration, such as 500ms, 5s or 2m (default: 30s)
     ///
-    /// `run` also reads DISTLOCK_TTL.
+    /// `run` also reads DISTLOCK_TTL, and `try` does if that is longer.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) ttl: Option<Duration>,
 
@@ -235,7 +235,7 @@ pub(crate) struct Run {
 
     /// Minimum hold time, even if the command exits sooner
     ///
-    /// The lock then remains until this time has elapsed, or for one TTL after the last renewal if that is later.
+    /// `run` exits with the command, and the lock ends when this time has elapsed.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) min_hold: Option<Duration>,
 

@@ -67,7 +67,7 @@ pub(crate) async fn limit(
     limit: Option<NonZeroU32>,
     store: &Store,
 ) -> Result<i32, Failure> {
-    let client = store.connect().await?;
+    let client = store.despite_risks().connect().await?;
     client.set_limit(&key, limit.map(NonZeroU32::get)).await?;
     output::print(&match limit {
         _ if store.json => serde_json::json!({ "key": key, "limit": limit }).to_string(),
@@ -82,7 +82,7 @@ pub(crate) async fn remove_member(
     owner: OwnerId,
     store: &Store,
 ) -> Result<i32, Failure> {
-    let client = store.connect().await?;
+    let client = store.despite_risks().connect().await?;
     if !client.remove_member(&key, owner).await? {
         let error = Failure::new(Kind::NotHeld, format!("lock {key} is not held by {owner}"));
         return Err(error.with_lock(&key, None));
@@ -136,7 +136,7 @@ pub(crate) async fn release(
     token: Option<FencingToken>,
     store: &Store,
 ) -> Result<i32, Failure> {
-    let client = store.connect().await?;
+    let client = store.despite_risks().connect().await?;
     if token.is_some()
         && let Some(info) = client.inspect(&key).await?.filter(is_shared)
     {
@@ -181,7 +181,7 @@ pub(crate) async fn request_release(
     reason: &str,
     store: &Store,
 ) -> Result<i32, Failure> {
-    let client = store.connect().await?;
+    let client = store.despite_risks().connect().await?;
     if !client.request_release(&key, reason).await? {
         let error = Failure::new(Kind::NotHeld, format!("lock {key} is not held"));
         return Err(error.with_lock(&key, None));

@@ -1,5 +1,7 @@
 //! `distlock try`: acquires a lock and leaves it held.
 
+use std::env;
+
 use distlock::{LockClient, LockGuard, Wait};
 
 use crate::{
@@ -25,7 +27,15 @@ pub(crate) async fn try_lock(args: Try, store: &Store) -> Result<i32, Failure> {
 }
 
 async fn try_until(signals: &mut Signals, args: Try, store: &Store) -> Result<i32, Failure> {
-    let outer_locks = OuterLocks::from_env()?;
+    let outer_locks = OuterLocks::from_env(store)?;
+    let has_variable = env::var_os("DISTLOCK_TTL").is_some_and(|it| !it.is_empty());
+    if args.claim.ttl.is_none()
+        && has_variable
+        && store.origin("ttl") != Some("variable DISTLOCK_TTL")
+    {
+        let message = "DISTLOCK_TTL is invalid, so the lock could end early; write it like `10m`";
+        return Err(Failure::new(Kind::Usage, message));
+    }
     let (client, wait) = tokio::select! {
         connected = run::connect(store, args.wait) => connected?,
         signal = signals.next_terminating() => return Ok(128 + signal),
@@ -33,7 +43,7 @@ async fn try_until(signals: &mut Signals, args: Try, store: &Store) -> Result<i3
     let code = tokio::select! {
         biased;
         signal = signals.next_terminating() => Ok(128 + signal),
-        guard = acquire(&client, &args.claim, wait, &outer_locks, store.json) => match guard {
+        guard = acquire(&client, &args.claim, wait, &outer_locks, store) => match guard {
             Ok(guard) => print_and_detach(guard, store.json).await.map(|()| 0),
             Err(failure) => Err(failure),
         },
@@ -47,21 +57,26 @@ async fn acquire(
     claim: &Claim,
     wait: Wait,
     outer_locks: &OuterLocks,
-    json: bool,
+    store: &Store,
 ) -> Result<LockGuard, Failure> {
     let owner = match claim.owner {
         Some(owner) => owner,
         None => outer_locks.owner_of(&claim.key, client).await?,
     };
     let longest = client.capabilities().max_ttl.as_duration();
-    let ttl = claim.ttl.unwrap_or(DEFAULT_TTL.min(longest));
+    // A short TTL suits an application, which renews its locks. Nothing renews this one.
+    let ttl = match store.settings.config.ttl {
+        configured if configured > DEFAULT_TTL => configured,
+        _ => DEFAULT_TTL.min(longest),
+    };
+    let ttl = claim.ttl.unwrap_or(ttl);
     let request = claim.acquire(client, owner).ttl(ttl).manual_renewal();
     if matches!(wait, Wait::No) {
         return Ok(request.try_acquire().await?);
     }
     let guard = tokio::select! {
         guard = request.wait(wait).acquire() => guard?,
-        never = progress::show(client, &claim.key, owner, json) => match never {},
+        never = progress::show(client, &claim.key, owner, store.json) => match never {},
     };
     Ok(guard)
 }

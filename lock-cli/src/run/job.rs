@@ -100,6 +100,8 @@ pub(crate) struct JobOutcome {
     pub(crate) is_over: bool,
     /// Whether the job's group received SIGINT while it was in the foreground.
     pub(crate) was_interrupted: bool,
+    /// Whether the command may have run.
+    pub(crate) has_started: bool,
 }
 
 /// A command that runs under a lock.
@@ -240,6 +242,7 @@ impl<'a> Job<'a> {
             lost: self.lost.map(|error| format!("{error}; {outcome}")),
             is_over,
             was_interrupted: self.was_interrupted,
+            has_started: true,
         }
     }
 

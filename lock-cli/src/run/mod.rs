@@ -38,7 +38,7 @@ use crate::{
     },
     signals::Signals,
     stderr,
-    store::{self, Store},
+    store::Store,
 };
 
 /// Returns the exit code of the command.
@@ -57,7 +57,7 @@ async fn acquire_and_run(
     mut signals: Signals,
     keyboard: &mut Keyboard,
 ) -> Result<i32, Failure> {
-    let outer_locks = OuterLocks::from_env()?;
+    let outer_locks = OuterLocks::from_env(store)?;
     let key = &args.claim.key;
     let ttl = args.claim.ttl.unwrap_or(store.settings.config.ttl);
     let policy = Policy::new(&args, ttl, store.json, accepts_loss);
@@ -116,6 +116,11 @@ async fn acquire_and_run(
                 let ended =
                     run_job(&guard, group, outer_locks, policy, &args, &mut signals).await?;
                 keyboard.command_interrupted = ended.was_interrupted;
+                let guard = match args.min_hold {
+                    // Another instance must be able to run the job. A handoff has no `min_hold`.
+                    Some(_) if !ended.has_started => client.attach(&guard.detach()?, None).await?,
+                    _ => guard,
+                };
                 release(guard, ended, policy, &mut signals).await
             };
             stderr::without_blocking(hold).await
@@ -209,8 +214,7 @@ async fn run_job(
     signals: &mut Signals,
 ) -> Result<JobOutcome, Failure> {
     group.ready().map_err(cannot_start)?;
-    let mut environment = outer_locks.environment(guard.key(), guard.token(), guard.owner());
-    environment.extend(store::absolute_url_variables());
+    let environment = outer_locks.environment(guard.key(), guard.token(), guard.owner());
     let start = CommandSpec {
         command: &args.command,
         environment,
@@ -218,15 +222,22 @@ async fn run_job(
         json: policy.json,
         restarts: args.restart,
     };
+    let is_executable = args.min_hold.is_none() || spawn::is_executable(&args.command[0]);
     let job = Job::start(guard, group, start, policy);
     Ok(match job {
-        Ok(job) => job.run(signals).await,
+        Ok(job) => {
+            let mut ended = job.run(signals).await;
+            // If the child process needs setup, only its exit code tells of a failure to execute the command.
+            ended.has_started = !matches!(ended.code, 126 | 127) || is_executable;
+            ended
+        }
         Err(error) => JobOutcome {
             code: report_exec_error(&args.command[0], &error, policy.json, args.restart),
             lost: None,
             is_warned: false,
             is_over: true,
             was_interrupted: false,
+            has_started: false,
         },
     })
 }

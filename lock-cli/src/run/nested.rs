@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, env, ffi::OsString};
 
 use distlock::{FencingToken, LockClient, LockKey, OwnerId, Sharing};
 
-use crate::failure::{Failure, Kind};
+use crate::{
+    failure::{Failure, Kind},
+    store::Store,
+};
 
 const KEY: &str = "DISTLOCK_KEY";
 const TOKEN: &str = "DISTLOCK_TOKEN";
@@ -19,10 +22,12 @@ pub(crate) struct OuterLocks {
     token: Option<FencingToken>,
     owner: Option<OwnerId>,
     outer: BTreeMap<String, OwnerId>,
+    /// The variables about the store.
+    of_store: Vec<(&'static str, String)>,
 }
 
 impl OuterLocks {
-    pub(crate) fn from_env() -> Result<Self, Failure> {
+    pub(crate) fn from_env(store: &Store) -> Result<Self, Failure> {
         let invalid = |name, error: &dyn std::fmt::Display| {
             Failure::new(
                 Kind::Usage,
@@ -40,6 +45,7 @@ impl OuterLocks {
             outer: outer
                 .map_err(|error| invalid(OUTER, &error))?
                 .unwrap_or_default(),
+            of_store: store.environment(),
         })
     }
 
@@ -101,6 +107,7 @@ impl OuterLocks {
         if !self.outer.is_empty() {
             variables.push((OUTER, serde_json::json!(self.outer).to_string()));
         }
+        variables.extend(self.of_store);
         variables
     }
 }

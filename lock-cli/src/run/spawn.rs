@@ -122,6 +122,13 @@ pub(crate) fn main(mut args: impl Iterator<Item = OsString>) -> i32 {
     report_exec_error(&name, &error, has(JSON), has(RESTARTS))
 }
 
+/// Whether `name` leads to a file that this user may execute.
+pub(crate) fn is_executable(name: &OsStr) -> bool {
+    // Without the variable, `execvp` has a default.
+    env::var_os("PATH").is_none()
+        || find_program(name).is_some_and(|it| it.is_file() && access(it, Access::EXEC_OK).is_ok())
+}
+
 /// Returns the file that `execvp` would try first.
 fn find_program(name: &OsStr) -> Option<PathBuf> {
     if name.as_bytes().contains(&b'/') {
@@ -154,9 +161,7 @@ fn exec_binary(path: &Path, name: &OsStr, args: &[OsString]) -> io::Result<Infal
     let path = c_string(path.as_os_str())?;
     // Rust ignores SIGPIPE, which the command would inherit. A handler is reset to the default instead.
     signal_hook::flag::register(SIGPIPE, Arc::default())?;
-    Ok(terminal::with_callers_mask(|| {
-        execve(&path, &args, &variables)
-    })?)
+    terminal::with_callers_mask(|| execve(&path, &args, &variables)).map_err(io::Error::from)
 }
 
 /// This process's environment, with systemd's variables passed on from its parent.

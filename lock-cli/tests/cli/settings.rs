@@ -44,7 +44,7 @@ fn config_file_selects_store() {
     assert!(stderr(&wrong).contains("`ulr`"), "{wrong:?}");
 }
 
-/// An application may reject these variables. The command line accepted them in 0.1.0, and must keep doing so.
+/// An application may reject these variables, but they cannot change the locks.
 #[test]
 fn ignored_variables_only_cause_warning() {
     let fixture = Fixture::new();
@@ -77,7 +77,82 @@ fn ignored_variables_only_cause_warning() {
         0
     );
     let left = fixture.inspect("j")["holder"]["remaining_ms"].as_u64();
-    assert!(left.unwrap() <= 30_000, "`try` should ignore DISTLOCK_TTL");
+    assert!(left.unwrap() > 300_000, "`try` should use DISTLOCK_TTL");
+}
+
+#[test]
+fn try_holds_for_at_least_30_s_and_rejects_invalid_ttl() {
+    let fixture = Fixture::new();
+    let short = output(fixture.distlock("--json try k").env("DISTLOCK_TTL", "5s"));
+    let grant: Value = serde_json::from_slice(&short.stdout).unwrap();
+    assert_eq!(grant["ttl_ms"], 30_000);
+    assert_eq!(
+        code(fixture.distlock("try j").env("DISTLOCK_TTL", "300")),
+        205
+    );
+}
+
+#[test]
+fn command_that_cannot_start_keeps_no_min_hold() {
+    let fixture = Fixture::new();
+    fs::write(fixture.path("script"), "#!/bin/sh").unwrap();
+    for (command, expected) in [("./missing", 127), ("./script", 126)] {
+        let mut run = fixture.distlock("run k --min-hold 1h --");
+        assert_eq!(code(run.arg(command)), expected);
+        assert!(fixture.is_free("k"), "{command}");
+    }
+    assert_eq!(
+        code(&mut fixture.run_script("k --min-hold 1h", "exit 127")),
+        127
+    );
+    assert!(!fixture.is_free("k"));
+}
+
+#[test]
+fn nested_command_needs_the_options_of_the_enclosing_run() {
+    let (fixture, program) = (Fixture::new(), env!("CARGO_BIN_EXE_distlock"));
+    fs::write(fixture.path("locks.toml"), "url = 'sqlite:other.db'").unwrap();
+    for (outer, inner, expected) in [
+        ("--store sqlite:other.db", "", 205),
+        ("--config locks.toml", "", 205),
+        ("--config locks.toml", "--config locks.toml", 0),
+        ("--store sqlite:other.db", "--store sqlite:", 0),
+        ("--store sqlite:", "", 0),
+        ("", "", 0),
+    ] {
+        let run = fixture.run_script(
+            &format!("{outer} k"),
+            &format!("'{program}' run {inner} j -- true"),
+        );
+        assert_eq!(
+            code(&mut without_url(run, &fixture)),
+            expected,
+            "{outer}; {inner}"
+        );
+    }
+}
+
+#[test]
+fn nested_command_rejects_variable_that_enclosing_run_has_overridden() {
+    let (fixture, program) = (Fixture::new(), env!("CARGO_BIN_EXE_distlock"));
+    for (variable, expected) in [("", 205), ("DISTLOCK_URL=sqlite:third.db", 0)] {
+        let script = format!("{variable} '{program}' run j -- true");
+        assert_eq!(
+            code(&mut fixture.run_script("--store sqlite:other.db k", &script)),
+            expected
+        );
+    }
+}
+
+#[cfg(feature = "redis")]
+#[test]
+fn rejects_blank_prefix() {
+    let fixture = Fixture::new();
+    fs::write(fixture.path("locks.yaml"), "url: redis://cache\nprefix:\n").unwrap();
+    let config = || without_url(fixture.distlock("--config locks.yaml config"), &fixture);
+    let refused = output(&mut config());
+    assert!(stderr(&refused).contains("`prefix`"), "{refused:?}");
+    assert_eq!(code(config().env("DISTLOCK_PREFIX", "shop")), 0);
 }
 
 fn run_with_variable(fixture: &Fixture, name: &str, value: &str) -> Output {
@@ -95,17 +170,24 @@ fn rejects_default_store_if_ignored_variable_names_another() {
         ("DISTLOCK_REDIS__URL", "redis://:hunter2@cache"),
         ("DISTLOCK_REDIS_HOST", "hunter2"),
         ("DISTLOCK_ULR", "postgres://app:hunter2@db/shop"),
+        ("DISTLOCK_PREFIX", "hunter2"),
+        ("DISTLOCK_REDIS__CLAIM_WINDOW", "1s"),
     ] {
         let refused = run_with_variable(&fixture, name, value);
         let error = stderr(&refused);
         assert_eq!(refused.status.code(), Some(205), "{name}: {error}");
         assert!(
-            error.contains(name) && error.contains("set DISTLOCK_URL"),
+            error.contains(name) && error.contains(" DISTLOCK_URL"),
             "{error}"
         );
         assert!(!error.contains("hunter2"), "{error}");
-        assert_eq!(code(fixture.distlock("run k -- true").env(name, value)), 0);
     }
+    let pod = ("KUBERNETES_SERVICE_HOST", "10.0.0.1");
+    assert_eq!(
+        run_with_variable(&fixture, pod.0, pod.1).status.code(),
+        Some(205)
+    );
+    assert_eq!(code(fixture.distlock("run k -- true").envs([pod])), 0);
 }
 
 #[test]
@@ -117,7 +199,6 @@ fn accepts_default_store_beside_other_ignored_variables() {
         ("DISTLOCK_HOST", "web-1"),
         ("DISTLOCK_JOB", "postgres:backup"),
         ("DISTLOCK_LABEL", "redis://cache"),
-        ("DISTLOCK_REDIS__CLAIM_WINDOW", "1s"),
     ] {
         let ended = run_with_variable(&fixture, name, value);
         assert_eq!(ended.status.code(), Some(0), "{name}: {ended:?}");

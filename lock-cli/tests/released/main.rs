@@ -1,4 +1,4 @@
-//! The command lines of the releases, with their exit codes and output. They stand in crontabs, units and scripts, so a
+//! The command lines of the release, with their exit codes and output. They stand in crontabs, units and scripts, so a
 //! check here is never changed.
 
 #![allow(clippy::unwrap_used)]

@@ -50,6 +50,7 @@ impl Fixture {
                 command.env_remove(name);
             }
         }
+        command.env_remove("KUBERNETES_SERVICE_HOST");
         command.env("DISTLOCK_URL", self.url());
         command
     }

@@ -51,6 +51,7 @@ impl AcquireOptions {
         mode: Mode,
     ) -> Result<Acquisition<'a>> {
         inner.check_open(Phase::Closed)?;
+        inner.check_risks()?;
         let is_holder = self.upgrade_until.is_some() || self.reenters_in_drain(inner, &key)?;
         let ttl = ttl::checked(self.ttl)?;
         inner.check_ttl(ttl)?;

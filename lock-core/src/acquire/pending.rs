@@ -4,6 +4,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use crate::{
     Claim, Mode, Moment, SharedAttempt, StoreError,
+    acquire::resend::ResendWatch,
     admission::{
         AdmissionPermit, Slot,
         place::{Place, PlaceFuture, State},
@@ -129,17 +130,22 @@ impl<'a> PendingRequest<'a> {
             (*state, *sent) = (State::Unanswered, now);
             let (store, claim, mode) = (self.inner.store.clone(), claim.clone(), self.mode);
             PlaceFuture::Polled(Box::pin(async move {
+                let mut resends = ResendWatch::begin(&*store, &claim).await;
                 let request = pin!(dispatch::acquire(&*store, &claim, mode));
-                match &mut slot {
+                let answer = match &mut slot {
                     Some(slot) => slot.send(request).await,
                     None => request.await,
-                }
+                };
+                (answer, resends.may_have_resent().await)
             }))
         });
         let left = (*sent + self.inner.options.operation_timeout).since(now);
         let reply = async { Ok(request.output().await) };
         let answer = match self.inner.send_within(limit.min(left), reply, || ()).await {
-            Ok(Some(answer)) => answer,
+            Ok(Some((answer, may_have_resent))) => {
+                self.place.attempt_in_flight |= may_have_resent;
+                answer
+            }
             Ok(None) => Err(StoreError::transient(
                 "the runtime that sent the request has shut down",
             )),

@@ -14,6 +14,7 @@ use std::{
 
 use futures_util::{
     FutureExt,
+    future::join_all,
     stream::{FuturesUnordered, StreamExt},
 };
 use tokio::{runtime::Handle, sync::oneshot};
@@ -174,11 +175,12 @@ where
     let task = async move {
         let work = async { work(guards.clone()).await };
         let done = supervise(&*guards, Box::pin(work)).await?;
-        match Arc::into_inner(guards) {
-            Some(guards) => conclude(done, guards.release_all().await),
+        let released = match Arc::try_unwrap(guards) {
+            Ok(guards) => guards.release_all().await,
             // The work has kept a clone, which releases the lock when it is dropped.
-            None => Ok(done),
-        }
+            Err(guards) => check_at_store(guards.as_slice()).await,
+        };
+        conclude(done, released)
     };
     let (report, result) = oneshot::channel();
     let task = AssertUnwindSafe(task.in_current_span()).catch_unwind();
@@ -199,6 +201,15 @@ where
             None => RunError::NotAcquired(Error::Closed),
         }),
     }
+}
+
+/// Fails if the store no longer has one of the locks.
+async fn check_at_store(guards: &[LockGuard]) -> Result<()> {
+    join_all(guards.iter().map(LockGuard::check_at_store)).await;
+    first_lost(guards).map_or(Ok(()), |(key, reason)| {
+        let key = key.clone();
+        Err(Error::Lost { key, reason })
+    })
 }
 
 /// Counts work as running under each lock, until it is dropped.

@@ -28,8 +28,8 @@ pub(crate) struct Place {
     pub(crate) attempt_in_flight: bool,
     /// When the last attempt was sent. Its lease and its timeout count from then, also for an heir.
     pub(crate) sent: Moment,
-    /// The last attempt, until it is answered.
-    pub(crate) request: Option<PlaceFuture<Result<SharedAttempt, StoreError>>>,
+    /// The last attempt, until it is answered. The flag says whether the store may have resent it.
+    pub(crate) request: Option<PlaceFuture<(Result<SharedAttempt, StoreError>, bool)>>,
     /// The last refusal and the wait that follows it, until another attempt is due.
     pub(crate) turn: Option<(Box<Busy>, PlaceFuture<Wakeup>)>,
 }

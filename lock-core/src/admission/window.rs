@@ -93,9 +93,7 @@ impl Default for Window {
 fn max_concurrent_grants(mode: Mode) -> usize {
     match mode {
         Mode::Exclusive => 1,
-        Mode::Shared { permits, limit } => {
-            (limit.get() / permits.get()).clamp(1, SHORT_QUEUE) as usize
-        }
+        Mode::Shared { permits, limit } => (limit.get() / permits).clamp(1, SHORT_QUEUE) as usize,
     }
 }
 

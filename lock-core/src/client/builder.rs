@@ -48,6 +48,7 @@ pub struct LockClientBuilder {
     clock: Arc<dyn Clock>,
     options: Options,
     label: Option<String>,
+    allowed: Vec<String>,
 }
 
 impl LockClientBuilder {
@@ -57,6 +58,7 @@ impl LockClientBuilder {
             clock: Arc::new(SystemClock),
             options: Options::default(),
             label: None,
+            allowed: Vec::new(),
         }
     }
 
@@ -233,11 +235,22 @@ impl LockClientBuilder {
         self
     }
 
+    /// Accepts a setup in which a healthy store can grant a lock twice, by the `subject` of that
+    /// [finding](crate::Capabilities::findings): `eviction`, `disk`, `replication` or `version`.
+    ///
+    /// Without this, [`build`](Self::build) fails on such a store, and so does each acquisition of a
+    /// client from [`LockClient::new`].
+    pub fn allow(mut self, subject: impl Into<String>) -> Self {
+        self.allowed.push(subject.into());
+        self
+    }
+
     /// Validates the options and creates the client, without contacting the store.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidConfig`], which names the invalid option.
+    /// Returns [`Error::InvalidConfig`], which names the invalid option, or a risk of the store that
+    /// is not [allowed](Self::allow).
     pub fn build(self) -> Result<LockClient> {
         let options = self.options;
         ttl::checked(options.ttl)?;
@@ -276,7 +289,9 @@ impl LockClientBuilder {
             });
         }
         let asker = Asker::this_process(self.label.as_deref())?;
-        Ok(LockClient::with(self.store, self.clock, options, asker))
+        let client = LockClient::with(self.store, self.clock, options, asker, &self.allowed);
+        client.inner.check_risks()?;
+        Ok(client)
     }
 }
 

@@ -3,8 +3,8 @@
 use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use crate::{
-    Asker, Claim, Clock, DistributedLock, Error, LockKey, Mode, Release, Result, StoreError,
-    StoreErrorKind, Ttl,
+    Asker, Claim, Clock, DistributedLock, Error, Finding, LockKey, Mode, Release, Renewal, Result,
+    StoreError, StoreErrorKind, Ttl,
     admission::Admission,
     backend::timeout,
     client::{
@@ -42,6 +42,8 @@ pub(crate) struct Inner {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) max_ttl: Ttl,
     pub(super) max_ttl_setting: Option<&'static str>,
+    /// A risk of the store that is not allowed, so that no lock is acquired.
+    pub(super) risk: Option<Finding>,
     pub(crate) outages: OutageLog,
     /// Only the memory store can follow tokio's paused time: a server needs real time to answer.
     pub(super) follows_paused_time: bool,
@@ -49,6 +51,19 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
+    /// Rejects a store that can grant a lock twice while it is healthy.
+    pub(crate) fn check_risks(&self) -> Result<()> {
+        let Some(risk) = &self.risk else {
+            return Ok(());
+        };
+        let subject = risk.subject;
+        Err(Error::InvalidConfig {
+            what: format!(
+                "{risk}; to accept this risk, set DISTLOCK_ALLOW={subject}, or `allow` in the settings or the client's builder"
+            ),
+        })
+    }
+
     /// Rejects a TTL above the store's maximum.
     pub(crate) fn check_ttl(&self, ttl: Ttl) -> Result<()> {
         if ttl <= self.max_ttl {
@@ -185,11 +200,7 @@ impl Inner {
             ..held.claim.clone()
         };
         let sent = self.clock.now();
-        let answer = tokio::select! {
-            biased;
-            answer = self.send(renewals::renew(&*self.store, held, claim)) => answer,
-            _ = held.lost(&*self.clock) => Err(StoreError::transient("no reply before the lease expired")),
-        };
+        let answer = self.send_renewal(held, claim).await;
         let now = self.clock.now();
         let failed = |error: &_| held.holding.metrics().renewed(Err(error), now.since(sent));
         if let Some(granted) = held.apply_renewal(answer.inspect_err(failed)?, sent, now) {
@@ -197,6 +208,19 @@ impl Inner {
             self.watchdog.renewed(held.id, granted);
         }
         Ok(())
+    }
+
+    /// Sends one renewal, and waits for the reply until the lock is lost at most.
+    pub(crate) async fn send_renewal(
+        &self,
+        held: &Held,
+        claim: Claim,
+    ) -> Result<Renewal, StoreError> {
+        tokio::select! {
+            biased;
+            answer = self.send(renewals::renew(&*self.store, held, claim)) => answer,
+            _ = held.lost(&*self.clock) => Err(StoreError::transient("no reply before the lease expired")),
+        }
     }
 
     /// Sends the release of a lock.

@@ -15,7 +15,9 @@ use tokio::sync::Notify;
 
 use crate::{
     Error, LockClient, LockGuard, LockKey, LostReason, Moment, Release, Result, StoreError,
-    backend::timeout, client::Inner, watchdog::held::Held,
+    backend::timeout,
+    client::Inner,
+    watchdog::{Withdrawal, held::Held},
 };
 
 /// How long work has to notice that its lock is lost, and to drop the guard.
@@ -363,7 +365,15 @@ async fn release_all(
         held.lose(LostReason::Closed, now);
         inner.watchdog.stop_renewing(held.id);
         if held.min_hold_end > now {
-            held.take_release();
+            if held.take_release() {
+                let release =
+                    Withdrawal::certain(held.claim.clone(), now, now).in_mode(held.mode());
+                inner.withdraw(
+                    release
+                        .not_before(held.min_hold_end)
+                        .after_shortening(1, now),
+                );
+            }
             report.kept += usize::from(held.is_closed());
         } else {
             idle.push(IdleLock { held, deadline });
@@ -444,7 +454,7 @@ pub struct ShutdownReport {
     /// The number of locks that were still held when the client closed, and were then released.
     pub released: usize,
     /// The number of locks that were not released because their
-    /// [`min_hold`](crate::Acquire::min_hold) has not elapsed. They expire with their leases. This counts only
+    /// [`min_hold`](crate::Acquire::min_hold) has not elapsed. They expire when it has. This counts only
     /// locks that still had a guard, so not that of a finished [`run_once`](crate::Acquire::run_once).
     pub kept: usize,
     /// The locks whose work was canceled before it finished.

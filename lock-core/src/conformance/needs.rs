@@ -4,7 +4,7 @@ use std::io::Write;
 
 use super::{
     Subject,
-    actor::{Actor, key},
+    actor::{Actor, key, ttl},
 };
 use crate::{Fairness, Mode, Sharing};
 
@@ -14,6 +14,7 @@ pub(super) enum Feature {
     Queue,
     Readers,
     Semaphores,
+    Shortening,
 }
 
 /// Returns from a check unless the store has all these features.
@@ -38,6 +39,7 @@ pub(super) async fn has_all(subject: &dyn Subject, features: &[Feature], path: &
             Feature::Queue if !has_queue(&actor).await => "queue",
             Feature::Readers if !sharing.allows(Mode::READ) => "read-write locks",
             Feature::Semaphores if sharing != Sharing::Full => "semaphores",
+            Feature::Shortening if !can_shorten(&actor).await => "`shorten`",
             _ => continue,
         };
         let check = path
@@ -63,4 +65,14 @@ async fn has_queue(holder: &Actor) -> bool {
     waiter.release().await;
     holder.expect_release().await;
     position.is_some()
+}
+
+async fn can_shorten(holder: &Actor) -> bool {
+    holder.expect_grant().await;
+    let mut short = holder.claim.clone();
+    short.ttl = ttl(holder.claim.ttl.as_duration() / 4);
+    holder.store.shorten(&short).await.expect("a reply");
+    let info = holder.expect_in_use().await.holder.expect("a holder");
+    holder.expect_release().await;
+    info.remaining < holder.claim.ttl.as_duration() / 2
 }

@@ -8,13 +8,14 @@ use crate::{
     Claim, Error, FencingToken, LockClient, LockGuard, LockKey, LostReason, Membership, Mode,
     Moment, OwnerId, Renewal, Result, SharedRenewal, StoreError,
     client::{Inner, shutdown::Phase},
-    watchdog::held::{GrantInfo, HoldOptions, LeaseStart},
+    guard::takeover::Takeover,
+    watchdog::held::{GrantInfo, HoldOptions},
 };
 
 /// A serializable lock in transit from one process to another.
 ///
 /// [`LockGuard::detach`] creates it, and [`LockClient::attach`] turns it back into a guard.
-/// Attach it only once. Any process that has it can renew and release the lock; it contains no other
+/// Only one call of `attach` succeeds. Any process that has it can take over the lock; it contains no other
 /// secret. Deserialization validates its fields.
 ///
 /// # Examples
@@ -78,15 +79,14 @@ impl LockClient {
     /// `max_hold` limits the hold from this call on; with `None` there is no limit. See [`Handoff`]
     /// for an example.
     ///
-    /// **Attach a handoff only once.** A second call also succeeds while the lock is held. Both
-    /// guards then have the same ticket, so a fence admits both, and the first release frees the
-    /// lock under the other. If the handoff travels through a queue that can redeliver messages,
-    /// deduplicate them first.
+    /// A handoff yields one guard. If it is delivered twice, the second call fails with
+    /// [`Error::Lost`]. On etcd, ZooKeeper, Redlock and with [two stores](crate::Both), calls that overlap
+    /// can both fail, which releases the lock.
     ///
     /// # Errors
     ///
-    /// * [`Error::Lost`] if the lock is no longer held, or an exclusive lock is held with another
-    ///   token.
+    /// * [`Error::Lost`] if the lock is no longer held, the handoff has been attached already, or an
+    ///   exclusive lock is held with another token.
     /// * [`Error::InvalidConfig`] if only one of the two clients uses [two stores](crate::Both), and
     ///   this one cannot continue the lock. The lock stays held.
     /// * [`Error::Store`] if the store fails.
@@ -94,7 +94,8 @@ impl LockClient {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lease may have been renewed, and you can attach again.
+    /// If the future is dropped or the store fails, you can attach again. That fails with
+    /// [`Error::Lost`] if the first call had already taken over the lock, which it then releases.
     pub async fn attach(&self, handoff: &Handoff, max_hold: Option<Duration>) -> Result<LockGuard> {
         let inner = &self.inner;
         inner.check_open(Phase::Draining)?;
@@ -111,22 +112,9 @@ impl LockClient {
             }
         }
         let started = inner.clock.now();
-        let membership = match handoff.renew_and_check(inner).await? {
-            SharedRenewal::Renewed(membership) => membership,
-            SharedRenewal::Gone { taken_over } => {
-                let key = claim.key.clone();
-                let reason = if taken_over {
-                    LostReason::TakenOver
-                } else {
-                    LostReason::Expired
-                };
-                return Err(Error::Lost { key, reason });
-            }
-        };
-        let granted = LeaseStart {
-            sent: started,
-            ttl: membership.ttl,
-        };
+        let membership = handoff.check(claim, Some(handoff.token), inner).await?;
+        let mut takeover = Takeover::new(inner, handoff);
+        let (granted, holds) = takeover.replace_hold(membership.holds).await?;
         let mut grant_info = GrantInfo {
             mode: handoff.mode,
             token: handoff.token,
@@ -135,7 +123,7 @@ impl LockClient {
         grant_info.update_ticket(&membership);
         let hold_options = HoldOptions {
             grant_info,
-            others: membership.holds.saturating_sub(1),
+            others: holds.saturating_sub(1),
             ttl: claim.ttl,
             max_hold,
             not_after: Moment::NEVER,
@@ -143,10 +131,12 @@ impl LockClient {
             manual: false,
             renew_every: inner.options.renew_every,
             reentrant: false,
-            attempt_in_flight: handoff.attempt_in_flight,
+            attempt_in_flight: takeover.attempt_in_flight,
             holding: inner.metrics.of(&claim.key).holding(started),
         };
-        let held = inner.register(claim.clone(), granted, hold_options, Phase::Draining)?;
+        // The detached hold is gone, so a drain that has begun meanwhile must not fail the call.
+        let held = inner.register(takeover.claim.clone(), granted, hold_options, Phase::Closed)?;
+        takeover.complete();
         held.set_release_request(membership.revocation);
         let waited = inner.clock.now().since(started);
         let mut guard = LockGuard::new(inner.clone(), held, inner.options.wait, waited, 2);
@@ -158,9 +148,37 @@ impl LockClient {
 }
 
 impl Handoff {
-    /// Renews the hold, and checks that it is the one that was detached.
-    async fn renew_and_check(&self, inner: &Inner) -> Result<SharedRenewal> {
-        let (claim, store) = (&self.claim, &inner.store);
+    /// Renews `claim`, and returns its owner's hold count. Redlock may have raised the token for a new hold.
+    pub(super) async fn count_holds(&self, claim: &Claim, inner: &Inner) -> Result<u32> {
+        Ok(self.check(claim, None, inner).await?.holds)
+    }
+
+    /// Renews `claim`, and checks that an exclusive grant has `token`.
+    async fn check(
+        &self,
+        claim: &Claim,
+        token: Option<FencingToken>,
+        inner: &Inner,
+    ) -> Result<Membership> {
+        match self.renew_and_compare(claim, token, inner).await? {
+            SharedRenewal::Renewed(membership) => Ok(membership),
+            SharedRenewal::Gone { taken_over: true } => Err(self.lost(LostReason::TakenOver)),
+            SharedRenewal::Gone { taken_over: false } => Err(self.lost(LostReason::Expired)),
+        }
+    }
+
+    pub(super) fn lost(&self, reason: LostReason) -> Error {
+        let key = self.key().clone();
+        Error::Lost { key, reason }
+    }
+
+    async fn renew_and_compare(
+        &self,
+        claim: &Claim,
+        token: Option<FencingToken>,
+        inner: &Inner,
+    ) -> Result<SharedRenewal> {
+        let store = &inner.store;
         let failed = |error| Error::store("attach", &claim.key, error);
         if !self.mode.is_exclusive() {
             let claims = [(claim.clone(), self.mode)];
@@ -184,7 +202,7 @@ impl Handoff {
                 ))),
             };
         };
-        let mut has_token = holder.token == self.token;
+        let mut has_token = token.is_none_or(|token| token == holder.token);
         if !has_token {
             let in_voter = inner.send(store.has_voter_with(&claim.key, self.token));
             has_token = in_voter.await.map_err(failed)?;
@@ -194,7 +212,7 @@ impl Handoff {
                 self.held_in("two stores, and this client lacks the one that issued its token")
             );
         }
-        let holds = match Some(holder).filter(|_| has_token) {
+        let holds = match has_token.then_some(holder) {
             Some(holder) if holder.owner == claim.owner => Some(holder.holds),
             // An owner that also has a shared hold may be stored as a group.
             Some(holder) if holder.owner == OwnerId::GROUP => {

@@ -110,6 +110,15 @@ impl Majority {
                 mode,
                 (0..self.voters.len()).filter(lacks_vote).collect(),
             );
+            if mode.is_exclusive() && agreed.holds > 1 {
+                // A store that had lost the owner's earlier hold has made a new grant, with a token of its own.
+                let has_own_token = |index: &usize| matches!(&answers.by_store[*index], Ok(SharedAttempt::Admitted(it)) if it.token > agreed.token);
+                self.restore_now(
+                    claim,
+                    mode,
+                    (0..self.voters.len()).filter(has_own_token).collect(),
+                );
+            }
             return RoundOutcome::Done(Ok(SharedAttempt::Admitted(agreed)));
         }
         let mut by_store = answers.by_store.iter().enumerate();

@@ -150,6 +150,11 @@ impl DistributedLock for Majority {
         self.group(key).await
     }
 
+    async fn shorten(&self, claim: &Claim) -> Result<(), StoreError> {
+        let answers = self.voters.ask_all(|_, store| store.shorten(claim));
+        answers.await.require_majority().map(drop)
+    }
+
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         let answers = self
             .voters

@@ -9,7 +9,8 @@ use super::{
     voters::{STRAGGLER_TIMEOUT, Voters},
 };
 use crate::{
-    Claim, DistributedLock, Mode, OwnerId, Renewal, StoreError, Ticket, host, store::dispatch,
+    Claim, DistributedLock, Mode, OwnerId, Renewal, SharedAttempt, StoreError, Ticket, host,
+    store::dispatch,
 };
 
 impl Majority {
@@ -78,9 +79,11 @@ async fn try_restore(
     for &index in missing.iter().filter(|it| tickets.by_store[**it].is_ok()) {
         // A server that has just started reports an error, but keeps the hold.
         let store = &*voters[index].store;
-        store.restore_vote(claim, mode, ticket.token).await.ok();
+        let vote = store.restore_vote(claim, mode, ticket.token).await;
+        let is_reentrant = matches!(vote, Ok(SharedAttempt::Admitted(it)) if it.holds > 1);
         if let Ok(Some(own)) = ticket_in(store, claim, mode).await {
-            restored.push((store, own));
+            let is_founder = own.owner == claim.owner && !is_reentrant;
+            restored.push((store, own, is_founder));
         }
     }
     let (tickets, mut finished) = (read_tickets().await, 0);
@@ -96,12 +99,12 @@ async fn try_restore(
     } else if let Some(ticket) = own_ticket(known, claim, &tickets, missing) {
         let kept = kept_tickets(&tickets, missing);
         let is_disputed = !mode.is_exclusive() && agreed_ticket(&kept, tickets.majority).is_none();
-        for (store, own) in restored {
-            // Restoring a token below a reader's would give the next reader a smaller one.
+        for (store, own, is_founder) in restored {
+            // Restoring a token below a reader's, or below that of the owner's upgrade, would give the next reader a smaller one.
             let granted = kept
                 .iter()
                 .copied()
-                .filter(|it| is_disputed && may_have_voted(claim, &own, it));
+                .filter(|it| is_disputed && may_have_voted(&own, is_founder, it));
             let largest = granted.min_by_key(|it| Reverse(it.token));
             let ticket = largest
                 .filter(|it| it.token > ticket.token)
@@ -115,10 +118,10 @@ async fn try_restore(
     finished
 }
 
-/// Whether a store that has restored a hold with the ticket `own` may have completed a reader's majority for `other`.
+/// Whether a store that has restored a hold with the ticket `own` may have completed a majority for `other`.
 /// If the hold has founded the group there, its token is new.
-fn may_have_voted(claim: &Claim, own: &Ticket, other: &Ticket) -> bool {
-    other.token < own.token || other.token == own.token && own.owner != claim.owner
+fn may_have_voted(own: &Ticket, is_founder: bool, other: &Ticket) -> bool {
+    other.token < own.token || other.token == own.token && !is_founder
 }
 
 async fn may_be_reader(voters: &Voters, claim: &Claim) -> bool {

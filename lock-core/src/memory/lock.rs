@@ -183,6 +183,14 @@ impl Lock {
         Release::Withdrawn
     }
 
+    pub(super) fn shorten(&mut self, claim: &Claim, now: Moment) {
+        let is_shortened = self.group.as_mut().is_some_and(|it| it.shorten(claim, now));
+        if let Some(first) = self.queue.iter().next().filter(|_| is_shortened) {
+            // Its timer is set to the former end.
+            first.signal.notify_one();
+        }
+    }
+
     /// Releases the grant, if it has this token or none is given. Returns whether it did.
     pub(super) fn force_release(&mut self, token: Option<FencingToken>, now: Moment) -> bool {
         let is_match = |group: &mut Group| token.is_none_or(|token| token == group.token);

@@ -316,6 +316,14 @@ impl DistributedLock for MemoryLock {
         })
     }
 
+    async fn shorten(&self, claim: &Claim) -> Result<(), StoreError> {
+        self.with_lock(&claim.key, |lock, now| {
+            if let Some(lock) = lock {
+                lock.shorten(claim, now);
+            }
+        })
+    }
+
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         self.with_lock(key, |lock, now| {
             lock.is_some_and(|lock| lock.remove_member(owner, now))

@@ -254,6 +254,13 @@ impl DistributedLock for Both {
             .await
     }
 
+    async fn shorten(&self, claim: &Claim) -> Result<(), StoreError> {
+        let old = self.old.named(self.old.store.shorten(claim));
+        let new = self.new.named(self.new.store.shorten(claim));
+        let (old, new) = futures_util::future::join(old, new).await;
+        old.and(new)
+    }
+
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         let old = self
             .old

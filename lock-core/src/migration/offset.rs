@@ -16,8 +16,8 @@ use crate::{
 ///
 /// It lets a store continue above the tokens of [another one](crate::Both), or above its own after a
 /// restore from a backup. Every client of the store must use the same offset from then on.
-/// [`Both::switch_tokens`](crate::Both::switch_tokens) records it in the store, where
-/// [`apply_recorded`](Self::apply_recorded) finds it.
+/// [`Both::switch_tokens`](crate::Both::switch_tokens) records it in the store. The built-in stores
+/// read it when they are opened, and their clients apply it.
 ///
 /// # Examples
 ///
@@ -57,13 +57,20 @@ impl TokenOffset {
     }
 
     /// Returns `store` with this offset added to its tokens.
+    ///
+    /// If the store already adds a recorded offset, the larger of the two applies.
     pub fn apply(self, store: Arc<dyn DistributedLock>) -> Arc<dyn DistributedLock> {
-        OffsetDecorator::apply(store, self.0, self.0)
+        let capabilities = store.capabilities();
+        let recorded = capabilities.token_offset - capabilities.configured_offset;
+        match self.0.saturating_sub(recorded) {
+            0 => store,
+            missing => OffsetDecorator::apply(store, missing, self.0),
+        }
     }
 
     /// Returns `store` with the offset that a move has recorded in it, unless it already has a larger one.
     ///
-    /// `LockConfig` and [`Both::open`](crate::Both::open) do this themselves. If the
+    /// Only a store from another crate needs this, unless it is part of a [`Both`](crate::Both). If the
     /// store permanently refuses to show limit overrides, it is returned unchanged.
     ///
     /// # Errors
@@ -76,32 +83,58 @@ impl TokenOffset {
     pub async fn apply_recorded(
         store: Arc<dyn DistributedLock>,
     ) -> Result<Arc<dyn DistributedLock>> {
-        let (capabilities, record) = (store.capabilities(), Record::offset());
-        if capabilities.sharing != Sharing::Full {
-            return Ok(store);
-        }
-        let recorded = match store.inspect_group(&record.key).await.map(|it| it.limit) {
-            Ok(Some(high)) => record.read_rest(&*store, high).await,
-            Err(error) if error.is_transient() => Err(error),
-            // A client may have only the permissions for exclusive locks.
-            Ok(None) | Err(_) => Ok(None),
-        };
-        let recorded = recorded.map_err(|source| Error::Store {
-            operation: "read the token offset",
-            key: None,
-            source,
-        })?;
-        let missing = recorded
-            .unwrap_or(0)
-            .saturating_sub(capabilities.token_offset);
-        Ok(OffsetDecorator::apply(store, missing, 0))
+        Ok(at_least(read_record(&*store).await?, store))
     }
+}
+
+/// Reads the offset that a move has recorded, for [`with_recorded_offset`]. A store calls this when it is opened.
+///
+/// # Errors
+///
+/// Same as [`TokenOffset::apply_recorded`].
+pub async fn read_recorded_offset<S: DistributedLock>(store: S) -> Result<S> {
+    let recorded = read_record(&store).await?;
+    store
+        .capabilities()
+        .recorded_offset
+        .get_or_init(|| recorded);
+    Ok(store)
+}
+
+/// Returns `store` with the offset that it has read, unless it already has a larger one.
+pub fn with_recorded_offset(store: Arc<dyn DistributedLock>) -> Arc<dyn DistributedLock> {
+    let recorded = store.capabilities().recorded_offset.get().copied();
+    at_least(recorded.unwrap_or(0), store)
+}
+
+fn at_least(offset: u64, store: Arc<dyn DistributedLock>) -> Arc<dyn DistributedLock> {
+    let missing = offset.saturating_sub(store.capabilities().token_offset);
+    OffsetDecorator::apply(store, missing, 0)
+}
+
+async fn read_record(store: &dyn DistributedLock) -> Result<u64> {
+    if store.capabilities().sharing != Sharing::Full {
+        return Ok(0);
+    }
+    let record = Record::offset();
+    let recorded = match store.inspect_group(&record.key).await.map(|it| it.limit) {
+        Ok(Some(high)) => record.read_rest(store, high).await,
+        Err(error) if error.is_transient() => Err(error),
+        // A client may have only the permissions for exclusive locks.
+        Ok(None) | Err(_) => Ok(None),
+    };
+    let recorded = recorded.map_err(|source| Error::Store {
+        operation: "read the token offset",
+        key: None,
+        source,
+    })?;
+    Ok(recorded.unwrap_or(0))
 }
 
 #[derive(Debug)]
 struct OffsetDecorator {
     offset: u64,
-    /// The part of `offset` that comes from the settings.
+    /// The offset that the settings ask for, including any part that the store adds already.
     configured: u64,
 }
 

@@ -140,6 +140,10 @@ impl<S: RecordStore> DistributedLock for RecordLock<S> {
         self.engine.request_release(key, token, reason).await
     }
 
+    async fn shorten(&self, claim: &Claim) -> Result<(), StoreError> {
+        self.engine.shorten(claim).await
+    }
+
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {
         self.engine.remove(key, owner).await
     }

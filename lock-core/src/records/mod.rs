@@ -40,8 +40,8 @@ use crate::{Capabilities, LockKey, StoreError};
 pub trait RecordStore: Send + Sync + Sized + 'static {
     /// The version of a record, such as a revision or an ETag.
     ///
-    /// It must never repeat for a key, even after the record was deleted. Records do not repeat, so their content or
-    /// its hash will do.
+    /// It must never repeat for a key, even after the record was deleted or the database has lost its latest writes, which
+    /// can reset a counter. Records do not repeat, so their content or its hash will do.
     type Version: Send + Sync;
 
     /// Returns the store's name, durability, TTL limits and warnings. [`RecordLock`] sets the other fields.

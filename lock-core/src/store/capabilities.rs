@@ -1,6 +1,9 @@
 //! The features and guarantees of a store.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use serde::Serialize;
 
@@ -34,9 +37,17 @@ pub struct Capabilities {
     /// The part of that offset that comes from the settings, and not from the store's record.
     #[serde(skip)]
     pub(crate) configured_offset: u64,
+    /// The offset that a move had recorded in the store when it was opened. All copies share it, so that it can be
+    /// read through the open store.
+    #[serde(skip)]
+    pub(crate) recorded_offset: Arc<OnceLock<u64>>,
     /// Whether the store combines several others. The holder that it reports can then have another token than its guard.
     #[serde(skip)]
     pub(crate) is_combined: bool,
+    /// Whether two concurrent releases of one hold can both report that they have released it.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub may_confirm_release_twice: bool,
     /// The maximum difference between simultaneous readings of the store's clock.
     #[serde(skip)]
     pub(crate) clock_error: Duration,
@@ -74,7 +85,9 @@ impl Capabilities {
             tokens,
             token_offset: 0,
             configured_offset: 0,
+            recorded_offset: Arc::default(),
             is_combined: false,
+            may_confirm_release_twice: false,
             clock_error: Duration::ZERO,
             durability,
             sharing: Sharing::default(),

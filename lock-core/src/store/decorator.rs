@@ -172,6 +172,11 @@ pub trait Decorator: fmt::Debug + Send + Sync + 'static {
         store.request_release(key, token, reason).await
     }
 
+    /// Wraps [`DistributedLock::shorten`].
+    async fn shorten(&self, store: &dyn DistributedLock, claim: &Claim) -> Result<(), StoreError> {
+        store.shorten(claim).await
+    }
+
     /// Wraps [`DistributedLock::remove_member`].
     async fn remove_member(
         &self,
@@ -333,6 +338,10 @@ impl<D: Decorator> DistributedLock for Decorated<D> {
         self.decorator
             .request_release(&*self.store, key, token, reason)
             .await
+    }
+
+    async fn shorten(&self, claim: &Claim) -> Result<(), StoreError> {
+        self.decorator.shorten(&*self.store, claim).await
     }
 
     async fn remove_member(&self, key: &LockKey, owner: OwnerId) -> Result<bool, StoreError> {

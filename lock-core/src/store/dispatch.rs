@@ -1,8 +1,11 @@
 //! Picks the store's operation for a mode. Exclusive requests use only those that every store has.
 
+use std::time::Duration;
+
 use super::operations::{Holds, RenewalResult, Renewed, only};
 use crate::{
     Claim, DistributedLock, LockKey, Mode, OwnerId, Release, SharedAttempt, Sharing, StoreError,
+    Ttl,
 };
 
 pub(crate) async fn acquire(
@@ -35,6 +38,21 @@ pub(crate) async fn renew_now(
         return Ok(store.renew(claim).await?.into());
     }
     only(renew(store, Holds::Shared(&[(claim.clone(), mode)])).await)
+}
+
+/// Makes the lease of a hold end after `left`, rounded up.
+pub(crate) async fn shorten(
+    store: &dyn DistributedLock,
+    claim: &Claim,
+    left: Duration,
+) -> Result<(), StoreError> {
+    let ttl = Ttl::from_millis(left.as_millis() as u64 + 1).unwrap_or(Ttl::MAX);
+    store
+        .shorten(&Claim {
+            ttl,
+            ..claim.clone()
+        })
+        .await
 }
 
 pub(crate) async fn release(

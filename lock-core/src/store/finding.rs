@@ -24,6 +24,10 @@ pub struct Finding {
     /// The shortest TTL that is safe, if this finding is about one.
     #[serde(skip)]
     min_ttl: Option<Duration>,
+    /// Whether the store can grant a lock twice while it is healthy, so that clients refuse it by default.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub is_risk: bool,
 }
 
 /// How serious a [`Finding`] is.
@@ -65,6 +69,24 @@ impl Finding {
         Self::new(Severity::Warning, subject, what, meaning)
     }
 
+    /// The subjects of all [risks](Self::risk).
+    #[doc(hidden)]
+    pub const RISKS: [&str; 4] = ["disk", "eviction", "replication", "version"];
+
+    /// Creates a warning that a client must [allow](crate::LockClientBuilder::allow).
+    #[doc(hidden)]
+    pub fn risk(
+        subject: &'static str,
+        what: impl Into<String>,
+        meaning: impl Into<String>,
+    ) -> Self {
+        debug_assert!(Self::RISKS.contains(&subject));
+        Self {
+            is_risk: true,
+            ..Self::warning(subject, what, meaning)
+        }
+    }
+
     /// Creates a finding that prevents locks from being used.
     pub fn failure(
         subject: &'static str,
@@ -86,6 +108,7 @@ impl Finding {
             what: what.into(),
             meaning: meaning.into(),
             min_ttl: None,
+            is_risk: false,
         }
     }
 

@@ -184,6 +184,15 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         answers
     }
 
+    /// Makes the lease of a hold in any mode end [`Claim::ttl`] from now, if it would last longer.
+    ///
+    /// The client calls this when only [`min_hold`](crate::Acquire::min_hold) still keeps the hold. It must not affect
+    /// the owner's other holds, so a store with one lease per owner does nothing unless this is the only one. With the
+    /// default implementation, the lock outlasts `min_hold` if the process exits first.
+    async fn shorten(&self, _claim: &Claim) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Returns the store's features and guarantees under its current setup.
     fn capabilities(&self) -> Capabilities;
 
@@ -193,11 +202,16 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
     /// The watchdog uses one so that a busy application cannot starve renewals.
     async fn dedicated(&self) -> Result<Arc<dyn DistributedLock>, StoreError>;
 
-    /// Waits until requests start reaching a different server, for example after a failover.
+    /// Waits until the store may have lost locks: an established connection has closed, or requests
+    /// start reaching a different server.
     ///
-    /// The new server may have missed the latest grants and renewals, so the watchdog renews every
-    /// lock immediately. The default implementation never completes, which is correct for a store
-    /// that cannot lose them.
+    /// The watchdog then renews every lock without waiting for its turn. Report the connections of
+    /// [`dedicated`](Self::dedicated) handles too, but not a failed attempt to connect.
+    ///
+    /// Every future that was polled before the event must complete. A store that resends a request
+    /// signals this first, so that the client knows that an earlier copy may still arrive. The default
+    /// implementation never completes, which is correct for a store that neither loses locks nor
+    /// resends requests.
     async fn server_changed(&self) {
         std::future::pending().await
     }

@@ -87,7 +87,7 @@ pub(super) async fn rounds(shared: &Shared) {
             () = &mut server_changed => {
                 let now = shared.clock.now();
                 let locks = shared.scheduler.lock().renew_all(now);
-                contain(|| tracing::info!(locks, "requests may reach another server; renewing all locks"));
+                contain(|| tracing::debug!(locks, "a connection has closed or the server has changed; renewing all locks"));
                 contain(|| shared.metrics.server_changed());
                 server_changed = self::server_changed(shared);
             }
@@ -142,6 +142,24 @@ async fn withdraw(
     let (shared, Some(withdrawal)) = (in_flight.0, &in_flight.1) else {
         return;
     };
+    if let Some(end) = withdrawal.shortens_to() {
+        let claim = withdrawal.claim();
+        let shorten = |store: Arc<dyn DistributedLock>| async move {
+            dispatch::shorten(&*store, claim, end.since(shared.clock.now())).await
+        };
+        let may_retry = handles
+            .request(shorten)
+            .await
+            .is_err_and(|it| it.is_transient());
+        if let Some(withdrawal) = in_flight.1.take() {
+            let now = shared.clock.now();
+            shared
+                .scheduler
+                .lock()
+                .shortened(withdrawal, now, may_retry);
+        }
+        return;
+    }
     let _permit = if withdrawal.is_of_waiter() {
         Some(withdrawing.acquire().await)
     } else {

@@ -171,6 +171,23 @@ impl Held {
         claim
     }
 
+    /// Returns the lock request for a renewal that only checks the hold: it asks for no more time than is left.
+    pub(crate) fn claim_to_check(&self, now: Moment) -> Claim {
+        let mut claim = self.claim();
+        let left = self.lease.valid_for(now).as_millis().max(1) as u64;
+        claim.ttl = Ttl::from_millis(left).map_or(claim.ttl, |left| left.min(claim.ttl));
+        claim
+    }
+
+    /// Returns the lock request for the watchdog, which never extends a manual lease.
+    pub(super) fn claim_to_renew(&self, now: Moment) -> Claim {
+        if self.manual {
+            self.claim_to_check(now)
+        } else {
+            self.claim()
+        }
+    }
+
     pub(crate) fn grant_info(&self) -> GrantInfo {
         *self.grant_info.lock()
     }

@@ -45,7 +45,7 @@ impl Lease {
     /// Extends the deadline, and never shortens it; `false` if it had passed by `now`.
     pub(crate) fn extend(&self, now: Moment, deadline: Moment) -> bool {
         self.0
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |word| {
+            .try_update(Ordering::AcqRel, Ordering::Acquire, |word| {
                 let old = decode(word).ok().filter(|old| *old > now)?;
                 Some(old.max(deadline).as_nanos())
             })
@@ -64,7 +64,7 @@ impl Lease {
 
     fn end(&self, reason: LostReason, when: impl Fn(Moment) -> bool) -> bool {
         self.0
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |word| {
+            .try_update(Ordering::AcqRel, Ordering::Acquire, |word| {
                 decode(word).ok().filter(|deadline| when(*deadline))?;
                 Some(encode(reason))
             })

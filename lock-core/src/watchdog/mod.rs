@@ -13,7 +13,9 @@ pub(crate) mod held;
 pub(crate) mod inline;
 #[cfg(test)]
 mod interleavings;
+mod late_copies;
 pub(crate) mod lease;
+mod recheck;
 mod regrant;
 mod releasing;
 pub(crate) mod renewals;
@@ -161,9 +163,9 @@ impl Watchdog {
         is_open
     }
 
-    /// Removes the lock `id`, whose last guard is gone. A renewal may still be in flight.
-    pub(crate) fn forget(&self, id: u64) {
-        self.shared.scheduler.lock().forget(id);
+    /// Removes the lock `id`, whose last guard is gone. Returns whether a renewal is still in flight.
+    pub(crate) fn forget(&self, id: u64) -> bool {
+        self.shared.scheduler.lock().forget(id)
     }
 
     /// Sends no renewal for `id` from now on, although the lock still has a guard.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::join;
 
 use crate::{
-    Claim, DistributedLock, Mode, Renewal, StoreError,
+    Claim, DistributedLock, Mode, Moment, Renewal, StoreError,
     store::{
         dispatch,
         operations::{Holds, RenewalResult, no_result},
@@ -27,14 +27,15 @@ pub(crate) async fn renew(
 pub(crate) async fn renew_all(
     store: &dyn DistributedLock,
     locks: &[Arc<Held>],
+    now: Moment,
 ) -> Vec<Result<Renewal, StoreError>> {
     let modes: Vec<Mode> = locks.iter().map(|held| held.mode()).collect();
     let (mut exclusive, mut shared) = (Vec::with_capacity(locks.len()), Vec::new());
     for (held, mode) in locks.iter().zip(&modes) {
         if mode.is_exclusive() {
-            exclusive.push(held.claim());
+            exclusive.push(held.claim_to_renew(now));
         } else {
-            shared.push((held.claim(), *mode));
+            shared.push((held.claim_to_renew(now), *mode));
         }
     }
     let renew = |holds| dispatch::renew(store, holds);

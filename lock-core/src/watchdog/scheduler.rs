@@ -13,6 +13,8 @@ use crate::{
     host,
     watchdog::{
         held::{Held, LeaseStart},
+        late_copies::LateCopies,
+        recheck::Recheck,
         releasing::UnconfirmedReleases,
     },
 };
@@ -29,6 +31,7 @@ pub(crate) struct RenewalScheduler {
     ended: BTreeMap<u64, Arc<Held>>,
     /// The renewed locks that wait for a check for a [regrant](super::regrant), oldest first.
     unchecked: VecDeque<u64>,
+    recheck: Recheck,
     /// Whether any renewal has been answered.
     connected: bool,
     /// Ordered by due time, then by insertion.
@@ -37,6 +40,7 @@ pub(crate) struct RenewalScheduler {
     /// How many withdrawals are in flight.
     withdrawing: usize,
     pub(super) releasing: UnconfirmedReleases,
+    late_copies: LateCopies,
     /// Until when the store may keep a hold or a waiter whose withdrawal has failed permanently.
     abandoned_until: Moment,
     /// Until when the watchdog sleeps.
@@ -79,6 +83,8 @@ pub(crate) struct Withdrawal {
     confirmed: bool,
     /// Whether this waits for `min_hold` to elapse. If the client closes first, the lease is left to expire.
     delayed: bool,
+    /// When `min_hold` elapses, and how many times the lease must still be shortened to that.
+    shortening: Option<(Moment, u8)>,
     /// For a request that may be queued: until when to retry if the store does not answer. A queue entry has no lease,
     /// and would delay the waiters behind it by a claim window.
     queued_until: Option<Moment>,
@@ -99,6 +105,7 @@ impl Withdrawal {
             reply_time: Duration::ZERO,
             confirmed: false,
             delayed: false,
+            shortening: None,
             queued_until: None,
         }
     }
@@ -126,6 +133,7 @@ impl Withdrawal {
             reply_time: Duration::ZERO,
             confirmed: false,
             delayed: false,
+            shortening: None,
             queued_until: None,
         }
     }
@@ -138,6 +146,23 @@ impl Withdrawal {
             delayed: true,
             ..self
         }
+    }
+
+    /// Makes a delayed withdrawal first shorten the lease to its own time, so many `times`.
+    pub(crate) fn after_shortening(self, times: u8, now: Moment) -> Self {
+        if times == 0 {
+            return self;
+        }
+        Self {
+            shortening: Some((self.at, times)),
+            at: now,
+            ..self
+        }
+    }
+
+    /// Returns the time to which the lease must be shortened, if that is the next step.
+    pub(crate) fn shortens_to(&self) -> Option<Moment> {
+        self.shortening.map(|(end, _)| end)
     }
 
     /// Marks this as the withdrawal of a request that may be in the queue.
@@ -224,6 +249,15 @@ impl RenewalScheduler {
         if !self.connected && self.watched() == 0 && !held.manual {
             at = at.min(connect_at(&held, granted.sent));
         }
+        if self.recheck.is_needed(granted.sent) {
+            at = granted.sent;
+        }
+        if held.others > 0 {
+            for withdrawal in self.late_copies.due_for(&held.claim, granted.sent) {
+                self.plan_withdrawal(withdrawal);
+                at = granted.sent;
+            }
+        }
         self.new.insert(held.id, (held, granted));
         at < self.asleep_until
     }
@@ -241,17 +275,20 @@ impl RenewalScheduler {
                 warned: false,
                 held,
             };
-            watched.plan_renewal(granted);
+            watched.plan_renewal(granted, &self.recheck);
             watched.index(id, &mut self.due);
             self.watched.insert(id, watched);
         }
     }
 
-    /// Removes a lock whose last guard is gone.
-    pub(crate) fn forget(&mut self, id: u64) {
+    /// Removes a lock whose last guard is gone. Returns whether a renewal of it is in flight.
+    pub(crate) fn forget(&mut self, id: u64) -> bool {
+        let is_renewing = |it: &WatchedLock| it.renew_at == Moment::NEVER && !it.held.manual;
+        let is_renewing = self.watched.get(&id).is_some_and(is_renewing);
         if self.unwatch(id).is_none() {
             self.ended.remove(&id);
         }
+        is_renewing
     }
 
     /// Stops renewing a lock that still has a guard.
@@ -279,7 +316,7 @@ impl RenewalScheduler {
                 self.unchecked.push_back(id);
             }
             watched.confirmed_at = watched.confirmed_at.max(granted.sent);
-            watched.plan_renewal(granted);
+            watched.plan_renewal(granted, &self.recheck);
             watched.index(id, &mut self.due);
         }
     }
@@ -304,14 +341,13 @@ impl RenewalScheduler {
         }
     }
 
-    /// Makes all renewals due now: the store may have lost some locks. Returns how many locks there are.
+    /// Makes all renewals due, because the store may have lost some locks. Returns how many locks there are.
     pub(crate) fn renew_all(&mut self, now: Moment) -> usize {
         self.plan_new();
+        let at = self.recheck.begin(now);
         for (id, watched) in &mut self.watched {
-            if !watched.held.manual {
-                watched.renew_at = now;
-                watched.index(*id, &mut self.due);
-            }
+            watched.renew_at = watched.renew_at.min(at);
+            watched.index(*id, &mut self.due);
         }
         self.watched.len()
     }
@@ -398,7 +434,8 @@ impl RenewalScheduler {
     /// Starts shutting down after the client is dropped. Withdrawals are repeated for at most two more seconds.
     pub(crate) fn close(&mut self, now: Moment) {
         self.closing = true;
-        self.withdrawals.retain(|_, w| !w.delayed || w.at <= now);
+        self.withdrawals
+            .retain(|_, w| !w.delayed || w.at <= now || w.shortening.is_some());
         for withdrawal in self.withdrawals.values_mut() {
             withdrawal.shorten_deadline(now);
         }
@@ -411,7 +448,7 @@ impl RenewalScheduler {
             && self
                 .withdrawals
                 .values()
-                .all(|w| w.confirmed || w.delayed && w.tries == 0)
+                .all(|w| w.confirmed || w.delayed && w.tries == 0 && w.shortening.is_none())
     }
 
     /// Returns the work that is due at `now`.
@@ -526,8 +563,30 @@ impl RenewalScheduler {
             watched.failures += 1;
             let left = watched.held.lease.valid_for(now);
             watched.renew_at = now + retry_delay(left, watched.failures);
+            if self.recheck.is_needed(watched.confirmed_at) {
+                watched.renew_at = watched.renew_at.min(self.recheck.next(now));
+            }
             watched.index(id, &mut self.due);
         }
+    }
+
+    /// Handles the reply to the shortening of a lease, and schedules another one or the release.
+    pub(crate) fn shortened(&mut self, mut withdrawal: Withdrawal, now: Moment, may_retry: bool) {
+        self.withdrawing -= 1;
+        let Some((end, times)) = withdrawal.shortening.take() else {
+            return;
+        };
+        let times = times - u8::from(!may_retry || self.closing);
+        withdrawal.tries += 1;
+        withdrawal.at = now + withdrawal.pause();
+        if times > 0 && withdrawal.at < end {
+            withdrawal.shortening = Some((end, times));
+        } else if self.closing {
+            return;
+        } else {
+            (withdrawal.at, withdrawal.tries) = (end, 0);
+        }
+        self.plan_withdrawal(withdrawal);
     }
 
     /// Handles the reply to a withdrawal, and schedules a retry if necessary. Returns the error if it gives up.
@@ -571,6 +630,9 @@ impl RenewalScheduler {
             self.plan_withdrawal(withdrawal);
             return None;
         }
+        if withdrawal.uncertain {
+            (self.late_copies).add(withdrawal.claim.clone(), withdrawal.mode, now);
+        }
         // A store that cannot release such a lock has not granted it either.
         let matters =
             |it: &StoreError| it.kind() != StoreErrorKind::NotSupported || withdrawal.of_guard;
@@ -587,11 +649,14 @@ impl WatchedLock {
     const MAX_ADVANCE: Duration = Duration::from_millis(250);
 
     /// Schedules the next renewal with jitter, to spread out locks that were acquired together.
-    fn plan_renewal(&mut self, granted: LeaseStart) {
+    fn plan_renewal(&mut self, granted: LeaseStart, recheck: &Recheck) {
         if !self.held.manual {
             let due = self.held.renewal_due(granted.ttl.as_duration());
             let spread = (due.end - due.start).mul_f64(host::random_fraction());
             self.renew_at = granted.sent + due.start + spread;
+        }
+        if recheck.is_needed(self.confirmed_at) {
+            self.renew_at = self.renew_at.min(recheck.latest());
         }
     }
 

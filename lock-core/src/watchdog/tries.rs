@@ -22,7 +22,7 @@ use tokio::sync::Semaphore;
 use super::{
     Shared,
     handles::{Handle, Handles, Route, catch_panic, no_answer},
-    held::Held,
+    held::{Held, LeaseStart},
     renewals,
 };
 use crate::{
@@ -184,13 +184,14 @@ impl<'a> Renewer<'a> {
     /// Renews all locks in one batch. If the store panics, renews each lock separately and with a timeout, so that one
     /// lock cannot cause the loss of the others.
     async fn send_all(&self, store: &dyn DistributedLock, locks: &[Arc<Held>]) -> Vec<Answer> {
-        let batch = catch_panic(renewals::renew_all(store, locks).map(Ok));
+        let now = self.shared.clock.now();
+        let batch = catch_panic(renewals::renew_all(store, locks, now).map(Ok));
         if let Ok(answers) = batch.await {
             return answers;
         }
         let limit = self.limit(locks);
         let alone = locks.iter().map(|held| {
-            let answer = catch_panic(renewals::renew(store, held, held.claim()));
+            let answer = catch_panic(renewals::renew(store, held, held.claim_to_renew(now)));
             timeout(limit, answer).map(|it| it.unwrap_or_else(|_| Err(no_answer())))
         });
         join_all(Vec::from_iter(alone)).await
@@ -213,7 +214,13 @@ impl<'a> Renewer<'a> {
             match answer {
                 Ok(renewal) => {
                     pending.remove(&held.id);
-                    let granted = held.apply_renewal(renewal, sent, now);
+                    let granted = match renewal {
+                        Renewal::Renewed { ttl, .. } if held.manual => {
+                            *held.renewal_error.lock() = None;
+                            Some(LeaseStart { sent, ttl })
+                        }
+                        renewal => held.apply_renewal(renewal, sent, now),
+                    };
                     self.shared.scheduler.lock().answered(held.id, granted);
                 }
                 Err(error) => record_failure(&held, error, now.since(sent)),

@@ -71,7 +71,7 @@ impl Operation {
         let decrement = |left: usize| left.checked_sub(usize::from(left != usize::MAX));
         match self
             .left
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, decrement)
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, decrement)
         {
             Ok(_) => *self.fault.lock(),
             Err(_) => Fault::None,
@@ -177,7 +177,7 @@ impl Operations for Faulty {
         let short = &self.faults.short_grants;
         if mode.is_exclusive()
             && short
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, decrement)
+                .try_update(Ordering::SeqCst, Ordering::SeqCst, decrement)
                 .is_ok()
         {
             claim.ttl = Ttl::from_millis(1000).unwrap();

@@ -140,11 +140,8 @@ impl Fixture {
     async fn release(&mut self, index: usize) -> (Outcome, Outcome) {
         let (guard, hold) = self.guards.swap_remove(index);
         let actual = outcome(&guard.release().await);
-        if self.guards_of(hold) > 0 && !self.holds[hold].is_known_lost {
-            return (actual, Outcome::Ok);
-        }
         let expected = self.probe(hold);
-        self.holds[hold].in_store = false;
+        self.holds[hold].in_store = self.guards_of(hold) > 0 && expected == Outcome::Ok;
         (actual, expected)
     }
 

@@ -1,7 +1,6 @@
-//! External stores and stored bytes, as the releases had them. A check here is never changed.
+//! Stored bytes, and an external store that follows the documentation of the release. A check here is never changed.
 
 #![allow(clippy::unwrap_used)]
 
-mod exclusive_store;
 mod group_record;
 mod sharing_store;

@@ -1,4 +1,4 @@
-//! An external store as of commit 67e6226: it has shared locks, and can be part of a [`Majority`].
+//! An external store that has shared locks, and can be part of a [`Majority`].
 
 use std::{num::NonZeroU32, sync::Arc};
 

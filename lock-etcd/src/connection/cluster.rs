@@ -21,8 +21,9 @@ use lock_core::{
     },
 };
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
-use super::{Link, reply::Reply};
+use super::{Link, monitor::Monitor, reply::Reply};
 use crate::error::{Failure, Recovery};
 
 /// The members of a cluster, for all handles of a store.
@@ -38,6 +39,8 @@ pub(crate) struct Cluster {
     listed: Mutex<Instant>,
     /// How many operations a transaction may have, as far as this process knows.
     max_txn_ops: AtomicUsize,
+    /// Notified when a connection of any handle has closed or gone silent.
+    pub(crate) connection_broken: Arc<Notify>,
 }
 
 struct Members {
@@ -113,6 +116,7 @@ impl Cluster {
             }),
             listed: Mutex::new(Instant::now()),
             max_txn_ops: AtomicUsize::new(MAX_TXN_OPS),
+            connection_broken: Arc::default(),
         }
     }
 
@@ -292,6 +296,7 @@ impl Cluster {
             instruments::connected("etcd", "requests");
             return Ok(Arc::new(Link {
                 member: member.clone(),
+                monitor: Monitor::start(client.watch_client(), self.connection_broken.clone()),
                 client,
                 keepers: Mutex::default(),
                 idle: IdleCheck::default(),

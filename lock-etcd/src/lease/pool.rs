@@ -40,6 +40,8 @@ pub(crate) struct Lease {
     pub(crate) term: u64,
     /// The number of puts with this lease that are in flight or whose reply was lost.
     pub(crate) unanswered: u32,
+    /// Whether the server refuses to create a key with this lease.
+    is_retired: bool,
     /// The request for whose new key the lease was last taken.
     taken_for: Option<HoldId>,
 }
@@ -52,6 +54,7 @@ impl Lease {
             renewed,
             term,
             unanswered: 0,
+            is_retired: false,
             taken_for: None,
         }
     }
@@ -67,6 +70,11 @@ impl Lease {
     /// How much of its TTL is left, as far as this process knows.
     pub(crate) fn remaining(&self, now: Moment) -> Duration {
         self.end().since(now).min(self.ttl())
+    }
+
+    /// Whether a put in flight may still create a key with this lease.
+    fn may_get_key(&self) -> bool {
+        self.unanswered > 0 && !self.is_retired
     }
 
     /// When a waiter's or a pooled lease needs its next keep-alive. No lock depends on such a lease, so this is later
@@ -217,6 +225,7 @@ impl Leases {
         if let Some(lease) = all.find(|lease| lease.id == id && now.renewed >= lease.renewed) {
             *lease = Lease {
                 unanswered: lease.unanswered,
+                is_retired: lease.is_retired,
                 taken_for: lease.taken_for,
                 ..now
             };
@@ -226,29 +235,44 @@ impl Leases {
     /// Marks a lease without keys for revocation, unless it belongs to another process or a put with it may be in flight.
     pub(crate) fn revoke_later(&self, id: i64) {
         let mut state = self.state.lock();
-        let lease = state.used.remove(&id).filter(|it| it.unanswered == 0);
+        let lease = state.used.remove(&id).filter(|it| !it.may_get_key());
         state.to_revoke.extend(lease.map(|lease| lease.id));
     }
 
-    /// Marks a lease for revocation if a put with it may be in flight, and returns whether it did.
-    pub(crate) fn cancel_puts(&self, id: i64) -> bool {
+    /// Returns whether the lease of a request is retired, or `None` if it need not be.
+    ///
+    /// The caller retires it if necessary. That counts as a put without a reply, so the lease never returns to the pool.
+    pub(crate) fn begin_retirement(&self, id: i64, hold: HoldId) -> Option<bool> {
         let mut state = self.state.lock();
-        let has_puts = state.used.get(&id).is_some_and(|it| it.unanswered > 0);
-        if has_puts {
-            state.used.remove(&id);
-            state.to_revoke.push(id);
-        }
-        has_puts
+        let lease = state.used.get_mut(&id)?;
+        (lease.unanswered > 0 && lease.taken_for == Some(hold)).then(|| {
+            lease.unanswered += 1;
+            lease.is_retired
+        })
     }
 
-    /// Returns a lease without keys to the pool, or marks it for revocation if the pool is full or closed. It is left to
-    /// expire if a put with it may be in flight.
+    /// Records that the server has retired a lease.
+    pub(crate) fn retired(&self, id: i64) {
+        if let Some(lease) = self.state.lock().used.get_mut(&id) {
+            lease.is_retired = true;
+        }
+    }
+
+    /// Marks leases for revocation that no key has ever had.
+    pub(crate) fn discard(&self, ids: Vec<i64>) {
+        self.state.lock().to_revoke.extend(ids);
+    }
+
+    /// Returns a lease without keys to the pool, or marks it for revocation if it is retired or the pool is full or closed. It
+    /// is left to expire if a put may still create a key with it.
     pub(crate) fn put_back(&self, id: i64) {
         let mut state = self.visit();
         let has_room = !state.closed && state.unused.len() < self.max_idle;
         match state.used.remove(&id) {
-            Some(lease) if lease.unanswered > 0 => {}
-            Some(lease) if has_room => state.unused.push((lease, SystemClock.now())),
+            Some(lease) if lease.may_get_key() => {}
+            Some(lease) if has_room && !lease.is_retired => {
+                state.unused.push((lease, SystemClock.now()))
+            }
             _ => state.to_revoke.push(id),
         }
     }

@@ -8,6 +8,7 @@ use futures_util::{
     stream::{self, StreamExt},
 };
 use lock_core::{Clock, HoldId, Moment, StoreError, SystemClock, Ttl};
+use parking_lot::Mutex;
 
 use crate::{
     connection::{Connection, Link, cluster_id},
@@ -22,23 +23,26 @@ fn new_id() -> i64 {
     HoldId::random().as_u128() as i64 & i64::MAX
 }
 
-/// Creates a lease. The client chooses its ID, so that a repeated request creates no second one.
-pub(crate) async fn grant(connection: &Connection, seconds: u64) -> Result<Lease, Failure> {
-    let id = new_id();
-    let renewed = SystemClock.now();
+/// Creates a lease. Also returns the IDs of those that other copies of the request may have created.
+///
+/// Each copy has its own ID. Otherwise a late one could recreate a lease that has ended, and a late put could use that.
+pub(crate) async fn grant(
+    connection: &Connection,
+    seconds: u64,
+) -> Result<(Lease, Vec<i64>), Failure> {
+    let (ids, renewed) = (Mutex::new(Vec::new()), SystemClock.now());
     let granted = connection.call(|link| {
-        let mut client = link.client.lease_client();
+        let (mut client, id) = (link.client.lease_client(), new_id());
+        ids.lock().push(id);
         let options = LeaseGrantOptions::new().with_id(id);
         let ttl = i64::try_from(seconds).unwrap_or(i64::MAX);
         async move { client.grant(ttl, Some(options)).await }
     });
-    let (seconds, term) = match granted.await {
-        Ok(granted) => (granted.ttl().max(0) as u64, term(granted.header())),
-        // An earlier, unanswered copy of the request has created it.
-        Err(failure) if failure.error.to_string().contains("lease already exists") => (seconds, 0),
-        Err(failure) => return Err(failure),
-    };
-    Ok(Lease::new(id, seconds, renewed, term))
+    let granted = granted.await?;
+    let (seconds, term) = (granted.ttl().max(0) as u64, term(granted.header()));
+    let mut others = ids.into_inner();
+    others.retain(|id| *id != granted.id());
+    Ok((Lease::new(granted.id(), seconds, renewed, term), others))
 }
 
 pub(crate) async fn time_to_live(

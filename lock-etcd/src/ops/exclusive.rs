@@ -169,7 +169,7 @@ impl Handle {
             }
         };
         let (sent, ()) = join(self.send(claim, name, &own, unanswered.is_some()), extended).await;
-        let (view, repeated) = match sent {
+        let (mut view, repeated) = match sent {
             Ok(sent) => sent,
             Err(error) => {
                 self.handle_put_error(name, &error);
@@ -179,6 +179,9 @@ impl Handle {
         };
         if !repeated {
             leases.answered(lease.id);
+        }
+        if self.retire_lease(claim, lease.id).await? && view.own.is_none() {
+            view = self.read_view(name, Some(&own)).await?;
         }
         if view.own.as_ref().is_none_or(|own| own.lease != lease.id) {
             claims.forget(&name.id);
@@ -215,11 +218,12 @@ impl Handle {
                 // Another waiter gets the lock first, so queueing is not urgent.
                 may_wait = view.count > 1;
                 if view.count >= FAR_BACK && view.is_blocked_for(claim) {
-                    return self.join_far_back(name, own, view).await;
+                    let (view, join_repeated) = self.join_far_back(name, own, view).await?;
+                    return Ok((view, repeated || join_repeated));
                 }
             }
             let attempt = Change {
-                txn: statements::attempt(name, own, queue),
+                txn: statements::attempt(&self.shared.names, name, own, queue),
                 joins: Some(name.lock().to_owned()),
                 may_wait,
             };
@@ -250,13 +254,13 @@ impl Handle {
         view: View,
     ) -> Result<(View, bool), Failure> {
         let join = Change {
-            txn: statements::join(name, own),
+            txn: statements::join(&self.shared.names, name, own),
             joins: Some(name.lock().to_owned()),
             may_wait: true,
         };
         let reply = self.send_change(&join).await?;
         if !reply.succeeded {
-            // An earlier copy of the request has put it.
+            // An earlier copy of the request has put it, or its lease is retired.
             return Ok((self.read_view(name, Some(own)).await?, reply.repeated));
         }
         let Some(TxnOpResponse::Get(counted)) = reply.responses.last() else {

@@ -1,6 +1,8 @@
 //! Decides whether a request holds its lock. Every grant and renewal relies on this.
 
-use lock_core::{Claim, Moment, StoreError, Ttl};
+use std::time::Duration;
+
+use lock_core::{Claim, Clock, Moment, StoreError, SystemClock, Ttl};
 
 use crate::{
     error::{contended, unexpected_reply},
@@ -73,11 +75,10 @@ impl Handle {
         mut lease: Option<Lease>,
         mut term: u64,
     ) -> Result<Option<Entry>, StoreError> {
-        let leases = &self.shared.leases;
         let mut found = Some(entry);
         for _ in 0..MAX_TRIES {
             let status = hold_status(found.as_ref(), lease, term, claim, ttl, from);
-            let Some(mut entry) = found.take().filter(|_| status != HoldStatus::Gone) else {
+            let Some(entry) = found.take().filter(|_| status != HoldStatus::Gone) else {
                 return Ok(None);
             };
             match status {
@@ -93,41 +94,99 @@ impl Handle {
                     }
                 }
                 HoldStatus::Replace => {
-                    let mut new = self.lease(ttl).await?;
-                    // A pooled lease may expire before the one that it replaces.
-                    if new.end() < from + ttl.as_duration() {
-                        let kept = self.renew_lease(new.id).await?;
-                        new = kept.ok_or_else(contended)?;
-                    }
-                    let replace = statements::change(&entry, [put(&entry, Some(new.id))]);
-                    // After an error, the key may have the new lease, which therefore is not revoked.
-                    let reply = self.txn(replace).await?;
-                    leases.answered(new.id);
-                    (lease, term) = (Some(new), reply.term);
-                    if reply.succeeded {
-                        // The key is still named after the old lease, so that is not reused.
-                        leases.revoke_later(entry.lease);
-                        (entry.lease, entry.modified) = (new.id, reply.revision);
-                        found = Some(entry);
-                        continue;
-                    }
-                    // An earlier, unanswered copy of the request may have replaced it.
-                    found = statements::conflicting_entry(&self.shared.names, &reply)?;
-                    if found.as_ref().is_none_or(|now| now.lease != new.id) {
-                        leases.put_back(new.id);
-                    }
+                    let replaced = self.replace_lease(claim, ttl, from, entry).await?;
+                    (found, lease, term) = (replaced.entry, Some(replaced.lease), replaced.term);
                 }
             }
         }
         Err(contended())
     }
+
+    /// Moves a key with one hold to a lease that ends after the request's TTL, rounded up. The server cannot shorten one.
+    pub(crate) async fn shorten(&self, claim: &Claim) -> Result<(), StoreError> {
+        let (name, ttl) = (
+            self.shared.names.of(claim),
+            self.shared.granted_ttl(claim.ttl),
+        );
+        let from = SystemClock.now();
+        let end = from + Duration::from_secs(length_for(ttl.as_millis() / 1000));
+        let mut found = self.held(&name);
+        for _ in 0..MAX_TRIES {
+            let outlasts = |entry: &Entry| {
+                let lease = self.shared.leases.find(entry.lease);
+                lease.is_some_and(|lease| lease.end() > end)
+            };
+            let is_sole = |entry: &Entry| entry.has(claim) && entry.value.holds.len() == 1;
+            let Some(entry) = found.filter(|it| is_sole(it) && outlasts(it)) else {
+                return Ok(());
+            };
+            let has_siblings = entry.has_siblings;
+            let replaced = self.replace_lease(claim, ttl, from, entry).await?;
+            found = replaced.entry;
+            if let Some(entry) = found.as_ref().filter(|it| it.lease == replaced.lease.id) {
+                self.shared
+                    .claims
+                    .update_held(&name.id, entry, has_siblings);
+                return Ok(());
+            }
+        }
+        Err(contended())
+    }
+
+    /// Moves a key to a lease that lasts until `from + ttl`, unless the key has changed.
+    async fn replace_lease(
+        &self,
+        claim: &Claim,
+        ttl: Ttl,
+        from: Moment,
+        mut entry: Entry,
+    ) -> Result<Replacement, StoreError> {
+        let leases = &self.shared.leases;
+        let mut lease = self.lease(ttl).await?;
+        // A pooled lease may expire before the one that it replaces.
+        if lease.end() < from + ttl.as_duration() {
+            let kept = self.renew_lease(lease.id).await?;
+            lease = kept.ok_or_else(contended)?;
+        }
+        let replace = statements::change(&entry, [put(&entry, Some(lease.id))]);
+        // After an error, the key may have the new lease, which therefore is not revoked.
+        let reply = self.track_write(claim, &entry, self.txn(replace)).await?;
+        leases.answered(lease.id);
+        let entry = if reply.succeeded {
+            // The key is still named after the old lease, so that is not reused.
+            leases.revoke_later(entry.lease);
+            (entry.lease, entry.modified) = (lease.id, reply.revision);
+            Some(entry)
+        } else {
+            // An earlier, unanswered copy of the request may have replaced it.
+            let found = statements::conflicting_entry(&self.shared.names, &reply)?;
+            if found.as_ref().is_none_or(|now| now.lease != lease.id) {
+                leases.put_back(lease.id);
+            }
+            found
+        };
+        Ok(Replacement {
+            entry,
+            lease,
+            term: reply.term,
+        })
+    }
+}
+
+/// The result of [`Handle::replace_lease`].
+struct Replacement {
+    /// The key as it is now, if it still exists.
+    entry: Option<Entry>,
+    /// The new lease, which the key may not have.
+    lease: Lease,
+    term: u64,
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::Arc, time::Duration};
+    use std::sync::Arc;
 
-    use lock_core::{Asker, Clock, HoldId, LockKey, OwnerId, SystemClock};
+    use lock_core::{Asker, HoldId, LockKey, OwnerId};
 
     use super::*;
     use crate::record::Value;

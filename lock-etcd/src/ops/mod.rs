@@ -4,6 +4,7 @@ pub(crate) mod admin;
 pub(crate) mod batcher;
 pub(crate) mod exclusive;
 pub(crate) mod hold;
+mod late;
 pub(crate) mod reads;
 pub(crate) mod release;
 pub(crate) mod renewal;

@@ -104,37 +104,46 @@ pub(crate) fn in_order() -> GetOptions {
 
 /// Puts the request's key if the lock is free. Otherwise reads the lock, and with `queue` puts the key
 /// anyway. A sole holder fits any limit, so the grant depends on nothing else.
-pub(crate) fn attempt(name: &Name, entry: &Entry, queue: bool) -> Txn {
+pub(crate) fn attempt(names: &Names, name: &Name, entry: &Entry, queue: bool) -> Txn {
     let mut otherwise = View::reads(name, Some(entry));
     if queue {
         // A repeated request must not write the key again.
-        otherwise.insert(0, TxnOp::txn(put_if_missing(entry)));
+        otherwise.insert(0, TxnOp::txn(put_if_missing(names, entry)));
     }
     let is_free = Compare::create_revision(name.lock(), CompareOp::Equal, 0).with_prefix();
     Txn::new()
-        .when([is_free])
+        .when([is_free, is_not_retired(names, entry)])
         .and_then([put(entry, Some(entry.lease))])
         .or_else(otherwise)
 }
 
 /// Puts the request's key if it is missing, and then counts the keys of the lock, which loads none of them.
-pub(crate) fn join(name: &Name, entry: &Entry) -> Txn {
+pub(crate) fn join(names: &Names, name: &Name, entry: &Entry) -> Txn {
     let count = GetOptions::new().with_prefix().with_count_only();
     let join = [
         put(entry, Some(entry.lease)),
         TxnOp::get(name.lock(), Some(count)),
     ];
-    Txn::new().when([is_missing(entry)]).and_then(join)
+    Txn::new()
+        .when([is_missing(entry), is_not_retired(names, entry)])
+        .and_then(join)
 }
 
-fn put_if_missing(entry: &Entry) -> Txn {
+fn put_if_missing(names: &Names, entry: &Entry) -> Txn {
     let put = put(entry, Some(entry.lease));
-    Txn::new().when([is_missing(entry)]).and_then([put])
+    Txn::new()
+        .when([is_missing(entry), is_not_retired(names, entry)])
+        .and_then([put])
 }
 
 /// The condition that a key does not exist.
 pub(crate) fn is_missing(entry: &Entry) -> Compare {
     Compare::create_revision(entry.key.as_str(), CompareOp::Equal, 0)
+}
+
+/// The condition of every put that creates a key: its lease has not been retired.
+pub(crate) fn is_not_retired(names: &Names, entry: &Entry) -> Compare {
+    Compare::create_revision(names.retired(entry.lease), CompareOp::Equal, 0)
 }
 
 /// The condition that a key has not changed since it was read.

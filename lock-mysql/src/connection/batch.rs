@@ -435,6 +435,11 @@ fn snapshot(output: Output) -> Result<Arc<Snapshot>, StoreError> {
     }
     let clock = rows.get(&b""[..]).and_then(|rows| rows.last());
     let clock = clock.filter(|clock| clock.bytes(2) == b"1");
-    let now_micros = clock.ok_or_else(read_only)?.number(1)?;
-    Ok(Arc::new(Snapshot { now_micros, rows }))
+    let clock = clock.ok_or_else(read_only)?;
+    let (now_micros, server) = (clock.number(1)?, clock.number(3)?);
+    Ok(Arc::new(Snapshot {
+        now_micros,
+        server,
+        rows,
+    }))
 }

@@ -8,7 +8,10 @@ use std::{collections::HashMap, sync::Arc, time::Instant};
 
 use lock_core::{
     Claim, LockKey, Mode, StoreError, Ttl,
-    backend::{Tried, connection::PendingRenewals},
+    backend::{
+        Tried,
+        connection::{PendingRenewals, SocketWatch},
+    },
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -40,6 +43,8 @@ pub(crate) enum Shortcut {
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     now_micros: i64,
+    /// The ID of the server that was read.
+    pub(crate) server: u64,
     rows: HashMap<Vec<u8>, Vec<Row>>,
 }
 
@@ -72,6 +77,7 @@ pub(crate) enum Execution {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) connector: Arc<Connector>,
+    is_dedicated: bool,
     state: Mutex<State>,
 }
 
@@ -84,9 +90,10 @@ enum State {
 
 impl Connection {
     /// Connects lazily, on the runtime of the first request.
-    pub(crate) fn new(connector: Arc<Connector>) -> Self {
+    pub(crate) fn new(connector: Arc<Connector>, is_dedicated: bool) -> Self {
         Self {
             connector,
+            is_dedicated,
             state: Mutex::new(State::Unused),
         }
     }
@@ -168,7 +175,11 @@ impl Connection {
             _ => {}
         }
         let (sender, requests) = mpsc::unbounded_channel();
-        let task = tokio::spawn(Task::new(self.connector.clone()).run(requests));
+        let socket = self
+            .is_dedicated
+            .then(SocketWatch::enabled)
+            .unwrap_or_default();
+        let task = tokio::spawn(Task::new(self.connector.clone(), socket).run(requests));
         *state = State::Running(sender.clone(), task);
         Ok(sender)
     }

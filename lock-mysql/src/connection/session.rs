@@ -12,7 +12,7 @@ use lock_core::{
     backend::{
         Rotation,
         certificates::NamedCertificates,
-        connection::{Addresses, timed_out},
+        connection::{Addresses, timed_out, warn_of_failover},
         instruments,
     },
 };
@@ -34,6 +34,11 @@ use crate::{
 /// The largest `group_concat_max_len` that MariaDB accepts. A queue is read as one value.
 const MAX_VALUE_LEN: u32 = 1 << 30;
 
+/// Lifts the limits that a session inherits from the server, and that would truncate a result, refuse a read, or sort
+/// keys by a prefix. `DEFAULT` would mean the server's value. 1024 is the stock `max_sort_length`, and exceeds any key.
+const NO_LIMITS: &str =
+    "sql_select_limit=9223372036854775807,sql_big_selects=1,max_sort_length=1024";
+
 /// The variables that forbid writes. Aurora's readers set only the second. The last two are MariaDB's and MySQL's
 /// names for the same flag, and `SHOW` skips the one that a server does not have.
 const READ_ONLY_FLAGS: &str =
@@ -46,7 +51,8 @@ const SERVER_NAME: &str = "SELECT CONCAT_WS(':',@@hostname,@@port,@@server_id)";
 pub(crate) struct Connector {
     pub(crate) options: MySqlLockBuilder,
     pub(crate) statements: Statements,
-    /// Signaled when a write succeeds on a different server than the previous write did.
+    /// Signaled when an open connection of any handle has closed or broken, before its requests are resent, and when a write
+    /// succeeds on a different server than the previous write did.
     pub(crate) server_changes: watch::Sender<()>,
     /// The last server that accepted a write; empty after it has refused one.
     server: Mutex<Option<String>>,
@@ -137,7 +143,7 @@ impl Connector {
         // READ COMMITTED takes no gap locks, with which writes to different locks would deadlock.
         let setup = format!(
             "SET SESSION autocommit=1,sql_safe_updates=0,innodb_lock_wait_timeout=1,lock_wait_timeout={},\
-             group_concat_max_len={};\
+             group_concat_max_len={},{NO_LIMITS};\
              SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED;\
              {SERVER_NAME};\
              SHOW VARIABLES WHERE Variable_name IN ({READ_ONLY_FLAGS})",
@@ -188,9 +194,14 @@ impl Connector {
             return;
         };
         let last = self.server.lock().replace(server.clone());
-        if last.is_some_and(|last| last != server) {
-            self.server_changes.send_replace(());
+        if last.is_some_and(|last| last != server) && self.server_changes.send(()).is_ok() {
+            warn_of_failover();
         }
+    }
+
+    /// Signals that an open connection has closed or broken.
+    pub(super) fn record_disconnect(&self) {
+        self.server_changes.send_replace(());
     }
 
     /// Makes the next successful write signal a server change, even if the server's name is the same.

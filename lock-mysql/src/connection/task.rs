@@ -10,7 +10,7 @@ use std::{
 use lock_core::{
     LockKey, StoreError,
     backend::{
-        connection::{NextRequest, Pacer, PendingRenewals, check_idle, reply_timeout},
+        connection::{NextRequest, Pacer, PendingRenewals, SocketWatch, check_idle, reply_timeout},
         instruments, timeout,
     },
 };
@@ -20,7 +20,7 @@ use super::{
     batch::{Batch, Request, merge},
     session::{Connector, Session},
 };
-use crate::error::{Failure, read_only, store_error};
+use crate::error::{Failure, is_disconnect, read_only, store_error};
 
 /// The maximum number of requests that are merged at once.
 const MAX_REQUESTS: usize = 256;
@@ -35,6 +35,7 @@ pub(super) type QueuedRequest = (Request, Instant, PendingRenewals);
 pub(super) struct Task {
     connector: Arc<Connector>,
     session: Option<Session>,
+    socket: SocketWatch,
     pacer: Pacer<StoreError>,
     /// When the server last answered.
     answered_at: Instant,
@@ -43,10 +44,11 @@ pub(super) struct Task {
 }
 
 impl Task {
-    pub(super) fn new(connector: Arc<Connector>) -> Self {
+    pub(super) fn new(connector: Arc<Connector>, socket: SocketWatch) -> Self {
         Self {
             connector,
             session: None,
+            socket,
             pacer: Pacer::default(),
             answered_at: Instant::now(),
             locked: HashMap::new(),
@@ -55,7 +57,7 @@ impl Task {
 
     pub(super) async fn run(mut self, mut queue: UnboundedReceiver<QueuedRequest>) {
         let limit = self.connector.options.operation_timeout;
-        while let Some(first) = queue.recv().await {
+        while let Some(first) = self.receive(&mut queue).await {
             let (mut requests, requested_at, renewals) = collect(first, &mut queue).await;
             requests.retain(|request| !request.is_canceled());
             self.locked
@@ -77,6 +79,27 @@ impl Task {
         }
     }
 
+    /// Waits for the next request, and meanwhile reports a connection that the server closes.
+    async fn receive(
+        &mut self,
+        queue: &mut UnboundedReceiver<QueuedRequest>,
+    ) -> Option<QueuedRequest> {
+        let limit = self.connector.options.operation_timeout;
+        while let Some(session) = &mut self.session {
+            tokio::select! {
+                biased;
+                request = queue.recv() => return request,
+                () = self.socket.activity() => {}
+            }
+            let ping = timeout(limit, self.socket.request(session.ping()));
+            if !matches!(ping.await, Ok(Ok(()))) {
+                self.session = None;
+                self.connector.record_disconnect();
+            }
+        }
+        queue.recv().await
+    }
+
     /// Sends the batches within the operation timeout. On error, the unanswered ones remain in `batches`.
     async fn send_all(
         &mut self,
@@ -89,10 +112,16 @@ impl Task {
         let mut may_reconnect = false;
         if let Some(mut session) = self.session.take() {
             let (silence, connector) = (self.answered_at.elapsed(), &self.connector);
-            let ping = async { session.ping().await.is_ok() };
-            let replacement =
-                async { Box::pin(connector.connect(connector.look_up().await?, limit)).await };
-            let replaced = check_idle(silence, next, limit, ping, replacement).await?;
+            let ping = async { self.socket.request(session.ping()).await.is_ok() };
+            let replacement = async {
+                let connect = Box::pin(connector.connect(connector.look_up().await?, limit));
+                self.socket.connect(connect).await
+            };
+            let replaced = check_idle(silence, next, limit, ping, replacement).await;
+            if !matches!(replaced, Ok(None)) {
+                connector.record_disconnect();
+            }
+            let replaced = replaced?;
             may_reconnect = replaced.is_none();
             self.session = Some(replaced.unwrap_or(session));
         }
@@ -107,7 +136,8 @@ impl Task {
                     let attempt = async {
                         let target = self.connector.look_up().await?;
                         end = Instant::now() + left;
-                        self.connector.connect(target, left).await
+                        let connect = Box::pin(self.connector.connect(target, left));
+                        self.socket.connect(connect).await
                     };
                     let session = self
                         .pacer
@@ -157,7 +187,7 @@ impl Task {
             return Ok(true);
         }
         let mut outputs = Vec::new();
-        let result = session.run(sql, &mut outputs).await;
+        let result = self.socket.request(session.run(sql, &mut outputs)).await;
         self.answered_at = Instant::now();
         if outputs.iter().any(|output| output.count > 0) {
             self.connector.record_write(session);
@@ -178,7 +208,11 @@ impl Task {
         let Err(error) = result else {
             return Ok(is_writable);
         };
-        let (failure, error) = (Failure::of(&error), store_error(error));
+        let failure = Failure::of(&error);
+        if failure == Failure::Broken && is_disconnect(&error) {
+            self.connector.record_disconnect();
+        }
+        let error = store_error(error);
         if failure == Failure::Broken {
             for batch in batches.iter_mut().take(sent) {
                 batch.repeat(&self.connector.statements);

@@ -35,6 +35,7 @@ pub(crate) struct Tables {
 pub(crate) struct LoadedRow {
     /// `None` if the lock has no row.
     row: Option<OldRow>,
+    server: u64,
     next_token: FencingToken,
     queue: Queue,
     read_at: Instant,
@@ -85,13 +86,12 @@ impl Rows for Tables {
         _: Option<Focus>,
     ) -> Result<(LockState, LoadedRow), StoreError> {
         let read_at = Instant::now();
-        let loaded = self
-            .connection
-            .load(vec![key.clone()], Detail::Waiters)
-            .await?
-            .lock(key)?;
+        let snapshot = self.connection.load(vec![key.clone()], Detail::Waiters);
+        let snapshot = snapshot.await?;
+        let loaded = snapshot.lock(key)?;
         let old = LoadedRow {
             row: loaded.row,
+            server: snapshot.server,
             next_token: loaded.state.next_token,
             queue: Queue {
                 live: loaded.queued,
@@ -151,7 +151,7 @@ impl Rows for Tables {
         };
         let sql = &self.connection.connector.statements;
         let record = LockRecord::of(state, last_token);
-        let mut statements = vec![sql.store(key, old.row.as_ref(), &record, deadline)];
+        let mut statements = vec![sql.store(key, old.row.as_ref(), &record, old.server, deadline)];
         statements.extend(sql.change_queues(&[&queue_change(key, &update)], true));
         let executed = self.connection.execute(Some(key), statements).await?;
         let is_written = match &executed.result {

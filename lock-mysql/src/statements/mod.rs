@@ -23,6 +23,9 @@ pub(crate) const NOW: &str = "(TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TIMEST
 /// servers show it either as a number or as a word.
 pub(crate) const WRITABLE: &str = "CONCAT(@@global.read_only) IN ('0','OFF')";
 
+/// Tells the servers of a replication topology apart, each of which must have a unique ID (the manuals' `server_id`).
+const SERVER: &str = "@@global.server_id";
+
 /// How long a waiter stays in the queue without a heartbeat: just below the two seconds that are guaranteed.
 pub(crate) const WAITER_LEASE: Duration = Duration::from_millis(1900);
 
@@ -257,7 +260,7 @@ impl Statements {
 
     /// Reads the clock and these locks in one snapshot.
     ///
-    /// The clock's row has no name. A lock has up to two rows: its [`COLUMNS`], and one without a version that has all
+    /// The clock's row has no name, and also has the [`SERVER`]. A lock has up to two rows: its [`COLUMNS`], and one without a version that has all
     /// its live waiters in the last column. One value is much cheaper to send and parse than a row for each waiter.
     pub(crate) fn load<'a>(
         &self,
@@ -285,7 +288,7 @@ impl Statements {
              UNION ALL SELECT name,NULL,0,0,0,0,NULL,\
              GROUP_CONCAT(CONCAT_WS(',',HEX(id),HEX(mode),place,alive_until{details}) SEPARATOR ' ') \
              FROM {waiters} FORCE INDEX (PRIMARY) WHERE ({selected}) AND {is_alive} GROUP BY name \
-             UNION ALL SELECT NULL,{NOW_MICROS},{WRITABLE},0,0,0,NULL,NULL"
+             UNION ALL SELECT NULL,{NOW_MICROS},{WRITABLE},{SERVER},0,0,NULL,NULL"
         )
     }
 
@@ -302,6 +305,10 @@ impl Statements {
     /// Writes a lock's row, provided that `deadline` has not passed and only member renewals have changed it since
     /// `old`.
     ///
+    /// The write must reach the `server` that was read. Another one may have missed a grant since, whose token would be larger
+    /// than the one in `record`. It also compares the lease, because a renewal only adds 1 to the version: after a crash has undone
+    /// one renewal, the next gets the same version.
+    ///
     /// If resent after a lost reply, the statement matches its own version and writes a new one. The server does not
     /// log a no-op write, so it would otherwise not wait for the first attempt to be replicated.
     pub(crate) fn store(
@@ -309,6 +316,7 @@ impl Statements {
         key: &LockKey,
         old: Option<&OldRow>,
         record: &LockRecord,
+        server: u64,
         deadline: i64,
     ) -> String {
         let LockRecord {
@@ -328,7 +336,7 @@ impl Statements {
                 record: was,
                 loaded_at,
             }) => {
-                let mut is_unchanged = format!("version={old}");
+                let mut is_unchanged = format!("version={old} AND expires={}", was.expires);
                 let mut version_after = version.to_string();
                 let (mut expires, mut state) = (expires.to_string(), state.to_string());
                 if let Some(merged) = LeaseMerge::new(&was.state, *loaded_at, record) {
@@ -348,13 +356,13 @@ impl Statements {
                 format!(
                     "UPDATE {locks} SET expires={expires},state={state},token={token},since={since},\
                      permit_limit={permit_limit},holder={holder},version=IF(version={version},{next},{version_after}) \
-                     WHERE name={name} AND (version={version} OR {is_unchanged}) AND {allowed}"
+                     WHERE name={name} AND (version={version} OR {is_unchanged} AND {SERVER}={server}) AND {allowed}"
                 )
             }
             None => format!(
                 "INSERT INTO {locks} ({COLUMNS}) \
                  SELECT {name},{version},{token},{since},{expires},{permit_limit},{holder},{state} \
-                 FROM DUAL WHERE {allowed}"
+                 FROM DUAL WHERE {SERVER}={server} AND {allowed}"
             ),
         }
     }

@@ -32,7 +32,7 @@ pub(crate) const DEFER: &str = "set_config('synchronous_commit', 'off', true)";
 )]
 pub(super) fn may_defer(request: &Request) -> bool {
     match request {
-        Request::Acquire(_) | Request::Heartbeat | Request::Prune(_) => true,
+        Request::Acquire(_) | Request::Probe(_) | Request::Heartbeat | Request::Prune(_) => true,
         // A named owner is likely to acquire the lock again, and would keep a restored hold alive. A renewal with the TTL
         // may be in flight.
         Request::Release(claim) => claim.is_only_hold() && claim.ttl.as_duration() <= MAX_LEASE,

@@ -5,7 +5,7 @@
 
 use std::{borrow::Cow, fmt, path::Path, time::Duration};
 
-use lock_core::StoreError;
+use lock_core::{StoreError, backend::connection::warn_of_failover};
 use sqlx::{PgConnection, PgPool, Row, postgres::PgConnectOptions};
 use tokio::sync::watch;
 
@@ -204,7 +204,7 @@ impl Primary {
         log: Option<Timeline>,
     ) -> Result<u64, StoreError> {
         let mut answer = Ok(0);
-        self.last.send_if_modified(|last| {
+        let has_changed = self.last.send_if_modified(|last| {
             if let (Some(log), Some(latest)) = (log, last.log)
                 && let Err(error) = log.check_successor_of(latest, host == last.host)
             {
@@ -222,6 +222,9 @@ impl Primary {
             answer = Ok(last.changes);
             is_change
         });
+        if has_changed && self.last.receiver_count() > 0 {
+            warn_of_failover();
+        }
         answer
     }
 

@@ -14,6 +14,8 @@ use crate::record::{asker, duration, hold_id, invalid_value, token};
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
     Acquire(Claim),
+    /// An attempt with a lease of zero, which has ended as soon as it is granted. Its owner must hold nothing.
+    Probe(Claim),
     Renew(Claim),
     Release(Claim),
     /// Force-releases the grant with this token.
@@ -29,7 +31,10 @@ pub(crate) enum Request {
 impl Request {
     fn claim(&self) -> Option<&Claim> {
         match self {
-            Self::Acquire(claim) | Self::Renew(claim) | Self::Release(claim) => Some(claim),
+            Self::Acquire(claim)
+            | Self::Probe(claim)
+            | Self::Renew(claim)
+            | Self::Release(claim) => Some(claim),
             _ => None,
         }
     }
@@ -39,7 +44,7 @@ impl Request {
     }
 
     pub(crate) fn is_acquire(&self) -> bool {
-        matches!(self, Self::Acquire(_))
+        matches!(self, Self::Acquire(_) | Self::Probe(_))
     }
 
     pub(crate) fn is_release(&self) -> bool {
@@ -54,7 +59,7 @@ impl Request {
     pub(super) fn operation(&self) -> &'static str {
         match self {
             Self::Acquire(claim) if claim.queue => "queue",
-            Self::Acquire(_) => "try",
+            Self::Acquire(_) | Self::Probe(_) => "try",
             Self::Renew(_) => "renew",
             Self::Release(_) | Self::Prune(_) => "release",
             Self::ForceRelease(..) => "force",
@@ -71,9 +76,10 @@ impl Request {
     /// The sort key. All processes lock rows in this order, and a heartbeat comes last.
     pub(crate) fn key(&self) -> (bool, &str) {
         match self {
-            Self::Acquire(claim) | Self::Renew(claim) | Self::Release(claim) => {
-                (false, claim.key.as_str())
-            }
+            Self::Acquire(claim)
+            | Self::Probe(claim)
+            | Self::Renew(claim)
+            | Self::Release(claim) => (false, claim.key.as_str()),
             Self::ForceRelease(key, _) | Self::AskToRelease(key, ..) | Self::Prune(key) => {
                 (false, key.as_str())
             }
@@ -108,6 +114,7 @@ impl<'a> Columns<'a> {
             Request::AskToRelease(_, token, reason) => {
                 (Some(token.as_u64()), Some(reason.as_str()))
             }
+            Request::Probe(_) => (Some(0), label),
             _ => (ttl, label),
         };
         self.operations.push(request.operation());

@@ -5,7 +5,7 @@ use std::{future::pending, sync::Arc, time::Duration};
 use lock_core::{
     Attempt, Release, StoreError,
     backend::{
-        connection::{NextRequest, PendingRenewals},
+        connection::{NextRequest, PendingRenewals, SocketWatch},
         instruments, jitter,
     },
 };
@@ -80,6 +80,7 @@ pub(crate) struct Batcher {
     delayed: Vec<QueuedRequest>,
     last_sent: Arc<Mutex<Option<Instant>>>,
     connection: ReconnectingSession,
+    socket: SocketWatch,
     heartbeat: Option<Heartbeat>,
 }
 
@@ -104,8 +105,14 @@ impl Batcher {
         let new_heartbeat =
             |background| Heartbeat::new(connector.clone(), waiters.clone(), background);
         let heartbeat = background.map(new_heartbeat);
+        // Only a dedicated handle has no background work.
+        let socket = match background {
+            None => SocketWatch::enabled(),
+            Some(_) => SocketWatch::default(),
+        };
         Self {
-            connection: ReconnectingSession::new(connector.clone(), session),
+            connection: ReconnectingSession::new(connector.clone(), session, socket.clone()),
+            socket,
             connector,
             waiters,
             batch_limit,
@@ -155,6 +162,7 @@ impl Batcher {
             }
             () = self.waiters.changed(), if self.heartbeat.is_some() => {}
             () = alarm => {}
+            () = self.socket.activity() => self.connection.check_socket().await,
         }
 
         let now = Instant::now();
@@ -270,7 +278,10 @@ impl Batcher {
             let session = self.connection.session(next).await?;
             let changes = session.changes;
             let answer = session.send(&self.connector, requests, may_notify);
-            let answer = self.connector.reply(changes, answer).await;
+            let answer = self
+                .connector
+                .reply(changes, self.socket.request(answer))
+                .await;
             let error = match self.connection.finish(&mut tries, answer).await {
                 Ok(None) => continue,
                 Ok(Some(mut replies)) => {
@@ -351,7 +362,10 @@ impl Batcher {
             let session = self.connection.session(statement.kind()).await?;
             let changes = session.changes;
             let rows = statement.send(session, &self.connector.names);
-            let rows = self.connector.reply(changes, rows).await;
+            let rows = self
+                .connector
+                .reply(changes, self.socket.request(rows))
+                .await;
             if let Some(rows) = self.connection.finish(&mut tries, rows).await? {
                 let repeated = tries.may_be_applied;
                 return Ok(Rows { rows, repeated });

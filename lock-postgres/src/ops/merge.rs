@@ -18,9 +18,10 @@ use crate::record::Version;
 /// keys, as in all batches, so that batches do not deadlock. A volatile function in the select list runs after the sort
 /// ("SELECT List" in Postgres' reference for `SELECT`).
 ///
-/// The statement writes the [`MERGED`] group if there is one. Otherwise it writes the client's group, which requires a
-/// row with the same version, or with the same holders if only the queue has changed. To keep the token, it also
-/// requires a live lease: an expiry changes no row, but lets `lock_in_transaction` take the lock.
+/// The statement writes the [`MERGED`] group if there is one. Otherwise it writes the client's group, which requires the
+/// same holders on the same server, and the same version of the row unless only the queue has changed. The version alone
+/// proves nothing: after a crash or a failover has undone a commit, the next one can get its `ctid` and `xmin`. To keep the
+/// token, the write also requires a live lease: an expiry changes no row, but lets `lock_in_transaction` take the lock.
 ///
 /// A member that joins a different group than it loaded gets `changed`, so that its retry reads the right token.
 ///
@@ -47,9 +48,10 @@ pub(super) const WRITE: &str = r#"
         LEFT JOIN LATERAL (CURRENT_ROW) l ON true
         CROSS JOIN LATERAL (
             SELECT false AS is_merged,
-                CASE WHEN l.token = w.token AND l.expires <= clock_timestamp() THEN '(0,1)0' -- the version of no row
+                CASE WHEN HOLDERS <> w.holders OR l.token = w.token AND l.expires <= clock_timestamp()
+                    THEN '(0,1)0' -- the version of no row
                     WHEN l.version <> w.was AND l.owner IS NOT NULL AND l.expires > clock_timestamp()
-                    AND coalesce(l.waiters <= w.max_waiters, true) AND HOLDERS = w.holders
+                    AND coalesce(l.waiters <= w.max_waiters, true)
                     THEN l.version ELSE w.was END AS was,
                 w.token, w.owner, w.holds, w.members, w.label, w.host, w.pid, w.since, w.expires, w.revocation
             UNION ALL MERGED
@@ -122,16 +124,22 @@ pub(super) fn fields(was: &Version, update: &Update<'_>) -> serde_json::Result<V
     };
     let grown: Vec<_> = changed.iter().copied().filter(has_grown).collect();
     let joined: Vec<_> = grown.iter().map(|member| member.owner).collect();
+    // A merge would keep the longer lease. The first waiter must learn of the earlier end.
+    let is_shortened = |new: &&GroupMember| {
+        old.get(&new.owner)
+            .is_some_and(|old| old.expires > new.expires)
+    };
+    let has_shortened = changed.iter().any(is_shortened);
     let mut fields = json!({
         "holders": was.holders,
         "joined": joined,
-        "is_next_unknown": is_next_unknown(update),
+        "is_next_unknown": has_shortened || is_next_unknown(update),
         "skipped": rows_to_skip(was, update),
     });
     let has_new_token =
         matches!((before, after), (Some(one), Some(other)) if one.token != other.token);
     let is_shared = |member: &&GroupMember| !member.mode().is_exclusive();
-    if has_new_token || !old.values().chain(new.values()).all(is_shared) {
+    if has_new_token || has_shortened || !old.values().chain(new.values()).all(is_shared) {
         return Ok(fields);
     }
 

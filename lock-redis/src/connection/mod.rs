@@ -131,7 +131,7 @@ impl Connection {
         *self.current.lock() = None;
     }
 
-    /// Waits until requests go to a different server. With Sentinels, this connects to the new master immediately;
+    /// Waits until a connection ends, or requests go to a different server. With Sentinels, this connects to the new master immediately;
     /// otherwise the next request detects the change.
     pub(crate) async fn server_changed(&self) {
         let follow = async {
@@ -156,6 +156,14 @@ impl Connection {
     /// Connects if there is no usable connection.
     pub(crate) async fn ready(&self) -> Result<(), StoreError> {
         self.open(&AtomicU64::default()).await.map(drop)
+    }
+
+    /// Like [`ready`](Self::ready), but does not check an idle connection.
+    pub(crate) async fn reconnect_if_closed(&self) -> Result<(), StoreError> {
+        if self.usable()?.is_none() {
+            self.reopen(0).await?;
+        }
+        Ok(())
     }
 
     /// Runs a script. `fill` adds its keys and arguments; it is called again if the server does not know
@@ -371,6 +379,9 @@ impl Connection {
             }
             _ => false,
         };
+        if failure.broken {
+            open.link.end.report();
+        }
         if failure.broken || is_demoted {
             self.discard(open.number);
         }
@@ -430,6 +441,7 @@ impl Connection {
             return Err(StoreError::closed());
         }
         let mut current = self.current.lock();
+        current.take_if(|open| open.link.end.has_ended());
         if let Some(sentinels) = self.server.sentinels() {
             sentinels.listen();
             // The former master may still answer.

@@ -1,6 +1,13 @@
 //! Connects to a server, and checks its role and identity.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
 use futures_util::FutureExt;
 use lock_core::{
@@ -8,13 +15,13 @@ use lock_core::{
     backend::{
         Credentials, Rotation,
         certificates::Certificates,
-        connection::{IdleCheck, warn_of_failover},
+        connection::{IdleCheck, is_timeout, warn_of_failover},
         instruments, timeout,
     },
 };
 use redis::{
-    AsyncConnectionConfig, Cmd, ConnectionAddr, ConnectionInfo, Pipeline, ProtocolVersion,
-    RedisError, Value, aio::MultiplexedConnection,
+    AsyncConnectionConfig, Cmd, ConnectionAddr, ConnectionInfo, ErrorKind, Pipeline,
+    ProtocolVersion, RedisError, Value, aio::MultiplexedConnection,
 };
 use tokio::sync::watch;
 
@@ -38,6 +45,30 @@ pub(crate) struct Link {
     pub(crate) master: Option<Master>,
     pub(crate) acks: Arc<Acks>,
     pub(crate) idle: IdleCheck,
+    pub(crate) end: Arc<ConnectionEnd>,
+}
+
+/// Reports the end of a command connection that the client has not chosen.
+#[derive(Debug, Default)]
+pub(crate) struct ConnectionEnd {
+    has_ended: AtomicBool,
+    /// Set once the connection is established.
+    server: OnceLock<Arc<watch::Sender<LastServer>>>,
+}
+
+impl ConnectionEnd {
+    /// Completes [`Server::changed`], once for each connection.
+    pub(crate) fn report(&self) {
+        if !self.has_ended.swap(true, Ordering::AcqRel)
+            && let Some(server) = self.server.get()
+        {
+            server.send_modify(|_| ());
+        }
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::Acquire)
+    }
 }
 
 /// A server's address and connection settings.
@@ -58,6 +89,8 @@ pub(crate) struct Server {
     /// How many replicas must acknowledge a grant or a renewal.
     acks: u32,
     last: Arc<watch::Sender<LastServer>>,
+    /// Whether the server accepts `HELLO 3`, which some proxies do not. The first connection finds out.
+    has_resp3: Arc<OnceLock<bool>>,
 }
 
 /// The server process that the latest connection reached.
@@ -67,6 +100,7 @@ pub(crate) struct LastServer {
     server: Option<String>,
     /// The number of detected or suspected restarts and failovers.
     changes: u64,
+    changed_at: Option<Instant>,
     /// When the server can vote; `None` outside Redlock.
     eligibility: Option<VoteEligibility>,
 }
@@ -103,6 +137,7 @@ impl Server {
             acks,
             refusal: Arc::default(),
             last: Arc::default(),
+            has_resp3: Arc::default(),
         }
     }
 
@@ -151,6 +186,11 @@ impl Server {
     /// The number of detected or suspected restarts and failovers.
     pub(crate) fn changes(&self) -> u64 {
         self.last.borrow().changes
+    }
+
+    /// Whether a restart or failover was detected or suspected after `time`.
+    pub(crate) fn has_changed_since(&self, time: Instant) -> bool {
+        self.last.borrow().changed_at.is_some_and(|at| at > time)
     }
 
     /// The `run_id` of the server to which the last connection led.
@@ -218,14 +258,13 @@ impl Server {
         self.sentinels.as_ref()
     }
 
-    /// Waits until a new connection reaches a different server process.
-    pub(crate) async fn changed(&self) {
+    /// Waits until a command connection ends, or a new one reaches a different server process.
+    pub(crate) fn changed(&self) -> impl Future<Output = ()> + use<> {
         let mut reached = self.last.subscribe();
-        reached.mark_unchanged();
-        // It cannot fail, since `self` has the sender.
-        let _ = reached.changed().await;
-        if self.run_id().is_some() {
-            warn_of_failover();
+        async move {
+            if reached.changed().await.is_err() {
+                std::future::pending().await
+            }
         }
     }
 
@@ -243,7 +282,7 @@ impl Server {
 
     /// Opens a command connection, and checks that the server is a master.
     pub(crate) async fn connect(&self, is_replacement: bool) -> Result<Link, StoreError> {
-        let link = self.open(None, &without_timeouts()).await?;
+        let link = self.open_for_commands().await?;
         let connection = &link.connection;
         let mut selecting = connection.clone();
         let selected = self.with_timeout(async {
@@ -254,14 +293,67 @@ impl Server {
             let answer = selecting.send_packed_command(&select).await?;
             answer.extract_error().map(drop)
         });
-        let (selected, accepted, remembered) = tokio::join!(
+        let (authenticated, selected, accepted, remembered) = tokio::join!(
             biased;
+            self.with_timeout(self.check_password(connection.clone())),
             selected,
             self.set_up(connection),
             self.remember_server(connection.clone(), is_replacement)
         );
-        selected.and(accepted).and(remembered)?;
+        authenticated.and(selected).and(accepted).and(remembered)?;
+        link.end.server.get_or_init(|| self.last.clone());
         instruments::connected("redis", "requests");
+        Ok(link)
+    }
+
+    /// Fails if the server has no password although the URL has one, since it may be the wrong server. `HELLO` accepts any
+    /// password then, and only `AUTH` without a user does not (`authCommand` in acl.c).
+    async fn check_password(
+        &self,
+        mut connection: MultiplexedConnection,
+    ) -> Result<(), RedisError> {
+        let login = self.info.redis_settings();
+        let is_needed = self.has_resp3.get() == Some(&true)
+            && login.username().is_none()
+            && self.credentials.is_none();
+        let Some(password) = login.password().filter(|_| is_needed) else {
+            return Ok(());
+        };
+        let reply = connection
+            .send_packed_command(redis::cmd("AUTH").arg(password))
+            .await?;
+        let refused = |_| (ErrorKind::AuthenticationFailed, "authentication failed").into();
+        reply.extract_error().map(drop).map_err(refused)
+    }
+
+    /// Opens a connection with RESP3 if possible. redis-rs reports the end of an idle connection only as a push message,
+    /// which it refuses to deliver with RESP2 (`MultiplexedConnection::new_with_config`).
+    async fn open_for_commands(&self) -> Result<Link, StoreError> {
+        if self.has_resp3.get() != Some(&false) {
+            let end = Arc::<ConnectionEnd>::default();
+            let reported = end.clone();
+            let config = with_messages(move |message| {
+                if message.is_none() {
+                    reported.report();
+                }
+            });
+            match self.open(Some(ProtocolVersion::RESP3), &config).await {
+                Ok(link) => {
+                    self.has_resp3.get_or_init(|| true);
+                    return Ok(Link { end, ..link });
+                }
+                Err(error) if is_timeout(&error) || self.has_resp3.get().is_some() => {
+                    return Err(error);
+                }
+                // A reset may come from a proxy that lacks `HELLO`, or from a restart. The next connection tries again.
+                Err(error) if error.is_transient() => {
+                    return self.open(None, &without_timeouts()).boxed().await;
+                }
+                Err(_) => {}
+            }
+        }
+        let link = self.open(None, &without_timeouts()).boxed().await?;
+        self.has_resp3.get_or_init(|| false);
         Ok(link)
     }
 
@@ -309,7 +401,7 @@ impl Server {
             ),
             None => None,
         };
-        self.last.send_if_modified(|reached| {
+        let has_changed = self.last.send_if_modified(|reached| {
             reached.eligibility = eligibility;
             let is_change = match (server, &reached.server) {
                 (Some(new), Some(old)) => new != old,
@@ -317,8 +409,12 @@ impl Server {
             };
             reached.server = server.map(str::to_owned);
             reached.changes += u64::from(is_change);
+            reached.changed_at = is_change.then(Instant::now).or(reached.changed_at);
             is_change
         });
+        if has_changed && server.is_some() && self.last.receiver_count() > 0 {
+            warn_of_failover();
+        }
         Ok(())
     }
 
@@ -368,6 +464,7 @@ impl Server {
             master,
             acks: Arc::default(),
             idle: IdleCheck::default(),
+            end: Arc::default(),
         })
     }
 

@@ -144,13 +144,20 @@ impl<'a> Setup<'a> {
     fn eviction(&self) -> Finding {
         match self.policy.or_else(|| self.field("maxmemory_policy")) {
             Some("noeviction") => Finding::ok("eviction", "the server evicts nothing"),
-            Some(policy) => Finding::warning(
+            // Nothing is evicted without a limit ("Key eviction" in the Redis documentation).
+            Some(policy) if self.field("maxmemory") == Some("0") => Finding::warning(
                 "eviction",
                 format!(
-                    "the server may evict locks when its memory is full (maxmemory-policy \
-                     {policy}; noeviction is safe)"
+                    "the server will evict locks if it gets a memory limit (maxmemory-policy {policy})"
                 ),
-                "an evicted lock can be granted again; its holder notices it when it renews",
+                "set that policy to noeviction, or clients will refuse the server then",
+            ),
+            Some(policy) => Finding::risk(
+                "eviction",
+                format!(
+                    "the server may evict locks when its memory is full (maxmemory-policy {policy})"
+                ),
+                "an evicted lock can be granted again; set that policy to noeviction",
             ),
             None => Finding::warning(
                 "eviction",

@@ -5,7 +5,7 @@
 --       7 "renew" if the hold must exist, "join", "above" for a lock that other servers have granted, or "attempt" to
 --         continue as in acquire.lua after a refusal
 --       8, 9 for "above": the arguments 4 and 5 of acquire_above.lua
---       8, 9, 10 for "attempt": the arguments 1, 4 and 5 of acquire.lua
+--       8 to 11 for "attempt": the arguments 1, 4, 5 and 6 of acquire.lua
 --
 -- Replies
 --   {1, token, first member, holds, reason}  granted or renewed; the reason is that of a release request
@@ -29,7 +29,7 @@ local function read_request()
 	if request.action == 'above' then
 		request.given_token, request.new_token = ARGV[8], ARGV[9]
 	elseif request.action == 'attempt' then
-		request.id, request.channel, request.queued_since = ARGV[8], ARGV[9], ARGV[10]
+		request.id, request.channel, request.queued_since, request.seen = ARGV[8], ARGV[9], ARGV[10], ARGV[11]
 	end
 	return request
 end
@@ -78,6 +78,10 @@ end
 
 return guarded(function()
 	local request = read_request()
+	if request.seen then
+		--include lib/forgotten.lua
+		cover_forgotten_lease(request.hold, request.queued_since, request.seen)
+	end
 	local joined = join_uncontended(request)
 	if joined then
 		return joined
@@ -100,6 +104,7 @@ return guarded(function()
 		asker = request.asker,
 		channel = request.channel,
 		queued_since = request.queued_since,
+		mode = format_mode(request.permits, request.limit),
 	}
 	local attempt = begin_attempt(exclusive) or finish_attempt(exclusive)
 	local is_busy = type(attempt) == 'table' and attempt[1] == 0

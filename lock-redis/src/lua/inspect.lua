@@ -15,13 +15,11 @@ local function read_lock(claim, queue, waiters)
 		return false
 	end
 	local answer = { holder or '', redis.call('PTTL', claim), now }
-	local entries = {}
-	local all = waiters and redis.call('HGETALL', waiters) or {}
-	for i = 1, #all, 2 do
-		entries[all[i]] = all[i + 1]
-	end
-	for _, hold in ipairs(holds) do
-		answer[#answer + 1] = entries[hold]
+	-- `unpack` is limited by the size of Lua's stack.
+	for first = 1, #holds, 1000 do
+		for _, entry in ipairs(redis.call('HMGET', waiters, unpack(holds, first, math.min(first + 999, #holds)))) do
+			answer[#answer + 1] = entry or nil
+		end
 	end
 	return answer
 end

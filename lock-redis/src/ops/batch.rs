@@ -22,6 +22,8 @@ pub(crate) struct Request {
 pub(crate) enum Operation {
     Release,
     Acquire(Ttl),
+    /// Another exclusive attempt of a waiter. It needs its own script, which follows the batch that it has queued with.
+    Retry,
     /// Releases a shared lock.
     ReleaseShared,
     /// Acquires `permits` of a shared lock, unless that would exceed the limit.

@@ -21,7 +21,7 @@ use crate::{
     connection::{Connection, Reply, script::Lua},
     error::{Failure, Refusal, unexpected_reply},
     ops::{
-        batch::{Batch, Exclusive, Format, Request, Shared},
+        batch::{Batch, Exclusive, Format, Operation, Request, Shared},
         scripts::Scripts,
     },
     record::{Part, add_keys},
@@ -180,11 +180,14 @@ impl Transport for Commands {
 
     async fn send_batch(&self, batch: Vec<QueuedRequest<Self>>) {
         let is_shared = |queued: &QueuedRequest<Self>| queued.request.operation.is_shared();
+        let is_retry = |queued: &QueuedRequest<Self>| queued.request.operation == Operation::Retry;
+        let (retries, batch): (Vec<_>, Vec<_>) = batch.into_iter().partition(is_retry);
         let (shared, exclusive) = batch.into_iter().partition(is_shared);
         join!(
             self.send_as::<Exclusive>(exclusive),
             self.send_as::<Shared>(shared)
         );
+        retries.into_iter().for_each(|it| it.send_alone(false));
     }
 
     fn mark_repeated(reply: &mut Reply) {

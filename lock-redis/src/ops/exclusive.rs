@@ -13,26 +13,27 @@ use crate::{
         reply,
     },
     record::{self, Part, add_keys},
+    wait::place::Place,
 };
 
 impl Node {
-    /// Makes one attempt, and also returns the raw reply. With a channel, the request queues; `queued_since` is when it
-    /// joined the queue, if it has.
+    /// Makes one attempt, and also returns the raw reply. With a channel, the request queues, or keeps its
+    /// `place`.
     async fn attempt(
         &self,
         claim: &Claim,
         mode: Mode,
         channel: Option<&str>,
-        queued_since: Option<u64>,
+        place: Option<Place>,
     ) -> Result<(SharedAttempt, Value), Failure> {
         if !mode.is_exclusive() {
-            return Box::pin(self.attempt_shared(claim, mode, channel, queued_since)).await;
+            return Box::pin(self.attempt_shared(claim, mode, channel, place)).await;
         }
         let ttl = self.granted_ttl(claim.ttl);
         let batcher = &self.batcher;
         let request = Request {
             claim: claim.clone(),
-            operation: Operation::Acquire(ttl),
+            operation: place.map_or(Operation::Acquire(ttl), |_| Operation::Retry),
         };
         let unbatched = || {
             let script = &batcher.scripts.acquire;
@@ -41,8 +42,10 @@ impl Node {
                     .arg(&record::id(claim)[..])
                     .arg(ttl.as_millis())
                     .arg(record::asker(&claim.asker, batcher.format.can_notify))
-                    .arg(channel)
-                    .arg(queued_since);
+                    .arg(channel);
+                if let Some(place) = place {
+                    place.add_to(command, self.server());
+                }
             })
         };
         let reply = batcher.send(&request, unbatched).await?;
@@ -71,13 +74,19 @@ impl Node {
         if !claim.queue {
             return Ok(self.attempt(claim, mode, None, None).await?.0);
         }
-        let queued_since = self.waiters.begin(claim.hold);
+        let place = self.waiters.begin(claim.hold);
+        if place.is_some() {
+            // The attempt depends on whether the server has changed, which a new connection finds out.
+            let ready = Box::pin(self.batcher.connection.reconnect_if_closed());
+            ready.await.map_err(Failure::broken)?;
+        }
         let mut open = self.wakeup.open();
         if open.is_none() {
-            // The store has no subscription yet. Most locks are free, so this tries first without
+            // The store has no subscription yet. Most locks are free, so a new request tries first without
             // queueing, and subscribes only if the lock is busy.
-            if let (granted @ SharedAttempt::Admitted(_), _) =
-                self.attempt(claim, mode, None, None).await?
+            if place.is_none()
+                && let (granted @ SharedAttempt::Admitted(_), _) =
+                    self.attempt(claim, mode, None, None).await?
             {
                 self.waiters.forget(claim.hold);
                 return Ok(granted);
@@ -87,13 +96,12 @@ impl Node {
         let channel = open.map(|_| self.wakeup.channel());
         let channel = channel.as_deref().unwrap_or("-");
         self.waiters.register(claim);
-        let (answer, reply) = self
-            .attempt(claim, mode, Some(channel), queued_since)
-            .await?;
+        let (answer, reply) = self.attempt(claim, mode, Some(channel), place).await?;
         match &answer {
-            SharedAttempt::Busy(_) => {
+            SharedAttempt::Busy(busy) => {
                 let (now, will_be_notified) = record::queued(&reply);
-                self.waiters.queued(claim, mode, now, will_be_notified);
+                let place = now.map(|now| Place::after(place, busy, now, claim.ttl));
+                self.waiters.queued(claim, mode, place, will_be_notified);
                 self.wakeup.queued(claim.hold, open);
             }
             _ => self.waiters.forget(claim.hold),

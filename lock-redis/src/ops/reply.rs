@@ -119,7 +119,7 @@ pub(crate) fn may_be_member(reply: &Value) -> bool {
 pub(crate) fn member_since(reply: &Value, owner: OwnerId) -> Option<u64> {
     let members = reply.as_sequence()?.get(4)?.as_sequence()?;
     let owner = owner.to_string();
-    let mut members = members.chunks_exact(3);
+    let mut members = members.as_chunks::<3>().0.iter();
     let member = members.find(|member| text(&member[0]) == Some(&owner))?;
     Some(MemberEntry::read(text(&member[2])?)?.since)
 }

@@ -16,6 +16,7 @@ pub(crate) struct Scripts {
     pub(crate) release: Lua,
     pub(crate) batch: Lua,
     pub(crate) renew: Lua,
+    pub(crate) shorten: Lua,
     pub(crate) force_release: Lua,
     pub(crate) request_release: Lua,
     pub(crate) inspect: Lua,
@@ -48,6 +49,7 @@ fn with_libraries(script: &str) -> String {
         text += match name.trim_end() {
             "lib/begin_attempt.lua" => lua!("lib/begin_attempt.lua"),
             "lib/finish_attempt.lua" => lua!("lib/finish_attempt.lua"),
+            "lib/forgotten.lua" => lua!("lib/forgotten.lua"),
             "lib/group.lua" => lua!("lib/group.lua"),
             "lib/guarded.lua" => lua!("lib/guarded.lua"),
             "lib/join.lua" => lua!("lib/join.lua"),
@@ -89,6 +91,7 @@ impl Scripts {
             release: writing(lua!("release.lua")),
             batch: attempting(lua!("batch.lua")),
             renew: granting(lua!("renew.lua")),
+            shorten: writing(lua!("shorten.lua")),
             force_release: writing(lua!("force_release.lua")),
             request_release: writing(lua!("request_release.lua")),
             inspect: reading(lua!("inspect.lua")),

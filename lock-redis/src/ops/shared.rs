@@ -20,6 +20,7 @@ use crate::{
         reply,
     },
     record::{self, Part, permits_and_limit},
+    wait::place::Place,
 };
 
 /// What the script `acquire_shared` does with a request.
@@ -30,7 +31,7 @@ enum Action<'a> {
     /// Grants the request if it fits, and otherwise describes the holder. With a channel, the request then queues.
     Attempt {
         channel: Option<&'a str>,
-        queued_since: Option<u64>,
+        place: Option<Place>,
     },
     /// Renews the member's lease.
     Renew,
@@ -127,12 +128,9 @@ impl Node {
         claim: &Claim,
         mode: Mode,
         channel: Option<&str>,
-        queued_since: Option<u64>,
+        place: Option<Place>,
     ) -> Result<(SharedAttempt, Value), Failure> {
-        let action = Action::Attempt {
-            channel,
-            queued_since,
-        };
+        let action = Action::Attempt { channel, place };
         let reply = self.run_acquire_shared(claim, mode, action).await?;
         let attempt = match reply::busy(&reply.value) {
             Some(busy) => Some(SharedAttempt::Busy(busy)),
@@ -197,24 +195,20 @@ impl Node {
                     Action::Renew => command.arg("renew"),
                     Action::Join(None) => command.arg("join"),
                     Action::Join(Some(proposed)) => command.arg("above").arg(&proposed.arguments()),
-                    Action::Attempt {
-                        channel,
-                        queued_since,
-                    } => {
+                    Action::Attempt { channel, place } => {
                         command.arg("attempt").arg(&record::id(claim)[..]);
-                        command.arg(channel).arg(queued_since)
+                        command.arg(channel);
+                        if let Some(place) = place {
+                            place.add_to(command, self.server());
+                        }
+                        command
                     }
                 };
             })
         };
         match (mode, action) {
             // The batch script only handles locks without waiters.
-            (
-                Mode::Shared { permits, limit, .. },
-                Action::Attempt {
-                    queued_since: None, ..
-                },
-            ) => {
+            (Mode::Shared { permits, limit, .. }, Action::Attempt { place: None, .. }) => {
                 let operation = Operation::Join {
                     ttl,
                     permits,
@@ -301,6 +295,22 @@ impl Node {
             });
         join_all(Vec::from_iter(missed)).await;
         results
+    }
+
+    pub(crate) async fn shorten(&self, claim: &Claim) -> Result<(), Failure> {
+        let batcher = &self.batcher;
+        let reply = batcher.run(
+            &batcher.scripts.shorten,
+            &claim.key,
+            &Part::GROUP,
+            |command| {
+                command
+                    .arg(claim.owner.to_string())
+                    .arg(claim.hold.to_string());
+                command.arg(claim.ttl.as_millis());
+            },
+        );
+        reply.await.map(drop)
     }
 
     /// Releases holds of a member, and returns the script's reply.

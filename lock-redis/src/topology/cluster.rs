@@ -384,7 +384,7 @@ impl Cluster {
         Ok(findings)
     }
 
-    /// Waits until a master is restarted or replaced.
+    /// Waits until a connection to a master ends, or a master is restarted or replaced.
     pub(crate) async fn server_changed(&self) {
         let mut slots = self.topology.watch();
         loop {

@@ -11,6 +11,8 @@ use lock_core::{Claim, HoldId, LockKey, Mode};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::wait::place::Place;
+
 /// The waiters, which stay registered between two attempts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Waiters(Arc<Mutex<Registry>>);
@@ -27,8 +29,8 @@ struct Waiter {
     key: LockKey,
     /// When this entry was last used.
     at: Instant,
-    /// When the waiter joined the queue, in Unix µs by the server's clock. This decides its position.
-    queued_since: Option<u64>,
+    /// `None` until the server has confirmed that it is queued.
+    place: Option<Place>,
     /// Whether a release of the lock will notify it.
     will_be_notified: bool,
     is_shared: bool,
@@ -48,16 +50,15 @@ impl Waiters {
     /// A waiter without an attempt for this long is abandoned, because a live client retries more often.
     const MAX_SILENCE: Duration = Duration::from_secs(60);
 
-    /// Discards earlier notifications, since an attempt begins. Returns when the waiter joined the queue,
-    /// if it has.
-    pub(crate) fn begin(&self, hold: HoldId) -> Option<u64> {
+    /// Discards earlier notifications, since an attempt begins. Returns the waiter's place, if it has one.
+    pub(crate) fn begin(&self, hold: HoldId) -> Option<Place> {
         let mut waiters = self.0.lock();
         let waiter = waiters.by_hold.get_mut(&hold)?;
         let notifications = &waiter.notifications;
         for pending in [&notifications.try_again, &notifications.near_front] {
             pending.notified().now_or_never();
         }
-        waiter.queued_since
+        waiter.place
     }
 
     /// Adds a hold that is about to join the queue: a notification may overtake the reply.
@@ -65,16 +66,16 @@ impl Waiters {
         self.update(claim, |_| ());
     }
 
-    /// Records that a hold is queued. For a new waiter, the server time `now` becomes its arrival time.
+    /// Records that a hold is queued.
     pub(crate) fn queued(
         &self,
         claim: &Claim,
         mode: Mode,
-        now: Option<u64>,
+        place: Option<Place>,
         will_be_notified: bool,
     ) {
         self.update(claim, |waiter| {
-            waiter.queued_since = waiter.queued_since.or(now);
+            waiter.place = place.or(waiter.place);
             waiter.will_be_notified = will_be_notified;
             waiter.is_shared = !mode.is_exclusive();
         });
@@ -152,7 +153,7 @@ impl Waiters {
             Waiter {
                 key: claim.key.clone(),
                 at,
-                queued_since: None,
+                place: None,
                 will_be_notified: false,
                 is_shared: false,
                 notifications: Arc::default(),

@@ -8,7 +8,7 @@ pub(crate) fn finding(version: &str) -> Finding {
     if !loses_writes(version) {
         return Finding::ok("version", what);
     }
-    Finding::warning(
+    Finding::risk(
         "version",
         what + ", which can lose committed writes or damage the file when several connections write at the \
                 same moment",

@@ -233,6 +233,14 @@ impl Modes for SqliteLock {
 
     async fn release_exclusive(&self, claim: &Claim) -> Result<Option<Release>, StoreError> {
         let release = self.release_or_withdraw(claim).await?;
+        // A granted request leaves the queue in a second statement, which may have failed or been canceled.
+        if release == Release::Withdrawn
+            && self.may_be_member(claim).await?
+            && let released @ Release::Released { .. } =
+                Box::pin(self.release_member(claim)).await?
+        {
+            return Ok(Some(released));
+        }
         Ok((release != Release::NotHeld).then_some(release))
     }
 
@@ -285,7 +293,7 @@ impl Modes for SqliteLock {
 impl SqliteLock {
     pub(crate) async fn group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
         // An inspection changes nothing, so it does not add the tables for shared locks.
-        let can_share = self.can_share.load(Ordering::Acquire);
+        let can_share = self.file.files.has_sharing.load(Ordering::Acquire);
         if !can_share && self.reader.row(query(HAS_SHARING)).await?.is_none() {
             return Ok(self
                 .read_lock(key)

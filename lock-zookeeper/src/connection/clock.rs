@@ -1,9 +1,12 @@
-//! The server's clock, to interpret the timestamps of nodes. No lease depends on it.
+//! The server's clock, to interpret the timestamps of nodes. Only the end of a `min_hold` depends on it.
 
+use std::sync::LazyLock;
 use std::{
     sync::atomic::{AtomicI64, Ordering},
     time::{Duration, SystemTime},
 };
+
+use lock_core::{Clock, Moment, SystemClock};
 
 /// How many milliseconds the server's clock is ahead of this machine's; zero until this process has written a node.
 #[derive(Debug, Default)]
@@ -26,10 +29,15 @@ impl ServerClock {
     }
 }
 
-/// This machine's time, in milliseconds since 1970.
+/// This machine's time, in milliseconds since 1970. Setting the clock later does not change it.
 pub(crate) fn now() -> i64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    now.unwrap_or_default().as_millis() as i64
+    static START: LazyLock<(SystemTime, Moment)> =
+        LazyLock::new(|| (SystemTime::now(), SystemClock.now()));
+    let (time, moment) = *START;
+    let start = time
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
+    (start + SystemClock.now().since(moment)).as_millis() as i64
 }
 
 #[cfg(test)]

@@ -89,6 +89,10 @@ impl Ensemble {
         &self.thread.runtime
     }
 
+    pub(super) fn uses_sasl(&self) -> bool {
+        self.options.login.is_some() && matches!(self.options.auth, Some(Auth::Sasl))
+    }
+
     /// How long to wait for an unresponsive member before continuing without it.
     pub(super) fn hedge_delay(&self) -> Duration {
         self.options.operation_timeout / 10
@@ -180,7 +184,7 @@ impl Ensemble {
         let (session, seen) = (&session.into_session(), Instant::now());
         let checks = others.iter().map(|member| async move {
             let connector = connector.clone().with_session(session.clone());
-            let resumed = self.try_connect(connector, self.options.address(member));
+            let resumed = Self::try_connect(self.runtime(), connector, self.options.address(member));
             match timeout(self.hedge_delay(), resumed).await {
                 // After a long local stall, the session may really have expired.
                 Ok(Err(Error::SessionExpired)) if seen.elapsed() < SHORT_SESSION / 2 => {
@@ -199,6 +203,15 @@ impl Ensemble {
     ///
     /// The client picks a member at random, which may hang. So further attempts start while earlier ones are pending.
     pub(crate) async fn connect(&self, length: Duration) -> Result<Client, StoreError> {
+        self.connect_on(self.runtime(), length).await
+    }
+
+    /// Like [`connect`](Self::connect), with the session's driver on `runtime`.
+    pub(super) async fn connect_on(
+        &self,
+        runtime: &Handle,
+        length: Duration,
+    ) -> Result<Client, StoreError> {
         let connector = self
             .connector()
             .await?
@@ -213,7 +226,11 @@ impl Ensemble {
             let mut attempts = FuturesUnordered::new();
             loop {
                 if is_hedged || attempts.is_empty() {
-                    attempts.push(self.try_connect(connector.clone(), addresses.clone()));
+                    attempts.push(Self::try_connect(
+                        runtime,
+                        connector.clone(),
+                        addresses.clone(),
+                    ));
                 }
                 let mut pause = pin!(sleep(self.hedge_delay()));
                 let Either::Left((Some(attempt), _)) = select(attempts.next(), &mut pause).await
@@ -278,7 +295,7 @@ impl Ensemble {
             let mut failures = 0;
             loop {
                 let address = self.options.address(member);
-                match self.try_connect(connector.clone(), address).await {
+                match Self::try_connect(self.runtime(), connector.clone(), address).await {
                     Ok(session) => return Ok(session),
                     Err(Error::NoHosts | Error::Timeout) => error = self.diagnose(member).await?,
                     Err(error) => return Err(connect_error(error)),
@@ -292,9 +309,13 @@ impl Ensemble {
     }
 
     /// Tries each address once. Dropping the future cancels the attempt.
-    async fn try_connect(&self, connector: Connector, addresses: String) -> Result<Client, Error> {
+    async fn try_connect(
+        runtime: &Handle,
+        connector: Connector,
+        addresses: String,
+    ) -> Result<Client, Error> {
         let (mut reply, answer) = oneshot::channel();
-        self.runtime().spawn(async move {
+        runtime.spawn(async move {
             let connecting = pin!(connector.connect(&addresses));
             let connected = match select(connecting, pin!(reply.closed())).await {
                 Either::Left((connected, _)) => connected,
@@ -397,13 +418,13 @@ const NO_SESSION: &str =
 
 /// A thread with a dedicated runtime. It stops when this is dropped.
 #[derive(Debug)]
-struct RuntimeThread {
-    runtime: Handle,
+pub(super) struct RuntimeThread {
+    pub(super) runtime: Handle,
     _end: oneshot::Sender<()>,
 }
 
 impl RuntimeThread {
-    fn start() -> Result<Self, StoreError> {
+    pub(super) fn start() -> Result<Self, StoreError> {
         let failed =
             |error| StoreError::transient("cannot start the session thread").with_source(error);
         let runtime = Builder::new_current_thread().enable_all().build();

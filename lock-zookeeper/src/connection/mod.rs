@@ -7,3 +7,4 @@ pub(crate) mod session;
 #[cfg(feature = "tls-no-provider")]
 pub(crate) mod tls;
 pub(crate) mod version;
+mod watches;

@@ -19,14 +19,19 @@ use lock_core::{
     },
 };
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, sync::Semaphore, time::sleep};
-use zookeeper_client::{Acls, Client, SessionState};
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, Semaphore},
+    time::sleep,
+};
+use zookeeper_client::{Acls, Client, SessionState, StateWatcher};
 
 use crate::{
     builder::ZooKeeperLockBuilder,
     connection::{
         ensemble::{Ensemble, Limits, UncheckedMembers},
         heartbeat::Heartbeat,
+        watches::{MAX_WATCH_BYTES, Watches},
     },
     error::{retry_on_disconnect, store_error},
 };
@@ -49,7 +54,7 @@ pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(30);
 const EXACT_SESSIONS: usize = 3;
 
 /// How long a session without nodes stays open, unless it is the last one.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The sessions of a store.
 #[derive(Debug)]
@@ -65,12 +70,16 @@ pub(crate) struct Sessions {
     opening: KeyBatcher<Duration, (), ()>,
     /// Batches `sync` requests by session ID.
     syncs: Arc<KeyBatcher<i64, (), ()>>,
+    pub(super) watches: Watches,
+    /// Notified when the connection of any session has closed, or the driver has given it up.
+    pub(crate) connection_broken: Arc<Notify>,
 }
 
 #[derive(Debug)]
 struct Session {
     client: Client,
     creations: Arc<Semaphore>,
+    watch_bytes: Arc<Semaphore>,
     /// The requested session timeout. A member may have granted more.
     length: Duration,
     usage: Arc<Mutex<Usage>>,
@@ -91,6 +100,8 @@ pub(crate) struct Slot {
     pub(crate) session: Client,
     /// A permit for each of the [`MAX_CREATIONS`] of the session.
     pub(crate) creations: Arc<Semaphore>,
+    /// A permit for each of the [`MAX_WATCH_BYTES`] of the session.
+    pub(super) watch_bytes: Arc<Semaphore>,
     usage: Arc<Mutex<Usage>>,
     path_bytes: usize,
 }
@@ -121,6 +132,8 @@ impl Sessions {
             open,
             opening: KeyBatcher::default(),
             syncs: Arc::default(),
+            watches: Watches::default(),
+            connection_broken: Arc::default(),
         };
         Ok((sessions, members))
     }
@@ -187,13 +200,14 @@ impl Sessions {
         Ok(Slot {
             session: session.client.clone(),
             creations: session.creations.clone(),
+            watch_bytes: session.watch_bytes.clone(),
             usage: session.usage.clone(),
             path_bytes,
         })
     }
 
     /// Returns the shortest session timeout that outlasts a lease.
-    fn length_for(&self, lease: Duration) -> Duration {
+    pub(super) fn length_for(&self, lease: Duration) -> Duration {
         let ticks = (lease + self.tick).as_nanos();
         let ticks = ticks.div_ceil(self.tick.as_nanos().max(1));
         let length = self.tick * u32::try_from(ticks).unwrap_or(u32::MAX);
@@ -396,6 +410,8 @@ impl Session {
     fn new(client: Client, length: Duration, is_spare: bool, sessions: &Sessions) -> Self {
         let timeout = sessions.ensemble.connection_timeout(length);
         let heartbeat = Heartbeat::start(&client, timeout, sessions.runtime());
+        let reports = report_breaks(client.state_watcher(), sessions.connection_broken.clone());
+        sessions.runtime().spawn(reports);
         let usage = Usage {
             path_bytes: 0,
             changed: Instant::now(),
@@ -403,6 +419,7 @@ impl Session {
         Self {
             client,
             creations: Arc::new(Semaphore::new(MAX_CREATIONS)),
+            watch_bytes: Arc::new(Semaphore::new(MAX_WATCH_BYTES)),
             length,
             usage: Arc::new(Mutex::new(usage)),
             is_spare,
@@ -435,6 +452,28 @@ impl Session {
     fn is_idle(&self) -> bool {
         let usage = self.usage.lock();
         usage.path_bytes == 0 && usage.changed.elapsed() >= IDLE_TIMEOUT
+    }
+}
+
+/// Notifies `broken` whenever a session loses its connection, until the session has ended.
+async fn report_breaks(mut state: StateWatcher, broken: Arc<Notify>) {
+    // `Closed` follows from dropping the session.
+    while disconnected(&mut state).await != SessionState::Closed {
+        broken.notify_waiters();
+        while state.state() == SessionState::Disconnected {
+            state.changed().await;
+        }
+        if state.state().is_terminated() {
+            return;
+        }
+    }
+}
+
+/// Waits until a session has lost its connection, and returns its state by then. The driver may have reconnected already.
+pub(super) async fn disconnected(state: &mut StateWatcher) -> SessionState {
+    match state.state() {
+        SessionState::SyncConnected => state.changed().await,
+        other => other,
     }
 }
 

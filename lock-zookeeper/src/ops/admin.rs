@@ -173,13 +173,41 @@ impl StoreState {
         queue: &Queue,
         count: usize,
     ) -> Result<Option<Holder>, StoreError> {
-        let nodes = queue.holders().iter().take(count);
-        let nodes = nodes
-            .map(|node| async move { read_data(session, &format!("{lock}/{}", node.name)).await });
-        let nodes = join_all(nodes)
-            .await
-            .into_iter()
-            .collect::<Result<Vec<_>, _>>()?;
+        let nodes = read_holders(session, lock, queue, count).await?;
+        self.describe_holder(queue, &nodes)
+    }
+
+    /// Deletes the `nodes` that have [expired](Data::expires). Returns whether there were any.
+    pub(crate) async fn delete_expired(
+        &self,
+        session: &Client,
+        lock: &str,
+        queue: &Queue,
+        nodes: &[Option<(Data, Stat)>],
+    ) -> Result<bool, StoreError> {
+        let mut has_expired = false;
+        for (node, read) in queue.holders().iter().zip(nodes) {
+            if let Some((data, stat)) = read
+                && data.expires
+                && self.remaining(data, stat).is_zero()
+            {
+                let path = format!("{lock}/{}", node.name);
+                match session.delete(&path, Some(stat.version)).await {
+                    Ok(()) | Err(Error::NoNode | Error::BadVersion) => has_expired = true,
+                    Err(error) => return Err(store_error(error)),
+                }
+            }
+        }
+        Ok(has_expired)
+    }
+
+    /// Describes the holder from the first `nodes` of [`read_holders`].
+    pub(crate) fn describe_holder(
+        &self,
+        queue: &Queue,
+        nodes: &[Option<(Data, Stat)>],
+    ) -> Result<Option<Holder>, StoreError> {
+        let count = nodes.len();
         let left = |(data, stat): &(Data, Stat)| {
             if queue.holders().len() > count {
                 return Duration::from_millis(data.ttl);
@@ -216,7 +244,7 @@ impl StoreState {
         match ttl.saturating_sub(self.clock.since(stat.mtime)) {
             // A waiter whose turn has just come, or a dead process: the node lasts as long as its session, whose last
             // contact is unknown.
-            Duration::ZERO => ttl,
+            Duration::ZERO if !data.expires => ttl,
             left => left,
         }
     }
@@ -234,6 +262,19 @@ impl StoreState {
             waiting_for: self.clock.since(stat.ctime),
         }
     }
+}
+
+/// Reads the nodes of the first `count` holders.
+pub(crate) async fn read_holders(
+    session: &Client,
+    lock: &str,
+    queue: &Queue,
+    count: usize,
+) -> Result<Vec<Option<(Data, Stat)>>, StoreError> {
+    let nodes = queue.holders().iter().take(count);
+    let nodes =
+        nodes.map(|node| async move { read_data(session, &format!("{lock}/{}", node.name)).await });
+    join_all(nodes).await.into_iter().collect()
 }
 
 /// Reads the data of a request's node; `None` when it is gone.

@@ -13,7 +13,7 @@ use crate::{
     error::{retry_on_disconnect, store_error},
     handle::StoreState,
     ops::{
-        admin::{read_data, token},
+        admin::{read_data, read_holders, token},
         create::{OwnNode, Purpose},
         foreign,
         join::{JoinRequest, NodeGrant},
@@ -255,10 +255,14 @@ impl StoreState {
         let Some((position, before)) = queue.position(claim) else {
             return Ok(None);
         };
-        let Some(holder) = self
-            .holder_from(&claim_node.session, lock, queue, MEMBERS_READ)
+        let nodes = read_holders(&claim_node.session, lock, queue, MEMBERS_READ).await?;
+        if self
+            .delete_expired(&claim_node.session, lock, queue, &nodes)
             .await?
-        else {
+        {
+            return Ok(None);
+        }
+        let Some(holder) = self.describe_holder(queue, &nodes)? else {
             return Ok(None);
         };
         let withdraws = !claim.queue && claim_node.busy.is_none();

@@ -94,6 +94,7 @@ impl StoreState {
             Ok(node)
         };
         let data = Data {
+            expires: false,
             ttl: self.granted_ttl(claim).as_millis(),
             asker: claim.asker.clone(),
             revocation: None,

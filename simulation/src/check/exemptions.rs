@@ -53,12 +53,11 @@ const ONE_LEASE: Limit = Leases(1, Duration::ZERO);
 
 exemptions! {
     OVERLAP: "two holders after an ended grant", ONE_LEASE, GUARANTEES,
-        "they normally overlap only until the first one's next renewal, within a third of the TTL, and never beyond its \
-         lease.";
+        "they overlap until the first one's next renewal, and never beyond its lease.";
     UNNOTICED_END: "a guard has not noticed its ended grant", ONE_LEASE, GUARANTEES,
         "a holder whose lock is force-released finds out only at its next renewal.";
     ENDED_GRANT: "a job loses its ended grant", Until("that job acquires the lock again"), GUARANTEES,
-        "A forced release ends a grant early, and so does a failover that loses it.";
+        "A forced release ends a grant early, and so does a crash or failover that loses it.";
     REVIVED_GRANT: "the token of a revived grant", Until("the next writer of another owner"), GUARANTEES,
         "After a failover that loses data, a token can repeat: a released grant can come back";
     IN_FLIGHT_TOKEN: "a token from before a failover", Until("that grant ends"), GUARANTEES,

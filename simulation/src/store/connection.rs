@@ -123,6 +123,16 @@ impl Connection {
         self.is_closed.store(true, Relaxed);
     }
 
+    /// Waits until the server fails over or restarts, or a connection of this process to it breaks.
+    pub(super) async fn server_changed(&self) {
+        let breaks = self.server.breaks_of(self.process);
+        tokio::select! {
+            biased;
+            () = self.server.failed_over() => {}
+            () = breaks.notified() => {}
+        }
+    }
+
     /// Sends a request when first polled. Dropping the future does not cancel the request.
     pub(super) async fn send<S: Statement>(
         &self,
@@ -154,6 +164,9 @@ impl Connection {
                 self.deliver(self.next_arrival(delay), &statement, drop);
             }
             Some(Fault::Refused | Fault::RequestLost) | None => {}
+        }
+        if let Some(Fault::Duplicated | Fault::LateCopy(_)) = fault {
+            self.server.breaks_of(process).notify_waiters();
         }
         let reply = async {
             match fault {

@@ -374,7 +374,7 @@ impl DistributedLock for MemoryStore {
     }
 
     async fn server_changed(&self) {
-        self.0.server.failed_over().await;
+        self.0.server_changed().await;
     }
 
     async fn close(&self) -> Result<(), StoreError> {

@@ -538,7 +538,7 @@ impl<const QUEUES: bool> DistributedLock for RowStore<QUEUES> {
     }
 
     async fn server_changed(&self) {
-        self.connection().server.failed_over().await;
+        self.connection().server_changed().await;
     }
 
     async fn close(&self) -> Result<(), StoreError> {

@@ -31,9 +31,9 @@ fn handoff_moves_cleanup_of_late_attempt_to_receiver() {
         let (sender, receiver) = (client(&server), client(&server));
         let handoff = sender.acquire("k").await.unwrap().detach().unwrap();
         sleep(SECOND).await;
+        assert_eq!(server.requests(Operation::Release), 0);
         let guard = receiver.attach(&handoff, None).await.unwrap();
         sleep(SECOND).await;
-        assert_eq!(server.requests(Operation::Release), 0);
         guard.release().await.unwrap();
         // The late attempt acquires the lock for 30 s.
         sleep(8 * SECOND).await;

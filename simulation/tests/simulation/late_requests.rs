@@ -337,3 +337,22 @@ fn attach_ignores_token_of_stale_group_on_one_voter() {
         assert_eq!(guard.ticket(), later.ticket());
     });
 }
+
+/// The copy arrives while the client still repeats its release, or long after that.
+#[test]
+fn later_holds_of_owner_do_not_keep_late_copy_alive() {
+    for delay in [2 * SECOND, 100 * SECOND] {
+        run(|| async move {
+            let server = Server::new("s", Engine::Memory);
+            let client = LockClient::new(server.connect());
+            let (owner, end) = (client.owner(), now() + delay + 30 * SECOND);
+            let mut fault = Some(Fault::LateCopy(delay));
+            server.set_faults(move |_| fault.take());
+            while now() < end {
+                owner.lock("k").await.unwrap().release().await.unwrap();
+                sleep(SECOND).await;
+            }
+            assert_eq!(server.view(&key()).members, [], "after {delay:?}");
+        });
+    }
+}

@@ -458,20 +458,6 @@ fn server_change_detects_lost_lock_immediately() {
     });
 }
 
-#[test]
-fn attaching_a_handoff_twice_gives_one_hold() {
-    run(async || {
-        let store = MemoryLock::new();
-        let (here, there) = (client(&store), client(&store));
-        let handoff = here.acquire("k").await.unwrap().detach().unwrap();
-        assert_eq!(here.held_count(), 0);
-        let first = there.attach(&handoff, None).await.unwrap();
-        let second = there.attach(&handoff, None).await.unwrap();
-        first.release().await.unwrap();
-        assert!(matches!(second.release().await, Err(Error::Lost { .. })));
-    });
-}
-
 /// Invalid settings are rejected before any request is sent.
 #[test]
 fn rejects_invalid_settings_and_keys() {

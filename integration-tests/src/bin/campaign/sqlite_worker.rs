@@ -17,7 +17,8 @@ pub(crate) async fn main() -> Result<(), BoxError> {
         ["try", path, key] => try_once(path, key).await,
         ["drop", path, key, end] => drop_guard(path, key, end).await,
         ["fill", path, filler] => fill(path, filler).await,
-        _ => Err("usage: sqlite-worker hold|count|try|drop|fill PATH ...".into()),
+        ["close", path] => Ok(SqliteLock::open(path).await?.close().await?),
+        _ => Err("usage: sqlite-worker hold|count|try|drop|fill|close PATH ...".into()),
     }
 }
 

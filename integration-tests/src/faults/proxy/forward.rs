@@ -192,7 +192,7 @@ impl Faults {
     fn pass_reply(&self, chunk: &mut Vec<u8>) -> bool {
         let count_down = |counter: &AtomicU64| {
             let decrement = |left: u64| left.checked_sub(1);
-            (counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, decrement)).is_ok()
+            (counter.try_update(Ordering::SeqCst, Ordering::SeqCst, decrement)).is_ok()
         };
         if !count_down(&self.swallow_after) && count_down(&self.swallow) {
             self.swallowed.fetch_add(1, Ordering::SeqCst);
@@ -214,7 +214,7 @@ impl Faults {
             Direction::Reply => &self.lose_reply,
         };
         let count = |left: u64| left.checked_sub(1);
-        let before = lose.fetch_update(Ordering::SeqCst, Ordering::SeqCst, count);
+        let before = lose.try_update(Ordering::SeqCst, Ordering::SeqCst, count);
         let loses = before == Ok(1);
         self.cuts.fetch_add(u64::from(loses), Ordering::SeqCst);
         loses
@@ -226,7 +226,7 @@ impl Faults {
             Direction::Request => &self.request_budget,
             Direction::Reply => &self.reply_budget,
         };
-        let before = budget.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| match left {
+        let before = budget.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| match left {
             ..0 => None,
             left if left <= length as i64 => Some(-1),
             left => Some(left - length as i64),

@@ -1,5 +1,6 @@
 //! Connections, poolers and replicated servers.
 
+pub(crate) mod closed;
 pub(crate) mod hosts;
 pub(crate) mod pooler;
 pub(crate) mod read_only;

@@ -1,14 +1,14 @@
 //! Failover from a primary to an asynchronous standby.
 
-use std::sync::Arc;
+use std::{num::NonZeroU32, sync::Arc};
 
-use integration_tests::{proxy::Proxy, servers::postgres::PostgresServer};
-use lock_core::{DistributedLock, LockClient, LostReason};
+use integration_tests::{gate::Stop, proxy::Proxy, servers::postgres::PostgresServer};
+use lock_core::{DistributedLock, LockClient, LostReason, Mode};
 use lock_postgres::PostgresLock;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use crate::support::{Fixture, claim_for, grant_of, key, refusal_of, secs, until};
+use crate::support::{Fixture, claim_for, grant_of, join, key, refusal_of, secs, until};
 
 struct Pair {
     primary: Fixture,
@@ -223,4 +223,34 @@ async fn tokens_fence_old_primary_in_split_brain() {
     assert!(write(before.token).await);
     assert!(write(after).await);
     assert!(!write(before.token).await);
+}
+
+/// The client chooses the token when it loads the lock. Its write then reaches a server that has missed a later grant.
+#[tokio::test]
+async fn token_of_attempt_in_flight_exceeds_that_of_lost_grant() {
+    let pair = Pair::start().await;
+    let url = format!("postgres://postgres@{}/postgres", pair.proxy.address());
+    let far = pair.primary.builder_at(&url).operation_timeout(secs(60));
+    let (far, near) = (far.connect().await.unwrap(), pair.primary.store().await);
+    // With a limit override, the load does not grant the lock itself.
+    near.set_limit(&key("k"), NonZeroU32::new(5)).await.unwrap();
+    let earlier = claim_for("k", 600_000);
+    join(&far, &earlier, Mode::READ).await;
+    far.release_shared(&earlier).await.unwrap();
+    pair.wait_for_replay().await;
+    pair.stop_replication().await;
+
+    far.inspect_group(&key("k")).await.unwrap();
+    let gate = pair.proxy.faults().gate();
+    gate.close_after(2, Stop::Hold);
+    let failover = async {
+        gate.closed().await;
+        let lost = near.try_acquire(&claim_for("k", 600_000)).await.unwrap();
+        pair.promote().await;
+        gate.open().await;
+        grant_of(lost).token
+    };
+    let reader = claim_for("k", 600_000);
+    let (membership, lost) = tokio::join!(join(&far, &reader, Mode::READ), failover);
+    assert!(membership.token > lost, "{membership:?}, {lost}");
 }

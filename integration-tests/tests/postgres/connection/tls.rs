@@ -67,14 +67,13 @@ async fn sslrootcert_and_sslmode_verify_server() {
     store.close().await.unwrap();
     second.close().await.unwrap();
 
-    for (host, mode) in [("127.0.0.1", "require"), ("localhost", "verify-ca")] {
+    for (host, mode, severity) in [
+        ("127.0.0.1", "require", Severity::Note),
+        ("localhost", "verify-ca", Severity::Warning),
+    ] {
         let store = PostgresLock::connect(&url(host, mode, &authority)).await;
         let store = store.unwrap();
-        assert_eq!(
-            tls_severity(&store).await,
-            Some(Severity::Warning),
-            "{mode}"
-        );
+        assert_eq!(tls_severity(&store).await, Some(severity), "{mode}");
         store.close().await.unwrap();
     }
     for (host, mode, authority) in [
@@ -83,6 +82,7 @@ async fn sslrootcert_and_sslmode_verify_server() {
         ("127.0.0.1", "require", &other),
         ("127.0.0.1", "prefer", &other),
         ("localhost", "verify-full", &authority),
+        ("localhost", "require", &authority),
         ("127.0.0.1", "disable", &authority),
     ] {
         match PostgresLock::connect(&url(host, mode, authority)).await {

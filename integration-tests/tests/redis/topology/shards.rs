@@ -383,3 +383,20 @@ async fn paused_shard_does_not_block_renewals_on_other_shards() {
     let renewals = timeout(PATIENCE, store.renew_all(&claims)).await.unwrap();
     assert!(matches!(renewals[..], [Err(_), Ok(_)]), "{renewals:?}");
 }
+
+#[tokio::test]
+async fn release_after_slot_migration_reserves_lock_for_first_waiter() {
+    let cluster = RedisCluster::start();
+    let (home, slot) = cluster.locate("l");
+    let (store, other) = (open(&cluster.url()).await, open(&cluster.url()).await);
+    let (holder, waiter) = (claim("l"), queuing("l"));
+    granted(&store, &holder).await;
+    // The wait keeps the subscription on the old node open.
+    let refusal = busy(&other, &waiter).await;
+    let waiting = other.wait(&waiter, &refusal);
+    cluster.move_slot(&slot, home, (home + 1) % 3);
+    store.release(&holder).await.unwrap();
+    busy(&store, &claim("l")).await;
+    timeout(PATIENCE, waiting).await.expect("a notification");
+    granted(&other, &waiter).await;
+}

@@ -5,6 +5,7 @@ mod failures;
 mod handoffs;
 mod joining;
 mod moves;
+mod offsets;
 
 use distlock::{LockConfig, StoreUrl};
 

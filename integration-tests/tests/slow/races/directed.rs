@@ -96,7 +96,7 @@ const INTERFERENCES: &[[&str; 2]] = &[
 ];
 
 /// Without `DISTLOCK_TEST_FULL`, one case in so many runs. As a prime, it selects from every row and gap.
-const SAMPLE: usize = 41;
+const SAMPLE: usize = 53;
 
 #[tokio::main]
 async fn interleavings_keep_the_guarantees(deployment: Deployment) {
@@ -112,9 +112,9 @@ async fn interleavings_keep_the_guarantees_on_two_stores() {
         format!("{} also {{}}", other.url()),
     ];
     for (index, url) in urls.iter().enumerate() {
-        // Pairs of cases, so that both get every gap.
+        // All cases of a pair, so that both get every gap.
         let half = cases()
-            .chunks(2)
+            .chunks(3)
             .skip(index)
             .step_by(2)
             .flatten()
@@ -129,9 +129,11 @@ fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
     for &[state, victim] in VICTIMS {
         for &[_, meanwhile] in INTERFERENCES.iter().filter(|it| state.contains(it[0])) {
-            // Each pair gets a plain delay, and one of the other gaps in turn.
-            let other = [Gap::Canceled, Gap::Lost, Gap::Overtaken][cases.len() / 2 % 3];
-            cases.extend([Gap::Delayed, other].map(|gap| Case {
+            // Each pair gets a plain delay, and one of the other gaps of each list in turn.
+            let pair = cases.len() / 3;
+            let other = [Gap::Canceled, Gap::Lost, Gap::Overtaken][pair % 3];
+            let last = [Gap::Late, Gap::RolledBack][pair / 2 % 2];
+            cases.extend([Gap::Delayed, other, last].map(|gap| Case {
                 state,
                 victim,
                 meanwhile,

@@ -41,11 +41,19 @@ struct State {
     forcing: Vec<Option<OwnerId>>,
     forces_begun: u32,
     newest_token: Option<FencingToken>,
+    /// If the server has lost writes: the newest token that it has kept.
+    restored_token: Option<Option<FencingToken>>,
     /// The tokens that a Redlock's renewals have reported after a fault or a forced release, and when. Either "can leave the servers
     /// with different tokens for one grant" (docs/stores/redlock.md), so these bind only new writers.
     disputed_tokens: Vec<(Option<FencingToken>, Instant)>,
     log: Vec<String>,
     faults: Vec<&'static str>,
+}
+
+/// What the store certainly has at one time.
+pub(super) struct Durable {
+    holds: Vec<String>,
+    newest_token: Option<FencingToken>,
 }
 
 #[derive(Clone, Debug)]
@@ -66,9 +74,6 @@ pub(super) struct Request {
     may_be_forced: bool,
     was_forced: bool,
     is_attempting: bool,
-    /// Whether it may hold the lock exclusively until it is answered. On Postgres, a shared request's "grant can be exclusive at
-    /// first" (docs/stores/postgres.md), even if it does not queue.
-    may_enter_exclusively: bool,
     /// Whether a copy of an attempt may still arrive.
     has_copy: bool,
     is_releasing: bool,
@@ -114,9 +119,8 @@ impl Request {
     /// Whether the store may have had it as an exclusive hold after `time`. On Redis, "a reserved lock is exclusive until its waiter
     /// takes it" (docs/stores/redis.md).
     fn may_be_exclusive(&self, time: Instant) -> bool {
-        let was_pending = self.grant.is_none_or(|it| it.at > time);
-        let has_two_steps = self.claim.queue || self.may_enter_exclusively;
-        self.first_mode.is_exclusive() || has_two_steps && was_pending
+        let was_waiting = self.claim.queue && self.grant.is_none_or(|it| it.at > time);
+        self.first_mode.is_exclusive() || was_waiting
     }
 
     fn token(&self) -> Option<FencingToken> {
@@ -272,7 +276,12 @@ impl State {
         let disputed = disputed.filter(|(_, at)| is_new_writer && *at < own.asked);
         let floor = disputed.map(|it| it.0).fold(floor, Option::max);
         let (is_new, token) = (same.is_empty(), own.token());
-        self.check(token >= floor, "a token has decreased");
+        // After lost writes, "a released grant can come back, and later readers or its owner can join it" (docs/guarantees.md).
+        let has_joined_restored = has_joined && self.restored_token == Some(token);
+        self.check(
+            token >= floor || has_joined_restored,
+            "a token has decreased",
+        );
         self.check(is_new || has_joined, "a token was repeated");
         self.newest_token = self.newest_token.max(token);
     }
@@ -319,7 +328,11 @@ impl State {
         let is_complete = certain.all(is_stored);
         let has_no_more = group.members.iter().all(|member| {
             of(member.owner).any(|it| {
-                it.stored_mode.covers(member.mode) || it.grant.is_none() && it.may_be_exclusive(now)
+                // A late copy queues a request again.
+                let may_be_queued = it.claim.queue && it.has_copy;
+                it.stored_mode.covers(member.mode)
+                    || may_be_queued
+                    || it.grant.is_none() && it.may_be_exclusive(now)
             }) && of(member.owner).count() >= member.holds as usize
         }) && (group.waiters.iter()).all(|it| of(it.waiter.owner).count() > 0);
         self.check(is_complete, "a hold or a renewal is missing in the store");
@@ -369,7 +382,6 @@ impl History {
             may_be_forced: false,
             was_forced: false,
             is_attempting: false,
-            may_enter_exclusively: false,
             has_copy: false,
             is_releasing: false,
             ended: None,
@@ -395,6 +407,33 @@ impl History {
         self.state.lock().request(name).has_copy = true;
     }
 
+    pub(super) fn durable(&self) -> Durable {
+        let holds = self.names(Request::is_certain);
+        let newest_token = self.state.lock().newest_token;
+        Durable {
+            holds,
+            newest_token,
+        }
+    }
+
+    /// Awaits `restore`, which undoes all writes since `durable`. Later holds may be gone then, and earlier requests may be
+    /// back with their tokens. The holds that were durable, and all that are granted from now on, stay certain.
+    pub(super) async fn roll_back(&self, durable: &Durable, restore: impl Future<Output = ()>) {
+        let forget = |event| {
+            let mut state = self.record("the server", event);
+            (state.newest_token, state.forces_begun) =
+                (durable.newest_token, state.forces_begun + 1);
+            state.restored_token = Some(durable.newest_token);
+            for (name, request) in &mut state.requests {
+                request.may_be_forced |= !durable.holds.contains(name);
+                request.has_copy = true;
+            }
+        };
+        forget("crashes");
+        restore.await;
+        forget("has lost its latest writes");
+    }
+
     /// Records a reply.
     fn replied<T: std::fmt::Debug>(
         &self,
@@ -413,7 +452,6 @@ impl History {
             let (floor, may_be_forced) = (state.newest_token, state.is_being_forced(name));
             let own = state.request(name);
             own.has_copy |= own.is_attempting;
-            own.may_enter_exclusively = store.capabilities().store == "postgres";
             // A forced release may have hit a waiter that did not know of its grant yet.
             own.place
                 .take_if(|it| own.may_be_forced || it.1 < Instant::now());
@@ -441,7 +479,7 @@ impl History {
                 own.place = busy.position.map(|_| (since, sent + WAITER_LIFE));
                 own.refusal = Some(busy);
             }
-            Attempt::Busy(_) => (own.ended, own.may_enter_exclusively) = (Some(now), false),
+            Attempt::Busy(_) => own.ended = Some(now),
         }
         Ok(())
     }
@@ -581,6 +619,11 @@ impl History {
 
     /// Checks that the store has all certain holds, and nothing that was released. No request may be in flight.
     pub(super) async fn compare(&self, store: Store<'_>) -> Result<(), StoreError> {
+        // On Redis, a waiter that the server has forgotten "keeps the lock busy for one lease" (docs/stores/redis.md).
+        if self.state.lock().restored_token.is_some() {
+            let nobody = OwnerId::from_u128(u128::MAX / 15 * 14);
+            store.remove_member(&self.key, nobody).await?;
+        }
         let mut group = store.inspect_group(&self.key).await?;
         // "A server can keep a former request until its lease or its turn has passed" (docs/stores/redlock.md).
         if is_redlock(store) {

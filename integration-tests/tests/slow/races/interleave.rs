@@ -20,7 +20,10 @@ use tokio::{
     time::timeout,
 };
 
-use super::script::{Script, Side};
+use super::{
+    rollback::Snapshot,
+    script::{Script, Side},
+};
 
 /// How many cases run at a time.
 const BENCHES: usize = 8;
@@ -48,6 +51,17 @@ pub(super) enum Gap {
     Lost,
     /// It arrives last, after a copy that the victim has resent and after the other requests.
     Overtaken,
+    /// The same, but the victim has also released or canceled all its requests by then.
+    Late,
+    /// Its connection breaks, and the server loses the last step of the starting state and all that followed. The other
+    /// requests reach the server before the victim does again.
+    RolledBack,
+}
+
+impl Gap {
+    fn breaks_connection(self) -> bool {
+        !matches!(self, Self::Delayed | Self::Canceled)
+    }
 }
 
 impl Display for Case {
@@ -71,7 +85,9 @@ impl Case {
         !(has_permits && is(&[Deployment::Redlock])
             || has("transaction") && !is(&[Deployment::Postgres])
             || has("sweep") && !is(&[Deployment::Postgres, Deployment::Sqlite])
-            || matches!(self.gap, Gap::Lost | Gap::Overtaken) && is(&[Deployment::Sqlite]))
+            || self.gap.breaks_connection() && is(&[Deployment::Sqlite])
+            // These acknowledge a write only once a majority has it on disk.
+            || self.gap == Gap::RolledBack && is(&[Deployment::Etcd, Deployment::Zookeeper]))
     }
 }
 
@@ -144,11 +160,20 @@ impl Bench {
     }
 
     /// Runs a case in which so many messages pass the gate. Returns `None` if the victim has no further one.
-    async fn run(&self, case: Case, passing: u32) -> Option<Arc<Script>> {
+    async fn run(&self, servers: &Servers, case: Case, passing: u32) -> Option<Arc<Script>> {
         let (script, network) = (self.script(), self.network.as_ref());
         let (history, gate) = (&script.history, self.gate());
-        script.run(case.state, false).await;
-        let stop = if case.gap == Gap::Overtaken {
+        let (durable, last_step) = case.state.rsplit_once(", ").unwrap_or(("", case.state));
+        script.run(durable, false).await;
+        let mut saved = None;
+        if case.gap == Gap::RolledBack {
+            saved = Some((
+                Snapshot::take(servers, &history.key).await,
+                history.durable(),
+            ));
+        }
+        script.run(last_step, false).await;
+        let stop = if matches!(case.gap, Gap::Overtaken | Gap::Late) {
             Stop::Detach
         } else {
             Stop::Hold
@@ -166,11 +191,19 @@ impl Bench {
             return None;
         }
         history.log("the gate", "has closed");
-        if matches!(case.gap, Gap::Lost | Gap::Overtaken) {
+        if case.gap.breaks_connection() {
             script
                 .far_names()
                 .iter()
                 .for_each(|name| history.disconnected(name));
+        }
+        if case.gap == Gap::Late {
+            for name in script.far_names() {
+                script.apply("release", &name).await;
+            }
+        }
+        if let Some((snapshot, durable)) = saved {
+            history.roll_back(&durable, snapshot.restore(servers)).await;
         }
         let mut canceling = pin!(async {
             let store = self.far.store.dedicated().await.unwrap();
@@ -190,7 +223,7 @@ impl Bench {
             async {
                 script.run(case.meanwhile, false).await;
                 network
-                    .filter(|_| case.gap == Gap::Lost)
+                    .filter(|_| matches!(case.gap, Gap::Lost | Gap::RolledBack))
                     .inspect(|it| it.reset_all());
                 history.log("the gate", "opens");
                 gate.open().await;
@@ -229,7 +262,7 @@ pub(super) async fn check_cases(
         let bench = Bench::new(&servers, url).await;
         while let Some(case) = next() {
             for passing in 0..MAX_MESSAGES {
-                let Some(script) = bench.run(case, passing).await else {
+                let Some(script) = bench.run(&servers, case, passing).await else {
                     break;
                 };
                 *runs.lock() += 1;

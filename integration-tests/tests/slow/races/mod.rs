@@ -5,6 +5,7 @@ mod history;
 mod interleave;
 mod known;
 mod random;
+mod rollback;
 mod script;
 mod sequences;
 

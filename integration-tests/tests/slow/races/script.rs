@@ -194,7 +194,7 @@ impl Script {
     }
 
     /// Runs one step for a request, on its own side.
-    async fn apply(&self, operation: &str, name: &str) {
+    pub(super) async fn apply(&self, operation: &str, name: &str) {
         self.run(&format!("{operation} {name}"), self.is_far(name))
             .await;
     }

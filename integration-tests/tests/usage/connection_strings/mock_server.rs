@@ -8,7 +8,7 @@ use std::{
 
 use rustls::{
     ServerConfig, ServerConnection, Stream,
-    crypto::ring::default_provider,
+    crypto::aws_lc_rs::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 

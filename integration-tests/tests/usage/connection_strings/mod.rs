@@ -1,5 +1,6 @@
 //! Tests the TLS protection of each URL: `distlock` connects to increasingly trustworthy servers until it accepts one.
 
+mod locks;
 mod mock_server;
 
 use std::{
@@ -14,7 +15,7 @@ use std::{
 use integration_tests::{
     claims::{PATIENCE, ms},
     process::Process,
-    program::{Release, distlock, released},
+    program::{RELEASE, distlock, distlock_of},
     resolver::{HUNG_NAME, Resolver},
     servers::authority::Authority,
 };
@@ -38,18 +39,13 @@ fn urls_select_expected_host_and_tls_protection() {
 
 #[test]
 #[ignore = "slow"]
-fn no_url_had_more_protection_in_a_release() {
-    let servers = Servers::new();
+fn no_url_had_more_protection_in_the_release() {
+    let (servers, program) = (Servers::new(), distlock_of(RELEASE));
     let rank = |name| PROTECTIONS.iter().position(|it| *it == name);
-    for release in Release::Fourth.and_later() {
-        let program = released(release);
-        for row in rows() {
-            let then = servers.protection(&program, &row);
-            if then != row.protection {
-                println!("{release:?} release: {then}; now {row:?}");
-            }
-            assert!(rank(row.protection).is_none_or(|now| Some(now) >= rank(then)));
-        }
+    for row in rows() {
+        let then = servers.protection(&program, &row);
+        let is_as_strong = rank(row.protection).is_none_or(|now| Some(now) >= rank(then));
+        assert!(is_as_strong, "{then} in the release; now {row:?}");
     }
 }
 

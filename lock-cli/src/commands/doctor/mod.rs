@@ -27,9 +27,15 @@ pub(crate) struct Report {
 
 /// Prints the report, and returns whether the store passed.
 pub(crate) async fn doctor(options: &Doctor, store: &Store) -> Result<bool, Failure> {
+    let allowed = store.settings.config.allowed().map(str::to_owned);
+    let options = &Doctor {
+        strict: options.strict,
+        allow: allowed.chain(options.allow.clone()).collect(),
+    };
+    let store = &store.despite_risks();
     let (client, both) = store.connect_both().await?;
-    let rival = store.settings.config.connect().await?;
-    let report = examine(&client, &rival, both.as_ref()).await?;
+    let rival = store.connect().await?;
+    let report = examine(options, &client, &rival, both.as_ref()).await?;
     tokio::join!(client.shutdown(), rival.shutdown());
     output::print(&if store.json {
         serde_json::json!(report).to_string()
@@ -40,22 +46,36 @@ pub(crate) async fn doctor(options: &Doctor, store: &Store) -> Result<bool, Fail
 }
 
 impl Doctor {
+    fn allows(&self, finding: &Finding) -> bool {
+        self.allow.iter().any(|subject| subject == finding.subject)
+    }
+
     fn accept(&self, finding: &Finding) -> bool {
-        let is_allowed = || self.allow.iter().any(|subject| subject == finding.subject);
         match finding.severity {
             Severity::Ok | Severity::Note => true,
-            Severity::Warning => !self.strict || is_allowed(),
+            Severity::Warning => !self.strict || self.allows(finding),
             _ => false,
         }
     }
 }
 
 async fn examine(
+    options: &Doctor,
     client: &LockClient,
     rival: &LockClient,
     both: Option<&Both>,
 ) -> Result<Report, Failure> {
     let mut findings = client.examine().await?;
+    for risk in findings
+        .iter_mut()
+        .filter(|it| it.is_risk && !options.allows(it))
+    {
+        risk.severity = Severity::Failure;
+        risk.meaning += &format!(
+            "; clients refuse this store without DISTLOCK_ALLOW={}",
+            risk.subject
+        );
+    }
     if let Some(both) = both {
         findings.extend(migration::obstacle(both).await);
     }

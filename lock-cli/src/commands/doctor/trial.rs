@@ -47,6 +47,8 @@ pub(super) async fn run(client: &LockClient, rival: &LockClient, key: &LockKey) 
             several_locks(store, rival).await,
             meaning,
         ));
+        let meaning = "locks can have two holders; the address must lead to one server";
+        findings.push(finding("address", one_server(store).await, meaning));
         if client.capabilities().fairness != Fairness::None {
             let meaning = "waiters are delayed or time out; check any proxy in front of the store";
             findings.push(finding("handover", handover(store, rival).await, meaning));
@@ -125,6 +127,35 @@ async fn several_locks(store: &dyn DistributedLock, rival: &dyn DistributedLock)
     Ok(format!(
         "{LOCKS} locks were held and renewed together, and refused to a second client"
     ))
+}
+
+/// Asks for a held lock on new connections, which a load balancer may send to separate servers.
+async fn one_server(store: &dyn DistributedLock) -> Outcome {
+    const CONNECTIONS: usize = 12;
+    let holder = claim(store, probe_key()?)?;
+    let tried: Outcome<()> = async {
+        acquire(store, &holder).await?;
+        for _ in 0..CONNECTIONS {
+            let rival = claim(store, holder.key.clone())?;
+            // The server may allow no further connection, which proves nothing.
+            let Ok(handle) = store.dedicated().await else {
+                continue;
+            };
+            let is_granted = matches!(handle.try_acquire(&rival).await, Ok(Attempt::Granted(_)));
+            if is_granted {
+                drop(handle.release(&rival).await);
+            }
+            drop(handle.close().await);
+            if is_granted {
+                return Err("a held lock was granted on a new connection".into());
+            }
+            drop(store.renew(&holder).await?);
+        }
+        Ok(())
+    }
+    .await;
+    drop(store.release(&holder).await);
+    tried.map(|()| format!("a held lock was granted on none of {CONNECTIONS} new connections"))
 }
 
 async fn handover(store: &dyn DistributedLock, rival: &dyn DistributedLock) -> Outcome {

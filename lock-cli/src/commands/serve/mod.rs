@@ -6,7 +6,7 @@ mod routes;
 
 use std::{fs, future::IntoFuture, mem, time::Instant};
 
-use metrics::{counter, describe_counter, describe_gauge, gauge};
+use metrics_0_25::{counter, describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::{
     net::TcpListener,

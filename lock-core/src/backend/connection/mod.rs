@@ -1,7 +1,7 @@
 //! The rules that the connections of all stores follow; see "Connections" in ARCHITECTURE.md.
 //!
 //! Read `idle.rs` first, which detects dead connections. `attempts.rs` and `pacer.rs` open new ones, and `renewals.rs`
-//! exempts renewals from timeouts.
+//! exempts renewals from timeouts. `socket.rs` notices a closed connection while it is idle.
 
 mod addresses;
 mod attempts;
@@ -10,6 +10,7 @@ mod idle;
 mod pacer;
 mod renewals;
 mod rotation;
+mod socket;
 pub mod tls;
 
 pub(crate) use self::renewals::as_renewal;
@@ -19,6 +20,7 @@ pub use self::{
     idle::{IdleCheck, MAX_SILENCE, NextRequest, SUSPECT_AFTER, check_idle},
     pacer::{Pacer, listener_pause},
     renewals::{PendingRenewals, is_renewal, reply_timeout},
+    socket::SocketWatch,
 };
 use crate::{StoreError, StoreErrorKind, host::contain};
 pub use rotation::Rotation;
@@ -26,6 +28,11 @@ pub use rotation::Rotation;
 /// Creates the error for a server that did not answer in time. The client prefers to report any other error.
 pub fn timed_out(message: impl Into<String>) -> StoreError {
     StoreError::timeout(message)
+}
+
+/// Whether the error is one of [`timed_out`].
+pub fn is_timeout(error: &StoreError) -> bool {
+    error.is_timeout()
 }
 
 /// Creates the error for a reply that the store does not recognize. It is transient, because a proxy may send such a

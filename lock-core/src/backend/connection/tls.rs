@@ -18,6 +18,11 @@ pub fn is_about_certificate(text: &str) -> bool {
         .any(|word| text.contains(word))
 }
 
+/// Whether a connection error says that the server's certificate is for another name (`CertificateError` in rustls).
+pub fn is_about_name(text: &str) -> bool {
+    text.contains("not valid for name") || text.contains("NotValidForName")
+}
+
 /// Describes an error that [is about a certificate](is_about_certificate). An alert comes from the server.
 pub fn certificate_error(error: &std::io::Error) -> String {
     if error.to_string().contains("alert") {

@@ -247,6 +247,12 @@ impl<R: Rows> RowEngine<R> {
         })
     }
 
+    /// See [`DistributedLock::shorten`](crate::DistributedLock::shorten).
+    pub async fn shorten(&self, claim: &Claim) -> Result<(), StoreError> {
+        let change = Change::Shorten(claim.clone());
+        self.change(&claim.key, change).await.map(drop)
+    }
+
     /// Releases one hold, or removes its request from a [`Rows::queue`].
     pub async fn leave(&self, claim: &Claim) -> Result<Release, StoreError> {
         let leave = Change::Leave(claim.clone());
@@ -369,6 +375,8 @@ async fn load_and_store<R: Rows>(
         may_be_applied |= loaded.is_repeated;
         let (mut state, mut version) = loaded.reply;
         let (before, limit) = (state.group.clone(), state.limit);
+        // Taken before the decision, which removes an admitted waiter from the queue.
+        let refusal = (changes.len() == 1).then(|| state.refusal(&changes[0]));
         let queue = R::queue(&mut version);
         let (outcomes, queue) = decide(&mut state, queue, capacity, changes, callers);
         if may_be_applied && outcomes.contains(&Outcome::NotHeld) {
@@ -401,10 +409,7 @@ async fn load_and_store<R: Rows>(
                 }
                 return Ok(outcomes);
             }
-            Written::Pinned => {
-                state.group = before;
-                return Ok(changes.iter().map(|change| state.refusal(change)).collect());
-            }
+            Written::Pinned => return Ok(Vec::from_iter(refusal)),
             Written::Changed if begin.elapsed() > rows.timeout() => break,
             Written::Changed => {
                 if let Some(pause) = conflict_pause(tries) {

@@ -180,6 +180,19 @@ impl Group {
         Some(self.grant(index, claim.hold, mode, ttl, now))
     }
 
+    /// Ends a member's lease within the TTL of `claim`, if that is its only hold. Returns whether it is.
+    pub fn shorten(&mut self, claim: &Claim, now: Moment) -> bool {
+        let is_only_hold = |member: &&mut GroupMember| {
+            member.owner == claim.owner
+                && matches!(member.holds[..], [(hold, _)] if hold == claim.hold)
+        };
+        let Some(member) = self.members.iter_mut().find(is_only_hold) else {
+            return false;
+        };
+        member.expires = member.expires.min(now + claim.ttl.as_duration());
+        true
+    }
+
     /// Returns the membership of a hold that has exactly this mode, if its lease lasts for `ttl` after `start`. This
     /// confirms a renewal that the server has made.
     pub fn confirm(

@@ -43,6 +43,8 @@ pub enum Change {
     Enter(Claim, Mode, Ttl),
     /// Extends the lease of a hold, and downgrades the hold if this mode is smaller.
     Renew(Claim, Mode, Ttl),
+    /// Shortens the lease of an owner's only hold to the request's TTL.
+    Shorten(Claim),
     /// Releases a hold.
     Leave(Claim),
     /// Releases all holds of an owner.
@@ -76,7 +78,7 @@ pub enum Outcome {
     Left(u32),
     /// The request had no hold, and was removed from the queue.
     Withdrawn,
-    /// The release request or the limit was recorded.
+    /// The release request, the limit or the shorter lease was recorded.
     Done,
     /// There was nothing to release, or no such grant.
     NotHeld,
@@ -291,6 +293,12 @@ impl LockState {
         let changed = match change {
             Change::Enter(claim, mode, ttl) => self.enter(claim, *mode, *ttl).map(Outcome::Member),
             Change::Renew(claim, mode, ttl) => self.renew(claim, *mode, *ttl).map(Outcome::Member),
+            Change::Shorten(claim) => {
+                if let Some(group) = &mut self.group {
+                    group.shorten(claim, self.now + MILLISECOND);
+                }
+                Some(Outcome::Done)
+            }
             Change::Leave(claim) => self.end(|group| group.leave(claim)).map(Outcome::Left),
             Change::Remove(owner) => {
                 let removed = self.end(|group| group.remove(*owner).then_some(()));

@@ -1,11 +1,18 @@
-//! URL parameters that a store does not know, and what to use instead.
+//! URL parameters and variables that distlock does not know, and what to use instead.
+//!
+//! One rule covers them all. If the setting that a name resembles could select other locks or protect them, the name is refused,
+//! unless its value is in force anyway. Any other name gets a warning.
+
+use std::fmt;
+
+use crate::{Error, Result};
 
 /// The setting keys, which users may mistake for URL parameters. A test in `distlock` checks that none is missing.
 pub const SETTINGS: &[(&str, &str)] = &[
     (
         "",
         "prefix also also_prefix move token_offset ttl wait max_hold renewal operation_timeout max_holds \
-         max_waiters max_in_flight strict_fifo label metrics_by_key tls.ca tls.certificate tls.key",
+         max_waiters max_in_flight strict_fifo label metrics_by_key allow tls.ca tls.certificate tls.key",
     ),
     (
         "redis",
@@ -35,21 +42,111 @@ pub fn shown_name(name: &str, query: Option<&str>) -> String {
     if may_be_secret { "…" } else { name }.to_owned()
 }
 
-/// Logs a warning for each parameter that has no effect. Pass names from [`shown_name`].
-pub fn warn_ignored(store: &str, parameters: &[String]) {
-    for parameter in parameters {
-        let advice = advice(store, parameter);
-        tracing::warn!("the parameter {parameter:?} of the {store} URL is ignored{advice}");
+/// The settings that select the locks or protect them.
+const DECISIVE: &str = "url prefix also also_prefix move token_offset tls.ca tls.certificate tls.key redis.acks \
+    postgres.schema postgres.synchronous_commit mysql.schema";
+
+/// Other programs' names for a setting, [normalized](normalize).
+const SYNONYMS: [(&str, &str); 6] = [
+    (
+        "url",
+        "url urls uri dsn store backend config db dbname database service socket unixsocket cloudsqlinstance \
+         endpoints",
+    ),
+    ("prefix", "keyprefix lockprefix namespace"),
+    ("schema", "currentschema searchpath"),
+    ("tlsca", "sslcacerts sslrootcert sslca ca cacert"),
+    ("tlscertificate", "sslcertfile tlscert"),
+    ("tlskey", "sslkeyfile"),
+];
+
+/// Whether the setting `key` selects the locks or protects them.
+pub fn is_decisive(key: &str) -> bool {
+    DECISIVE.split_whitespace().any(|it| it == key)
+}
+
+/// A URL parameter that has no effect.
+#[derive(Clone)]
+pub struct Ignored {
+    /// The name, which may be part of a password.
+    pub name: String,
+    /// The value, which may be a secret.
+    pub value: String,
+    shown: String,
+}
+
+impl Ignored {
+    /// Takes a decoded parameter of `query`.
+    pub fn new(name: &str, value: &str, query: Option<&str>) -> Self {
+        Self {
+            name: name.to_owned(),
+            value: value.to_owned(),
+            shown: shown_name(name, query),
+        }
+    }
+}
+
+impl fmt::Debug for Ignored {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.shown.fmt(f)
+    }
+}
+
+impl PartialEq<&str> for Ignored {
+    fn eq(&self, name: &&str) -> bool {
+        self.shown == *name
+    }
+}
+
+/// Applies the rule to the parameters of a URL. `is_in_force` takes the key of a setting and a value. For the key `url`, that
+/// value may be the database.
+///
+/// # Errors
+///
+/// Names the parameter and its setting, but not its value.
+pub fn check_ignored(
+    store: &str,
+    parameters: &[Ignored],
+    is_in_force: impl Fn(&str, &str) -> bool,
+) -> Result<()> {
+    for Ignored { name, value, shown } in parameters {
+        let key = setting(&store.to_ascii_lowercase(), name);
+        if key
+            .is_some_and(|key| is_decisive(&key) && !value.is_empty() && !is_in_force(&key, value))
+        {
+            let advice = advice(store, name);
+            return Err(Error::InvalidConfig {
+                what: format!(
+                    "the parameter `{shown}` of the {store} URL would be ignored{advice}"
+                ),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Logs a warning for each parameter that has no effect.
+pub fn warn_ignored(store: &str, parameters: &[Ignored]) {
+    for Ignored { shown: name, .. } in parameters {
+        let advice = advice(store, name);
+        tracing::warn!("the parameter {name:?} of the {store} URL is ignored{advice}");
     }
 }
 
 /// Returns a clause that names the setting which `parameter` resembles, or an empty string.
 pub fn advice(store: &str, parameter: &str) -> String {
-    let Some(key) = setting(&store.to_ascii_lowercase(), parameter) else {
-        return String::new();
-    };
-    let variable = key.replace('.', "__").to_ascii_uppercase();
-    format!("; `{key}` is a setting: use DISTLOCK_{variable}, a configuration file or a builder")
+    match setting(&store.to_ascii_lowercase(), parameter) {
+        None => String::new(),
+        Some(key) if key == "url" => {
+            "; write the server as the URL's host, and the database as its path".to_owned()
+        }
+        Some(key) => {
+            let variable = key.replace('.', "__").to_ascii_uppercase();
+            format!(
+                "; `{key}` is a setting: use DISTLOCK_{variable}, a configuration file or a builder"
+            )
+        }
+    }
 }
 
 /// Returns the [`advice`] for all parameters of a query.
@@ -58,17 +155,14 @@ pub fn advice_for_query(store: &str, query: &str) -> String {
     names.map(|name| advice(store, name)).collect()
 }
 
-/// Returns the key of the setting that `parameter` resembles. A store's own section comes before the client's keys.
-fn setting(store: &str, parameter: &str) -> Option<String> {
-    let parameter = normalize(parameter);
-    // Other drivers' names for the same things.
-    let parameter = match &*parameter {
-        "keyprefix" | "namespace" => "prefix",
-        "currentschema" | "searchpath" => "schema",
-        "sslcacerts" => "tlsca",
-        "sslcertfile" => "tlscertificate",
-        "sslkeyfile" => "tlskey",
-        other => other,
+/// Returns the key of the setting that a name resembles. A store's own section comes before the client's keys.
+pub fn setting(store: &str, name: &str) -> Option<String> {
+    let parameter = normalize(name);
+    let is_synonym = |(_, names): &&(_, &str)| names.split_whitespace().any(|it| it == parameter);
+    let parameter = match SYNONYMS.iter().find(is_synonym) {
+        Some(("url", _)) => return Some("url".to_owned()),
+        Some((name, _)) => name,
+        None => &*parameter,
     };
     for (section, names) in SETTINGS.iter().rev() {
         for name in names.split_whitespace() {

@@ -1,6 +1,9 @@
 //! Interprets the security parameters of other drivers' URLs. They can only raise a connection's protection.
 
-use super::{parameter::normalize, url::decode};
+use super::{
+    parameter::{Ignored, normalize},
+    url::decode,
+};
 
 /// A connection's security level, weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -127,7 +130,7 @@ pub struct Demands {
     /// The CA file.
     pub ca: Option<String>,
     /// The parameters that are ignored or only approximated.
-    pub ignored: Vec<String>,
+    pub ignored: Vec<Ignored>,
 }
 
 impl Demands {
@@ -138,14 +141,16 @@ impl Demands {
     /// Fails if the demand cannot be met.
     pub fn add(&mut self, demand: Demand, name: String, value: &str) -> Result<(), String> {
         if matches!(demand, Demand::Nothing | Demand::Approximately(_)) {
-            self.ignored.push(name.clone());
+            // The store meets the demand as well as it can, so the value decides nothing more.
+            self.ignored.push(Ignored::new(&name, "", None));
         }
         let protection = match demand {
             Demand::Nothing => return Ok(()),
             Demand::Tls(protection) | Demand::Approximately(protection) => protection,
             Demand::Ca => {
                 self.ca = Some(value.to_owned());
-                Protection::TrustedCa
+                // The store raises its mode for this CA, unless the URL names one that verifies.
+                Protection::Encrypted
             }
             Demand::Revocation => {
                 return Err(format!(

@@ -79,12 +79,19 @@ impl<'a> Parts<'a> {
     ///
     /// # Errors
     ///
-    /// Fails if the user or the colon is missing, or either part is not UTF-8.
+    /// Fails if the user or the colon is missing, each host has the login, or either part is not UTF-8.
     pub fn user_and_password(&self) -> Result<Option<(String, String)>, &'static str> {
         match self.login().map(|login| login.split_once(':')) {
             None => Ok(None),
             Some(None) => Err("a user needs a password: `user:password@`"),
             Some(Some(("", _))) => Err("the user name is empty"),
+            Some(Some((user, password)))
+                if password
+                    .split_once('@')
+                    .is_some_and(|(_, it)| it.contains(&format!(",{user}:"))) =>
+            {
+                Err("write the login once, before the first host")
+            }
             Some(Some((user, password))) => Ok(Some((decode(user)?, decode(password)?))),
         }
     }

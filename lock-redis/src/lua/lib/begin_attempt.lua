@@ -4,8 +4,8 @@
 -- Grants a free lock without waiters in two writes, and returns the token. In every other case, returns nil and adds
 -- fields to `request` for `finish_attempt`. Waiters are detected by the "+" in the token key.
 --
--- `request` has `id`, `ttl` and `asker`. It may have `channel` and `queued_since` as in acquire.lua, or `given_token`
--- and `new_token` as in acquire_above.lua.
+-- `request` has `id`, `ttl` and `asker`. It may have `channel` and `queued_since` as in acquire.lua, with the
+-- `mode` of a shared waiter, or `given_token` and `new_token` as in acquire_above.lua.
 local function begin_attempt(request)
 	local time = redis.call('TIME')
 	local now = #time[2] == 6 and time[1] .. time[2] or time[1] .. string.rep('0', 6 - #time[2]) .. time[2]

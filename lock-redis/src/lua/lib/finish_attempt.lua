@@ -111,6 +111,12 @@ local function enqueue(request, rank)
 			end
 			-- Unless the queue is new, one arrival in a hundred is enough to keep its keys alive.
 			extends_keys = not tail or string.sub(now, -2) == '00'
+			if not tail then
+				-- Each new queue restarts the hash's expiry, so a stray field would otherwise stay forever. HGET
+				-- fails on a foreign value, which is then left alone.
+				write('HGET', WAITERS, hold)
+				write('DEL', WAITERS)
+			end
 		end
 		write('ZADD', QUEUE, score, hold)
 		if write('HSETNX', WAITERS, 'owner:' .. owner, hold) == 0 then
@@ -119,13 +125,16 @@ local function enqueue(request, rank)
 	end
 	local waiter = { owner = owner, channel = request.channel, since = since, asker = request.asker }
 	write('HSET', WAITERS, hold, format_waiter(waiter))
+	if request.mode then
+		write('HSET', WAITERS, 'mode:' .. hold, request.mode)
+	end
 	if extends_keys then
 		write('PEXPIRE', QUEUE, RETENTION)
 		write('PEXPIRE', WAITERS, RETENTION)
 	end
 	if refusal and not rank then
 		redis.pcall('ZREM', QUEUE, hold)
-		redis.pcall('HDEL', WAITERS, hold, 'owner:' .. owner)
+		redis.pcall('HDEL', WAITERS, hold, 'owner:' .. owner, 'mode:' .. hold)
 	end
 	return refusal
 end

@@ -1,11 +1,7 @@
 -- The general path for joining a group. Needs lib/group.lua. acquire_shared.lua defines the fields of `request`.
 
--- Returns the reply for a refusal, and records the mode of a request that is about to queue.
+-- Returns the reply for a refusal.
 local function refuse_member(request, claim)
-	if request.channel and request.permits < ALL then
-		redis.call('HSET', WAITERS, 'mode:' .. request.hold, format_mode(request.permits, request.limit))
-		redis.call('PEXPIRE', WAITERS, RETENTION)
-	end
 	return claim and claim.owner ~= request.owner and 2 or 0
 end
 
@@ -35,7 +31,7 @@ local function remove_dead_first_waiter(hold)
 	local is_overdue = probed == first and time - probed_at >= tonumber(WINDOW)
 	if not waiter then
 		redis.call('ZREM', QUEUE, first)
-		delete_waiter(first, '', 'mode:' .. first)
+		delete_waiter(first, '')
 		return true
 	end
 	local has_missed_turn = is_overdue and waiter.is_probed
@@ -152,9 +148,6 @@ local function join(request)
 	local has_waited = not renews and redis.call('ZREM', QUEUE, hold) == 1
 	if has_waited then
 		delete_waiter(hold, owner)
-	end
-	if not renews then
-		redis.call('HDEL', WAITERS, 'mode:' .. hold)
 	end
 	if has_waited or has_removed_waiter or permits_before and permits_before ~= member.permits then
 		notify_owner(owner)

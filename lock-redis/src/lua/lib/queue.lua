@@ -52,7 +52,7 @@ end
 
 -- Deletes the fields of a waiter that has left the queue, and any further ones.
 local function delete_waiter(hold, owner, ...)
-	redis.call('HDEL', WAITERS, hold, 'owner:' .. owner, ...)
+	redis.call('HDEL', WAITERS, hold, 'owner:' .. owner, 'mode:' .. hold, ...)
 end
 
 -- A script may set its caller's channel. Notifications for it are collected for the reply instead of being published.
@@ -69,11 +69,22 @@ local function notify(channel, message)
 	end
 end
 
--- Whether a channel has a subscriber on this server; nil without the permission to check. The reply of PUBLISH
--- would also count pattern subscribers.
+-- Whether a channel's name says that it was subscribed on another node of a cluster.
+local this_server
+local function is_on_other_node(channel)
+	local node = string.match(channel, '@(%x+)$')
+	if node and not this_server then
+		local info = redis.pcall('INFO', 'server')
+		this_server = type(info) == 'string' and string.match(info, 'run_id:(%x+)')
+	end
+	return node and node ~= this_server
+end
+
+-- Whether a channel has a subscriber; nil if that is unknown. NUMSUB needs a permission, and counts only this node's
+-- subscribers (its page in the Redis documentation). The reply of PUBLISH would also count pattern subscribers.
 local function has_subscriber(channel)
 	local count = redis.pcall('PUBSUB', 'NUMSUB', channel)
-	if not count.err then
+	if not count.err and (count[2] > 0 or not is_on_other_node(channel)) then
 		return count[2] > 0
 	end
 end
@@ -119,7 +130,7 @@ end
 -- Removes a waiter that seems dead. If it is alive, it rejoins at its position.
 local function remove_waiter(hold, waiter)
 	redis.call('ZREM', QUEUE, hold)
-	delete_waiter(hold, waiter.owner, 'mode:' .. hold)
+	delete_waiter(hold, waiter.owner)
 	notify(waiter.channel, hold)
 end
 

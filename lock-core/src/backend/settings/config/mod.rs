@@ -10,7 +10,9 @@ pub mod duration;
 mod key;
 mod target;
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
+
+use serde::{Deserialize, Deserializer};
 
 pub use key::{Key, Range, Value};
 pub use target::{StoreUrl, Target, TlsConfig};
@@ -52,6 +54,21 @@ pub trait StoreConfig {
         Vec::new()
     }
 
+    /// Returns the parts of the server's address that the environment can supply: a name, a value, and the variable if
+    /// it comes from one.
+    fn address(&self, _url: &str) -> Vec<(&'static str, String, Option<&'static str>)> {
+        Vec::new()
+    }
+
+    /// Checks that the URL agrees with the other settings, without I/O. `ttl` is the client's, unless that is the default.
+    ///
+    /// # Errors
+    ///
+    /// Returns the [`Error::InvalidConfig`] that connecting or acquiring a lock would.
+    fn check_target(&self, _target: Target<'_>, _ttl: Option<Duration>) -> Result<()> {
+        Ok(())
+    }
+
     /// Parses the URL and prepares to open the store with these settings.
     ///
     /// # Errors
@@ -84,6 +101,15 @@ impl Descriptor {
         has_scheme(url, self.tls_schemes)
             || !self.tls_schemes.is_empty() && needs_tls(parts.and_then(|it| it.query))
     }
+}
+
+/// Deserializes a name that selects the locks. A null, as from a template's missing variable, becomes the invalid empty name.
+///
+/// # Errors
+///
+/// Fails if the value is not a string.
+pub fn not_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    Ok(Some(Option::deserialize(from)?.unwrap_or_default()))
 }
 
 /// Erases the type of a future that opens a store.

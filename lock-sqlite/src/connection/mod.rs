@@ -1,5 +1,8 @@
 //! A connection that runs requests in FIFO order.
 
+mod files;
+mod marks;
+
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -21,8 +24,10 @@ use tokio::{
     task::unconstrained,
 };
 
+use self::files::{Files, Registration};
 use crate::{
     error::{busy_timeout_error, is_busy, to_store_error},
+    schema,
     statements::PREPARE,
 };
 
@@ -31,19 +36,40 @@ use crate::{
 pub(crate) struct File {
     pub(crate) path: Arc<Path>,
     pub(crate) busy_timeout: Duration,
+    pub(crate) files: Arc<Files>,
+}
+
+/// An open connection. Its fields are dropped in this order.
+#[derive(Debug)]
+pub(crate) struct Session {
+    registration: Registration,
+    pub(crate) connection: SqliteConnection,
 }
 
 impl File {
     pub(crate) fn new(path: PathBuf, busy_timeout: Duration) -> Self {
         Self {
+            files: Files::of(&path),
             path: path.into(),
             busy_timeout,
         }
     }
 
-    pub(crate) fn options(&self) -> SqliteConnectOptions {
+    /// Opens a connection to the files that are at the path now, and creates the database if it is missing. The caller must
+    /// have no other connection open.
+    pub(crate) async fn connect(&self) -> Result<Session, StoreError> {
+        let (registration, options) = self.files.register(self.options()).await;
+        let connection = options.connect().await.map_err(|error| self.error(error))?;
+        Ok(Session {
+            registration,
+            connection,
+        })
+    }
+
+    fn options(&self) -> SqliteConnectOptions {
         SqliteConnectOptions::new()
             .filename(&self.path)
+            .create_if_missing(true)
             .busy_timeout(self.busy_timeout)
             // Commits are not synced: a power failure also stops every holder, and later tokens are larger because they
             // follow the clock.
@@ -71,11 +97,7 @@ impl File {
     }
 }
 
-async fn prepare(connection: &mut SqliteConnection) -> Result<(), sqlx::Error> {
-    sqlx::raw_sql(PREPARE).execute(connection).await.map(drop)
-}
-
-/// A connection that opens on first use and reopens after a failure.
+/// A connection that opens on first use and reopens after a failure, or when its files have been deleted.
 ///
 /// sqlx runs every connection on its own thread: the statement of a dropped future is still executed, before all
 /// later ones.
@@ -97,8 +119,21 @@ const MAX_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 enum State {
     Unopened,
-    Open(SqliteConnection),
+    Open(Session),
     Closed,
+}
+
+impl State {
+    /// Removes the session, so that the next request opens another.
+    fn take(&mut self) -> Option<Session> {
+        match std::mem::replace(self, Self::Unopened) {
+            Self::Open(session) => Some(session),
+            other => {
+                *self = other;
+                None
+            }
+        }
+    }
 }
 
 impl Connection {
@@ -107,9 +142,11 @@ impl Connection {
     }
 
     fn new(file: File, state: State) -> Self {
+        let state = Arc::new(Mutex::new(state));
+        file.files.add(&state);
         Self {
             file,
-            state: Arc::new(Mutex::new(state)),
+            state,
             inline: Arc::default(),
         }
     }
@@ -118,14 +155,9 @@ impl Connection {
         &self.file
     }
 
-    pub(crate) async fn open(
-        file: File,
-        mut connection: SqliteConnection,
-    ) -> Result<Self, StoreError> {
-        prepare(&mut connection)
-            .await
-            .map_err(|error| file.error(error))?;
-        Ok(Self::new(file, State::Open(connection)))
+    pub(crate) async fn open(file: File, session: Session) -> Result<Self, StoreError> {
+        let session = file.prepare(session).await?;
+        Ok(Self::new(file, State::Open(session)))
     }
 
     /// Runs a query and returns all rows.
@@ -152,9 +184,14 @@ impl Connection {
         let take = |mut state: OwnedMutexGuard<State>| async move {
             Ok(std::mem::replace(&mut *state, State::Closed))
         };
-        let State::Open(connection) = self.run_in_order(take).await? else {
+        let State::Open(Session {
+            registration,
+            connection,
+        }) = self.run_in_order(take).await?
+        else {
             return Ok(());
         };
+        drop(registration);
         let closed = async {
             connection
                 .close()
@@ -216,48 +253,86 @@ impl Connection {
 }
 
 impl File {
+    /// Runs a query, and retries it while the file is locked. That replaces SQLite's busy handler, which sleeps for at least 1 ms,
+    /// 20 times as long as a write takes.
     async fn execute(
         &self,
         mut state: OwnedMutexGuard<State>,
-        query: Query<'static, Sqlite, SqliteArguments>,
-    ) -> Result<Vec<SqliteRow>, StoreError> {
-        if let State::Unopened = *state {
-            let open = async {
-                let mut connection = self.options().connect().await?;
-                prepare(&mut connection).await.map(|()| connection)
-            };
-            *state = State::Open(open.await.map_err(|error| self.error(error))?);
-        }
-        let State::Open(connection) = &mut *state else {
-            return Err(StoreError::closed());
-        };
-        let rows = self.retry_while_busy(connection, query).await;
-        if let Err(sqlx::Error::WorkerCrashed) = rows {
-            *state = State::Unopened;
-        }
-        rows.map_err(|error| self.error(error))
-    }
-
-    /// Replaces SQLite's busy handler, which sleeps for at least 1 ms, 20 times as long as a write takes.
-    async fn retry_while_busy(
-        &self,
-        connection: &mut SqliteConnection,
         mut query: Query<'static, Sqlite, SqliteArguments>,
-    ) -> Result<Vec<SqliteRow>, sqlx::Error> {
-        let arguments = query.take_arguments().map_err(sqlx::Error::Encode)?;
+    ) -> Result<Vec<SqliteRow>, StoreError> {
+        let arguments = query.take_arguments();
+        let arguments = arguments.map_err(|error| self.error(sqlx::Error::Encode(error)))?;
         let (arguments, sql) = (arguments.unwrap_or_default(), query.sql());
+        let may_write = ["INSERT", "UPDATE", "DELETE"]
+            .iter()
+            .any(|it| sql.as_str().contains(it));
         let until = Instant::now() + self.busy_timeout;
         let mut tries = 0;
         loop {
             let query = sqlx::query_with(sql.clone(), arguments.clone());
-            match query.fetch_all(&mut *connection).await {
+            let connection = self.current(&mut state).await?;
+            let writing = may_write.then(|| self.files.try_write());
+            let answer = match writing {
+                // This takes about as long as a statement that finds the file locked.
+                Some(None) => connection.ping().await.map(|()| None),
+                _ => query.fetch_all(connection).await.map(Some),
+            };
+            drop(writing);
+            match answer {
+                Ok(Some(rows)) => return Ok(rows),
+                Ok(None) if Instant::now() < until => tries += 1,
+                Ok(None) => return Err(busy_timeout_error(&self.path, self.busy_timeout)),
                 Err(error) if is_busy(&error) && Instant::now() < until => tries += 1,
-                answer => return answer,
+                Err(error) => {
+                    if let sqlx::Error::WorkerCrashed = error {
+                        *state = State::Unopened;
+                    }
+                    return Err(self.error(error));
+                }
             }
             let pause = Duration::from_millis(tries / TRIES_PER_BACKOFF_STEP).min(MAX_PAUSE);
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
         }
+    }
+
+    /// Returns a connection to the files that other processes see. This is checked before a statement, because a write through
+    /// deleted side files could damage the database.
+    async fn current<'a>(
+        &self,
+        state: &'a mut State,
+    ) -> Result<&'a mut SqliteConnection, StoreError> {
+        loop {
+            match state {
+                State::Open(session) if session.registration.is_current() => break,
+                State::Closed => break,
+                _ => drop(state.take()),
+            }
+            *state = State::Open(Box::pin(self.reopen()).await?);
+        }
+        match state {
+            State::Open(session) => Ok(&mut session.connection),
+            _ => Err(StoreError::closed()),
+        }
+    }
+
+    async fn reopen(&self) -> Result<Session, StoreError> {
+        self.prepare(schema::open(self).await?).await
+    }
+
+    async fn prepare(&self, mut session: Session) -> Result<Session, StoreError> {
+        let prepared = sqlx::raw_sql(PREPARE)
+            .execute(&mut session.connection)
+            .await;
+        prepared.map_err(|error| self.error(error))?;
+        Ok(session)
+    }
+}
+
+impl Session {
+    /// Records that the tables are checked, and that SQLite has opened the side files.
+    pub(crate) fn record_open(&self) {
+        self.registration.record_open();
     }
 }

@@ -1,0 +1,95 @@
+//! A handoff that is delivered twice yields one guard.
+
+use std::sync::Arc;
+
+use futures_util::future::join;
+use lock_core::{DistributedLock, Error, LockClient, LockKey, Majority};
+use simulation::{Engine, Fault, MS, Operation, SECOND, Server, run, sleep, timeout};
+
+fn key() -> LockKey {
+    LockKey::new("k").unwrap()
+}
+
+#[test]
+fn concurrent_attach_calls_yield_one_guard() {
+    let engines = [Engine::Memory, Engine::Rows, Engine::RowsAndQueue];
+    for (engine, lag) in engines.iter().flat_map(|it| (0..24).map(move |n| (*it, n))) {
+        run(|| async move {
+            let server = Server::new("s", engine);
+            let [sender, a, b] = [(); 3].map(|()| LockClient::new(server.connect()));
+            let handoff = sender.acquire("k").await.unwrap().detach().unwrap();
+            let late = async {
+                sleep(lag * MS / 2).await;
+                b.attach(&handoff, None).await
+            };
+            let guard = match join(a.attach(&handoff, None), late).await {
+                (Ok(guard), Err(Error::Lost { .. })) | (Err(Error::Lost { .. }), Ok(guard)) => {
+                    guard
+                }
+                both => panic!("{engine:?}, lag {lag}: {both:?}"),
+            };
+            sleep(60 * SECOND).await;
+            assert_eq!(server.view(&key()).members[0].holds, 1);
+            guard.release().await.unwrap();
+        });
+    }
+}
+
+/// Each call releases the detached hold on one voter, and the third does not answer.
+#[test]
+fn concurrent_attach_calls_on_split_voters_yield_no_second_guard() {
+    for lag in 0..16 {
+        run(|| async move {
+            let servers = ["s0", "s1", "s2"].map(|name| Server::new(name, Engine::Voter));
+            let [sender, a, b] = [(); 3].map(|()| {
+                let stores = Majority::new(servers.iter().map(Server::connect)).unwrap();
+                LockClient::new(Arc::new(stores) as Arc<dyn DistributedLock>)
+            });
+            let handoff = sender.acquire("k").await.unwrap().detach().unwrap();
+            servers[2].set_faults(|_| Some(Fault::Refused));
+            let mut delay = Some(Fault::Delayed(50 * MS));
+            servers[1].set_faults(move |it| delay.take_if(|_| it.operation == Operation::Release));
+            let late = async {
+                sleep(lag * MS / 2).await;
+                b.attach(&handoff, None).await
+            };
+            let (first, second) = join(a.attach(&handoff, None), late).await;
+            assert!(first.is_err() || second.is_err(), "lag {lag}");
+        });
+    }
+}
+
+#[test]
+fn attach_succeeds_despite_one_failed_release() {
+    for fault in [Fault::Refused, Fault::Reset, Fault::Duplicated] {
+        run(|| async move {
+            let server = Server::new("s", Engine::Memory);
+            let [sender, receiver] = [(); 2].map(|()| LockClient::new(server.connect()));
+            let handoff = sender.acquire("k").await.unwrap().detach().unwrap();
+            let mut fault = Some(fault);
+            server.set_faults(move |it| fault.take_if(|_| it.operation == Operation::Release));
+            let guard = receiver.attach(&handoff, None).await.unwrap();
+            assert_eq!((guard.token(), guard.holds()), (handoff.token(), 1));
+            guard.release().await.unwrap();
+            assert_eq!(server.view(&key()).members, []);
+        });
+    }
+}
+
+#[test]
+fn canceled_attach_leaves_no_hold_of_its_own() {
+    for limit in 0..10 {
+        run(|| async move {
+            let server = Server::new("s", Engine::Memory);
+            let [sender, receiver] = [(); 2].map(|()| LockClient::new(server.connect()));
+            let handoff = sender.acquire("k").await.unwrap().detach().unwrap();
+            drop(timeout(limit * MS + MS / 2, receiver.attach(&handoff, None)).await);
+            sleep(SECOND).await;
+            match receiver.attach(&handoff, None).await {
+                Ok(guard) => guard.release().await.unwrap(),
+                Err(error) => assert!(matches!(error, Error::Lost { .. }), "{error}"),
+            }
+            assert_eq!(server.view(&key()).members, []);
+        });
+    }
+}
