@@ -17,8 +17,8 @@ enum AppError {
 async fn error_converts_to_anyhow_and_thiserror_in_spawned_task() {
     async fn with_anyhow(locks: LockClient) -> anyhow::Result<usize> {
         let name = String::from("borrowed");
-        let NotDebug = locks.run("k", async |_| NotDebug).await?;
-        Ok(locks.with_lock("k", async |_| name.as_str()).await?.len())
+        let NotDebug = locks.lock("k").run(async |_| NotDebug).await?;
+        Ok(locks.lock("k").with(async |_| name.as_str()).await?.len())
     }
     async fn with_thiserror(locks: LockClient) -> Result<u8, AppError> {
         let one = locks.lock("k").with_spawned(|_| async { 1 }).await?;

@@ -67,7 +67,11 @@ async fn run_around_transaction_loses_no_update() {
     let db = stock(directory.path()).await.unwrap();
     let locks = LockClient::new(Arc::new(MemoryLock::new()));
 
-    let sales = (0..20).map(|_| locks.run("stock", async |guard| sell(&db, guard.ticket()).await));
+    let sales = (0..20).map(|_| {
+        locks
+            .lock("stock")
+            .run(async |guard| sell(&db, guard.ticket()).await)
+    });
     for sale in try_join_all(sales).await.unwrap() {
         assert!(sale.unwrap(), "the newest token was refused");
     }

@@ -137,7 +137,7 @@ async fn foreign_key_of_any_type_counts_as_held() {
         assert_eq!(holder.asker.label(), Some("another program"));
         locks.force_release(key, None).await.unwrap_err();
         assert_eq!(fixture.foreign("DEL", key, &[]), "1");
-        locks.run(key, async |_| ()).await.unwrap();
+        locks.lock(key).run(async |_| ()).await.unwrap();
     }
 }
 
@@ -188,7 +188,7 @@ async fn back_to_back_grants_leave_the_key_free_for_other_programs() {
                 has_held.store(true, SeqCst);
                 sleep(ms(20)).await;
             };
-            locks.run("k", work).await.unwrap();
+            locks.lock("k").run(work).await.unwrap();
         }
     };
     let foreign = async {

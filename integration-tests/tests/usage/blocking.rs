@@ -90,7 +90,7 @@ fn threads_share_a_client(locks: &LockClient) {
 
 /// The spawned work blocks its thread until a call on another thread and a nested call have finished.
 fn spawned_work_stalls_no_other_call(locks: &LockClient) {
-    let cycle = |locks: &LockClient| locks.with_lock("unrelated", async |_| ()).block().unwrap();
+    let cycle = |locks: &LockClient| locks.lock("unrelated").with(async |_| ()).block().unwrap();
     for uses_task in [false, true] {
         let ((started, has_started), (finish, finished)) = (mpsc::channel(), mpsc::channel());
         let (client, lock) = (locks.clone(), locks.lock("spawned"));
@@ -125,7 +125,7 @@ fn blocking_work_keeps_its_lock(locks: &LockClient) {
     let work = locks.lock("long").ttl(TTL).with(async |guard| {
         thread::sleep(TTL * 5 / 2);
         let own = Builder::new_current_thread().build().unwrap();
-        own.block_on(async { locks.with_lock("nested", async |_| ()).block() })
+        own.block_on(async { locks.lock("nested").with(async |_| ()).block() })
             .unwrap();
         guard.is_held()
     });

@@ -144,7 +144,7 @@ async fn release_removes_node_of_timed_out_acquire() {
 async fn try_acquire_reports_refused_connections_instead_of_timing_out() {
     let mut server = ZooKeeper::of(1);
     let locks = client(&server.url()).await;
-    locks.with_lock("l", async |_| ()).await.unwrap();
+    locks.lock("l").with(async |_| ()).await.unwrap();
     server.kill(0);
     let error = locks.try_acquire("l").await.unwrap_err();
     assert!(

@@ -43,7 +43,6 @@ async fn future_sizes<const N: usize>() -> Vec<(&'static str, usize)> {
         one().with_spawned(move |_| async move { work(&data).await }),
         all().with_spawned(move |_| async move { work(&data).await }),
         one().lead(async move |_| work(&data).await),
-        locks.with_lock("a", async move |_| work(&data).await),
     ]
 }
 

@@ -105,7 +105,11 @@ async fn drain_and_shutdown_keep_lock_of_blocked_work() {
 async fn drain_timeout_cancels_work_but_keeps_lock_of_plain_guard() {
     let (store, client) = setup();
     let guard = client.acquire("plain").await.unwrap();
-    let mut run = Box::pin(client.run("run", async |_| std::future::pending::<()>().await));
+    let mut run = Box::pin(
+        client
+            .lock("run")
+            .run(async |_| std::future::pending::<()>().await),
+    );
     assert!(poll!(&mut run).is_pending());
     let (report, ran) = tokio::join!(client.clone().drain(Duration::ZERO), run);
     assert_eq!((report.released, report.in_use), (1, keys(["plain"])));
@@ -154,7 +158,11 @@ async fn drain_and_shutdown_keep_lock_of_guard_moved_out_of_with_spawned() {
 #[tokio::test]
 async fn a_drain_that_cancels_work_is_not_clean() {
     let (_store, client) = setup();
-    let mut run = Box::pin(client.run("k", async |_| std::future::pending::<()>().await));
+    let mut run = Box::pin(
+        client
+            .lock("k")
+            .run(async |_| std::future::pending::<()>().await),
+    );
     assert!(poll!(&mut run).is_pending());
     let (report, _) = tokio::join!(client.clone().drain(Duration::ZERO), run);
     assert!(!report.is_clean() && report.withdrawn, "{report:?}");
@@ -259,7 +267,7 @@ async fn owner_reacquires_only_after_pending_release() {
 #[tokio::test]
 async fn dropping_last_owned_guard_releases_once() {
     let (_clock, store, faulty, client) = setup_with_manual_clock();
-    let owned = client.with_lock("k", async |guard| guard.owned()).await;
+    let owned = client.lock("k").with(async |guard| guard.owned()).await;
     let owned = owned.unwrap();
     assert!(owned.is_held() && owned.owned().detach().is_err());
     let mut drain = Box::pin(client.drain(LONG));

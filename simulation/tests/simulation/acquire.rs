@@ -254,7 +254,7 @@ fn copies_of_a_client_draw_different_ids() {
     let owners = [1, 2].map(|copy| {
         let restored = simulation::simulate(0, false, async move {
             let (_, _, client) = setup();
-            client.with_lock("before", async |_| ()).await.unwrap();
+            client.lock("before").with(async |_| ()).await.unwrap();
             simulation::random::seed(copy);
             client.acquire("k").await.unwrap().owner()
         });

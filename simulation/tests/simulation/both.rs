@@ -84,7 +84,11 @@ fn client(store: impl DistributedLock) -> LockClient {
 }
 
 async fn cycle(locks: &LockClient) -> FencingToken {
-    locks.run(KEY, async |guard| guard.token()).await.unwrap()
+    locks
+        .lock(KEY)
+        .run(async |guard| guard.token())
+        .await
+        .unwrap()
 }
 
 async fn waiters(store: &MemoryLock) -> usize {

@@ -242,7 +242,9 @@ fn lock_all_honors_min_hold() {
 fn with_lock_returns_lost_if_release_detects_loss() {
     run(async || {
         let locks = client(&server());
-        let work = locks.with_lock("k", async |_| locks.force_release("k", None).await);
+        let work = locks
+            .lock("k")
+            .with(async |_| locks.force_release("k", None).await);
         assert!(matches!(work.await, Err(Error::Lost { .. })));
     });
 }

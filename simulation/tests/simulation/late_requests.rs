@@ -321,7 +321,8 @@ fn attach_ignores_token_of_stale_group_on_one_voter() {
             .unwrap();
         servers[0].set_faults(|_| Some(Fault::Refused));
         majority(&servers)
-            .with_lock("k", async |_| ())
+            .lock("k")
+            .with(async |_| ())
             .await
             .unwrap();
         let later = majority(&servers).read("k").await.unwrap();

@@ -45,7 +45,7 @@ fn key() -> LockKey {
 }
 
 async fn token(locks: &LockClient) -> u64 {
-    let token = locks.run("k", async |guard| guard.token().as_u64());
+    let token = locks.lock("k").run(async |guard| guard.token().as_u64());
     token.await.unwrap()
 }
 

@@ -70,7 +70,7 @@ fn short_hold_does_not_restore_votes() {
             None
         });
         let locks = client(&servers);
-        locks.with_lock("k", async |_| ()).await.unwrap();
+        locks.lock("k").with(async |_| ()).await.unwrap();
         sleep(SECOND).await;
     });
 }

@@ -38,7 +38,9 @@ fn canceled_work_releases_its_lock() {
         spawn(aborted);
         assert_now("the lock is held", async || !is_free(&store, "abort").await).await;
         task.abort();
-        let running = client.run("run", async |_| std::future::pending::<()>().await);
+        let running = client
+            .lock("run")
+            .run(async |_| std::future::pending::<()>().await);
         assert!(timeout(50 * MS, running).await.is_none());
         for key in ["timeout", "race", "abort", "run"] {
             assert_now(key, async || is_free(&store, key).await).await;

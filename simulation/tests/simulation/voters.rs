@@ -60,7 +60,7 @@ pub(crate) async fn vote(server: &Server, claim: &Claim, mode: Mode, token: u64)
 async fn take_vote(server: &Server) {
     let rival = LockClient::new(server.connect());
     rival.force_release("k", None).await.unwrap();
-    rival.with_lock("k", async |_| ()).await.unwrap();
+    rival.lock("k").with(async |_| ()).await.unwrap();
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn late_restored_vote_does_not_revive_old_token() {
         sleep(100 * MS).await;
         servers[2].connect().release(&holder).await.unwrap();
         set_down(&servers[0], true);
-        let between = client(&servers).run("k", async |it| it.token()).await;
+        let between = client(&servers).lock("k").run(async |it| it.token()).await;
         set_down(&servers[0], false);
         sleep(2 * SECOND).await;
         let again = client(&servers).lock("k").owner(holder.owner).await;
@@ -191,7 +191,7 @@ fn wiped_server_does_not_confirm_old_token() {
     run(async || {
         let servers = voters();
         set_down(&servers[0], true);
-        let written = client(&servers).run("k", async |it| it.token()).await;
+        let written = client(&servers).lock("k").run(async |it| it.token()).await;
         set_down(&servers[0], false);
         servers[1].wipe(SECOND, TTL);
         sleep(TTL + SECOND).await;
@@ -208,7 +208,7 @@ fn ineligible_voter_does_not_record_old_token() {
         let (servers, stale) = (voters(), claim());
         vote(&servers[0], &stale, Mode::Exclusive, 10).await;
         set_down(&servers[0], true);
-        let written = client(&servers).run("k", async |it| it.token()).await;
+        let written = client(&servers).lock("k").run(async |it| it.token()).await;
         set_down(&servers[0], false);
         servers[1].wipe(MS, 5 * SECOND);
         servers[2].wipe(MS, 5 * SECOND);

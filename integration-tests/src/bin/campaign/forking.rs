@@ -18,7 +18,7 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
                 "{inherited:?}"
             );
             let own = distlock::connect(&url).block()?;
-            own.with_lock("child", async |_| ()).block()?;
+            own.lock("child").with(async |_| ()).block()?;
             let busy = own.try_acquire("forked").block();
             assert!(
                 matches!(busy, Err(distlock::Error::Busy { .. })),

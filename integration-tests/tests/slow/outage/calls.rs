@@ -142,7 +142,7 @@ async fn resent_release_is_not_reported_as_lost(deployment: Deployment) {
     let servers = deployment.shared();
     let network = Network::to(&servers).await;
     let client = distlock::connect(network.url()).await.unwrap();
-    client.with_lock("resent", async |_| ()).await.unwrap();
+    client.lock("resent").with(async |_| ()).await.unwrap();
     // These stores cannot distinguish an applied release from an expired lease.
     let must_fail = matches!(deployment, Deployment::Redis | Deployment::Postgres);
     // The fault may hit a background request instead.

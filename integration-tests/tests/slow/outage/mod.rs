@@ -88,7 +88,7 @@ async fn run_reports_loss_despite_dead_idle_connection(deployment: Deployment) {
         let done = lock.ttl(PATIENCE).run(async |_| {
             end_connections(&network);
             assert!(operator.force_release(key, None).await.unwrap());
-            operator.with_lock(key, async |_| ()).await.unwrap();
+            operator.lock(key).with(async |_| ()).await.unwrap();
             // A store checks its connection before a release after 1 s, and ZooKeeper's driver by itself after 1.5 s.
             sleep(ms(2000)).await;
         });

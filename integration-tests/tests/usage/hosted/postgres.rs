@@ -86,7 +86,7 @@ async fn running_client_falls_back_to_older_functions() {
         .sql("DROP FUNCTION distlock_run_v4, distlock_share_v4")
         .await;
     reader.renew(reader.ttl()).await.unwrap();
-    client.with_lock("k", async |_| ()).await.unwrap();
+    client.lock("k").with(async |_| ()).await.unwrap();
     reader.release().await.unwrap();
 }
 

@@ -232,7 +232,7 @@ fn spare_limit_caps_spare_places_before_overload() {
         let (server, client) = setup(|it| it);
         let work = async |client: LockClient| {
             while now() < 2 * SECOND {
-                client.with_lock("k", async |_| ()).await.unwrap();
+                client.lock("k").with(async |_| ()).await.unwrap();
             }
             std::mem::forget(client.acquire("k").await);
         };

@@ -1,53 +1,6 @@
-//! Shorthands for `with` and `run`.
+//! `run_fallible`, which has one error type for the lock and the work.
 
-use crate::{
-    Acquire, AcquireAll, Error, GuardSet, LockClient, LockGuard, LockKey, Result, RunError,
-};
-
-impl LockClient {
-    /// Shorthand for `lock(key).with(work)`; see [`Acquire::with`].
-    #[doc(hidden)]
-    pub async fn with_lock<K, T>(
-        &self,
-        key: K,
-        work: impl AsyncFnOnce(&LockGuard) -> T,
-    ) -> Result<T>
-    where
-        K: TryInto<LockKey>,
-        Error: From<K::Error>,
-    {
-        self.lock(key).with(Box::new(work)).await
-    }
-
-    /// Shorthand for `lock(key).run(work)`; see [`Acquire::run`].
-    #[doc(hidden)]
-    pub async fn run<K, T>(
-        &self,
-        key: K,
-        work: impl AsyncFnOnce(&LockGuard) -> T,
-    ) -> Result<T, RunError<T>>
-    where
-        K: TryInto<LockKey>,
-        Error: From<K::Error>,
-    {
-        self.lock(key).run(Box::new(work)).await
-    }
-
-    /// Shorthand for `lock(key).run_fallible(work)`; see [`Acquire::run_fallible`].
-    #[doc(hidden)]
-    pub async fn run_fallible<K, T, E>(
-        &self,
-        key: K,
-        work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
-    ) -> Result<T, E>
-    where
-        K: TryInto<LockKey>,
-        Error: From<K::Error>,
-        E: From<Error>,
-    {
-        self.lock(key).run_fallible(Box::new(work)).await
-    }
-}
+use crate::{Acquire, AcquireAll, Error, GuardSet, LockGuard, Result, RunError};
 
 impl Acquire {
     /// Like [`with`](Self::with), but converts the lock's errors to the work's error type. If the
@@ -86,7 +39,7 @@ mod tests {
     use std::{io, sync::Arc};
 
     use super::*;
-    use crate::{LostReason, MemoryLock};
+    use crate::{LockClient, LockKey, LostReason, MemoryLock};
 
     #[derive(Debug)]
     enum Failure {
@@ -110,10 +63,11 @@ mod tests {
     async fn run_fallible_returns_lock_and_work_errors() {
         let store = Arc::new(MemoryLock::new());
         let locks = LockClient::new(store.clone());
-        let done: Result<_, Failure> = locks.run_fallible("k", async |_| Ok(7)).await;
+        let done: Result<_, Failure> = locks.lock("k").run_fallible(async |_| Ok(7)).await;
         assert_eq!(done.unwrap(), 7);
-        let failed =
-            locks.run_fallible("k", async |_| Err::<(), _>(io::Error::other("full").into()));
+        let failed = locks
+            .lock("k")
+            .run_fallible(async |_| Err::<(), _>(io::Error::other("full").into()));
         assert!(matches!(failed.await, Err(Failure::Work)));
 
         let guard = locks.lock("k").await.unwrap();
