@@ -52,7 +52,7 @@ async fn pay() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }
 
-/// Prints every exclusive grant. All other operations are forwarded unchanged.
+/// Prints every grant. All other operations are forwarded unchanged.
 #[derive(Debug)]
 struct Audit;
 

@@ -3,7 +3,7 @@
 use std::future::ready;
 
 use lock_core::backend::{
-    config::{Descriptor, Key, Opening, StoreConfig, Target, opening},
+    config::{Descriptor, Key, Keys, Opening, StoreConfig, Target, opening},
     url::has_scheme,
 };
 
@@ -85,7 +85,13 @@ impl Store {
     }
 }
 
-struct MemoryConfig;
+pub(crate) struct MemoryConfig;
+
+impl Keys for MemoryConfig {
+    fn keys(&self) -> Vec<Key> {
+        Vec::new()
+    }
+}
 
 impl StoreConfig for MemoryConfig {
     fn descriptor(&self) -> Descriptor {
@@ -95,10 +101,6 @@ impl StoreConfig for MemoryConfig {
             prefix: Err("the memory store has no prefix"),
             allows_raw_password: false,
         }
-    }
-
-    fn keys(&self) -> Vec<Key> {
-        Vec::new()
     }
 
     fn open(&self, target: Target<'_>) -> Result<Opening> {

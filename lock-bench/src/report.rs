@@ -1,14 +1,19 @@
 //! The report and its output formats.
 
+mod bars;
+mod charts;
 mod html;
+mod lines;
 mod overview;
-mod plot;
-mod rush;
 mod summary;
 mod table;
 
 use serde::Serialize;
 
+pub use self::{
+    bars::{BarChart, BarRow},
+    table::markdown_table,
+};
 use crate::{Error, Features, Kind, Metric, Record, Result, Scenario};
 
 /// The results of a run.
@@ -97,7 +102,13 @@ impl Report {
 
     /// The plot of the scenario `rush`, as an SVG image that is legible on light and dark pages.
     pub fn rush_svg(&self) -> String {
-        rush::image(self)
+        charts::rush(self).svg().into_string()
+    }
+
+    /// The records of a metric in a scenario.
+    fn records_of(&self, scenario: Scenario, metric: Metric) -> impl Iterator<Item = &Record> {
+        let records = self.records.iter();
+        records.filter(move |record| (record.scenario, record.metric) == (scenario, metric))
     }
 
     /// The measured stores.

@@ -24,6 +24,10 @@ use tokio::{runtime, sync::oneshot, task::unconstrained};
 #[cfg(feature = "simulation")]
 pub use simulated::{Host, enter};
 
+/// A future that is compiled only in the crate that creates it. An `async fn` is compiled again in each crate
+/// that awaits it, with everything that it awaits.
+pub type Boxed<T> = std::pin::Pin<Box<dyn Future<Output = T> + Send>>;
+
 /// Returns from the calling function with the simulated host's result, if the thread has such a host.
 macro_rules! if_simulated {
     (|$host:pat_param| $result:expr) => {

@@ -18,7 +18,7 @@ use tracing::{Span, debug_span, field};
 
 use crate::{
     Busy, Error, FencingToken, LockKey, LostReason, Moment, OwnerId, Release, Renewal, StoreError,
-    backend::instruments::register,
+    instruments::register,
 };
 
 /// The shortest time between two warnings of one kind from a client.

@@ -5,10 +5,19 @@ use std::{fmt, future::ready, sync::Arc, time::Duration};
 use etcd_client::{Client, ConnectOptions};
 use lock_core::{
     Error, Result, StoreError,
-    backend::{Boxed, Credentials, DEFAULT_PREFIX, Rotation},
+    backend::{
+        Boxed, Credentials, DEFAULT_PREFIX, Rotation,
+        config::{Key, Keys},
+    },
 };
 
-use crate::{EtcdLock, connection::Cluster, handle::Handle, settings, url};
+use crate::{
+    EtcdLock,
+    connection::Cluster,
+    handle::Handle,
+    settings::{self, EtcdConfig},
+    url,
+};
 
 /// A builder for an [`EtcdLock`], returned by [`EtcdLock::builder`].
 ///
@@ -32,8 +41,7 @@ use crate::{EtcdLock, connection::Cluster, handle::Handle, settings, url};
 pub struct EtcdLockBuilder {
     source: Source,
     prefix: String,
-    operation_timeout: Duration,
-    lease_pool: usize,
+    pub(crate) settings: EtcdConfig,
     /// The files of the `tls` settings, which each connection reads again.
     #[cfg(feature = "tls-no-provider")]
     certificates: Option<lock_core::backend::certificates::Certificates>,
@@ -57,8 +65,7 @@ impl fmt::Debug for EtcdLockBuilder {
         // Omits the source, which contains the password.
         f.debug_struct("EtcdLockBuilder")
             .field("prefix", &self.prefix)
-            .field("operation_timeout", &self.operation_timeout)
-            .field("lease_pool", &self.lease_pool)
+            .field("settings", &self.settings)
             .finish_non_exhaustive()
     }
 }
@@ -90,8 +97,7 @@ impl EtcdLockBuilder {
         Self {
             source,
             prefix: DEFAULT_PREFIX.to_owned(),
-            operation_timeout: settings::OPERATION_TIMEOUT.default,
-            lease_pool: settings::LEASE_POOL.default,
+            settings: EtcdConfig::default(),
             #[cfg(feature = "tls-no-provider")]
             certificates: None,
         }
@@ -104,15 +110,6 @@ impl EtcdLockBuilder {
     /// the prefix and a colon.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.prefix = prefix.into();
-        self
-    }
-
-    /// Sets the timeout for one request, including connecting and retries on other members. The
-    /// default is 3 s, and the minimum is 1 ms.
-    ///
-    /// Keep it below the client's operation timeout (5 s by default) and well below the TTL.
-    pub fn operation_timeout(mut self, limit: Duration) -> Self {
-        self.operation_timeout = limit;
         self
     }
 
@@ -148,15 +145,6 @@ impl EtcdLockBuilder {
             *rotates = true;
             *login = Some(Arc::new(move || Box::pin(provider())));
         }
-        self
-    }
-
-    /// Sets how many idle leases to keep for reuse. The default is 128, and 0 turns reuse off.
-    ///
-    /// Reusing a lease saves one request. Keep this above the number of locks that are acquired and
-    /// released concurrently. A lease that is idle for a minute is revoked.
-    pub fn lease_pool(mut self, leases: usize) -> Self {
-        self.lease_pool = leases;
         self
     }
 
@@ -214,7 +202,7 @@ impl EtcdLockBuilder {
 
     async fn connect_inner(self) -> Result<EtcdLock> {
         self.check()?;
-        let limit = self.operation_timeout;
+        let limit = self.settings.operation_timeout;
         let cluster = match self.source {
             Source::Client(client) => Cluster::from_client(*client, limit),
             Source::Members {
@@ -249,7 +237,7 @@ impl EtcdLockBuilder {
                 cluster.with_rotation(Rotation::new(rotates))
             }
         };
-        let handle = Handle::open(cluster, &self.prefix, self.lease_pool).await;
+        let handle = Handle::open(cluster, &self.prefix, self.settings.lease_pool as usize).await;
         let handle = handle.map_err(|source| Error::Store {
             operation: "connect",
             key: None,
@@ -263,8 +251,10 @@ impl EtcdLockBuilder {
 
     fn check(&self) -> Result<()> {
         settings::PREFIX.check("prefix", &self.prefix)?;
-        settings::OPERATION_TIMEOUT.check(self.operation_timeout)?;
-        Ok(())
+        let mut keys = self.settings.keys();
+        // The maximum applies only to settings files: a larger pool is harmless.
+        keys.retain(|key| key.name != "lease_pool");
+        Ok(keys.iter().try_for_each(Key::check)?)
     }
 }
 

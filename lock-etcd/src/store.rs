@@ -5,9 +5,9 @@ use std::{fmt, num::NonZeroU32, pin::pin, sync::Arc};
 use async_trait::async_trait;
 use etcd_client::Client;
 use lock_core::{
-    Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
-    LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError,
-    backend::{Holds, Operations, RenewalResult, Renewed},
+    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
+    LockInfo, LockKey, LockPage, OwnerId, Page, Release, Renewal, Result, StoreError,
+    backend::{RenewByMode, only},
 };
 use tokio::time::timeout;
 
@@ -79,32 +79,37 @@ impl EtcdLock {
     }
 }
 
-impl Operations for EtcdLock {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        if mode.is_exclusive() {
-            return Ok(self.handle.attempt(claim).await?.into_shared(claim.owner));
-        }
-        // Boxed, so that the future of an exclusive attempt stays small.
-        Box::pin(self.handle.attempt_in_group(claim, mode)).await
+impl RenewByMode for EtcdLock {
+    async fn renew_exclusive(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        self.handle.renew_all(claims).await
     }
 
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        match holds {
-            Holds::Exclusive(claims) => Renewed::all(self.handle.renew_all(claims).await),
-            Holds::Shared(claims) => Renewed::all(self.handle.renew_members(claims).await),
-        }
-    }
-
-    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
-        self.handle.release(claim).await
+    async fn renew_shared(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        self.handle.renew_members(claims).await
     }
 }
 
 #[async_trait]
 impl DistributedLock for EtcdLock {
-    // Generates `try_acquire`, `try_acquire_shared`, `renew`, `renew_all`, `renew_shared`, `release` and
-    // `release_shared` from the `Operations` implementation above.
-    lock_core::adapt_operations!();
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        if claim.mode.is_exclusive() {
+            return self.handle.attempt(claim).await;
+        }
+        // Boxed, so that the future of an exclusive attempt stays small.
+        Box::pin(self.handle.attempt_in_group(claim)).await
+    }
+
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        only(self.renew_all(std::slice::from_ref(claim)).await)
+    }
+
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        self.renew_by_mode(claims).await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.handle.release(claim).await
+    }
 
     fn capabilities(&self) -> Capabilities {
         self.handle.shared.capabilities.clone()

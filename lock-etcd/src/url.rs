@@ -8,6 +8,8 @@ use lock_core::backend::{
 };
 use url::Url;
 
+use crate::settings::EtcdConfig;
+
 const DEFAULT_PORT: u16 = 2379;
 const INVALID_MEMBER: &str = "a member must be `host` or `host:port`, without a path";
 
@@ -31,7 +33,7 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
         _ => return Err("it must begin with `etcd://` or `etcds://`".into()),
     };
     if let Some(query) = without_tls_requests(parts.query) {
-        let advice = advice_for_query("etcd", &query);
+        let advice = advice_for_query("etcd", &EtcdConfig::default(), &query);
         return Err(format!("it takes no parameters{advice}"));
     }
     if !parts.path.is_empty() || parts.fragment.is_some() {

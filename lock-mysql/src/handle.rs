@@ -62,8 +62,8 @@ impl MySqlLock {
             Capabilities::new("mysql", TokenSource::ServerClock, Durability::Disk);
         capabilities.sharing = Sharing::Full;
         capabilities.in_order = true;
-        let mode = options.schema_mode;
-        let sweeps = options.sweep_interval.map(SweepSchedule::new);
+        let mode = options.settings.schema_mode;
+        let sweeps = options.settings.sweep_interval.map(SweepSchedule::new);
         let mut store = Self::new(Arc::new(Connector::new(options)), capabilities, None);
         store.sweeps = sweeps;
         // Concurrent, so that they share a round trip.

@@ -27,11 +27,11 @@ pub(crate) async fn prepare(connection: &Connection, mode: SchemaMode) -> Result
     let options = &connection.connector.options;
     let prefix = &options.prefix;
     let mut missing = missing_tables(connection).await?;
-    if options.only_reads && missing.len() == TABLES.len() {
+    if options.settings.only_reads && missing.len() == TABLES.len() {
         return Ok(false);
     }
     // `IF NOT EXISTS` needs the CREATE permission even if the table exists.
-    if mode == SchemaMode::Ensure && !options.only_reads && !missing.is_empty() {
+    if mode == SchemaMode::Ensure && !options.settings.only_reads && !missing.is_empty() {
         let statements = SCHEMA.split("CREATE TABLE").skip(1).map(|definition| {
             let definition = definition.trim_end().trim_end_matches(';');
             format!(

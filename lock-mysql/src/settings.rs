@@ -1,44 +1,98 @@
-//! The ranges and defaults of the settings.
+//! The settings, with their defaults and ranges.
 
 use std::time::Duration;
 
-use lock_core::backend::{NameRule, Setting};
-
-pub(crate) const OPERATION_TIMEOUT: Setting<Duration> = Setting {
-    name: "operation_timeout",
-    min: Duration::from_millis(100),
-    max: Duration::from_secs(60 * 60),
-    default: Duration::from_secs(5),
-    about: "Timeout for one request to the server, including connecting.",
+use lock_core::backend::{
+    NameRule,
+    config::{
+        Range,
+        duration::{self, DAY, HOUR, MILLISECOND, MINUTE, SECOND},
+        not_null,
+    },
 };
 
-pub(crate) const POLL_INTERVAL: Setting<Duration> = Setting {
-    name: "poll_interval",
-    min: Duration::from_millis(2),
-    max: Duration::from_secs(1),
-    default: Duration::from_millis(100),
-    about: "Longest pause between two checks of a lock that this process waits for.",
-};
+use crate::{MySqlLockBuilder, SchemaMode};
 
-pub(crate) const SWEEP_INTERVAL: Setting<Duration> = Setting {
-    name: "sweep_interval",
-    min: Duration::from_millis(1),
-    max: Duration::from_secs(366 * 24 * 60 * 60),
-    default: Duration::from_secs(60),
-    about: "How often to delete the rows of idle locks.",
-};
+lock_core::declare_settings! {
+    /// The `mysql` section of the settings, with the options of [`MySqlLockBuilder`].
+    pub struct MySqlConfig for MySqlLockBuilder {
+        /// Database for the lock tables, in place of the one in `url`.
+        #[serde(deserialize_with = "not_null")]
+        pub schema: Option<String> {
+            default: None,
+            string: Range::Name(SCHEMA),
+        }
 
-/// A row must be kept until all writes prepared before its creation have expired, or one of them could recreate it with
-/// an old token. The minimum is far above `MAX_WRITE_DELAY`.
-pub(crate) const KEEP_IDLE: Setting<Duration> = Setting {
-    name: "keep_idle",
-    min: Duration::from_secs(60),
-    max: Duration::from_secs(10 * 366 * 24 * 60 * 60),
-    default: Duration::from_secs(10 * 60),
-    about: "How long to keep an idle lock's row.",
-};
+        /// Whether to create missing tables or fail.
+        pub schema_mode: SchemaMode {
+            default: SchemaMode::Ensure,
+            words: ["ensure", "check"],
+            setter: schema_mode(SchemaMode),
+        }
 
-pub(crate) const SCHEMA: NameRule = NameRule {
+        /// Timeout for one request to the server, including connecting.
+        ///
+        /// A connection whose request times out is closed.
+        #[serde(deserialize_with = "duration::required")]
+        pub operation_timeout: Duration {
+            default: 5 * SECOND,
+            range: 100 * MILLISECOND..=HOUR,
+            setter: operation_timeout(Duration),
+        }
+
+        /// Longest pause between two checks of a lock that this process waits for.
+        ///
+        /// A lock that has recently changed hands is checked more often.
+        #[serde(deserialize_with = "duration::required")]
+        pub poll_interval: Duration {
+            default: 100 * MILLISECOND,
+            range: 2 * MILLISECOND..=SECOND,
+            setter: poll_interval(Duration),
+        }
+
+        /// How often to delete the rows of idle locks.
+        ///
+        /// `None` is never. A process sweeps only after an acquisition. This affects only the size of the tables.
+        #[serde(deserialize_with = "duration::or_never")]
+        pub sweep_interval: Option<Duration> {
+            default: Some(MINUTE),
+            range: MILLISECOND..=366 * DAY,
+            or: ["never"],
+            setter: sweep_interval(impl Into<Option<Duration>>),
+        }
+
+        /// How long to keep an idle lock's row.
+        ///
+        /// Tokens keep increasing if the server's clock is set back by less than this.
+        #[serde(deserialize_with = "duration::required")]
+        pub keep_idle: Duration {
+            default: 10 * MINUTE,
+            // A row must be kept until all writes prepared before its creation have expired, or one of them could
+            // recreate it with an old token. The minimum is far above `MAX_WRITE_DELAY`.
+            range: MINUTE..=3660 * DAY,
+            setter: keep_idle(Duration),
+        }
+    }
+
+    other_fields {
+        /// For the command line: create nothing, and read a database without the tables as empty.
+        #[doc(hidden)]
+        #[serde(skip)]
+        pub only_reads: bool,
+    }
+}
+
+impl MySqlLockBuilder {
+    /// Sets the database for the lock tables, in place of the one in the URL or the pool.
+    ///
+    /// It must exist. Locks in different databases are isolated.
+    pub fn schema(mut self, database: impl Into<String>) -> Self {
+        self.settings.schema = Some(database.into());
+        self
+    }
+}
+
+const SCHEMA: NameRule = NameRule {
     expected: "1 to 64 characters, none of them a control character",
     is_valid: |schema| {
         (1..=64).contains(&schema.chars().count()) && !schema.contains(char::is_control)

@@ -5,9 +5,9 @@ use std::{num::NonZeroU32, sync::Arc};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use lock_core::{
-    Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
-    LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError, Ttl,
-    backend::{Change, Holds, Operations, Outcome, RenewalResult, Renewed, timeout},
+    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
+    LockInfo, LockKey, LockPage, OwnerId, Page, Release, Renewal, Result, StoreError, Ttl,
+    backend::{Change, Outcome, timeout},
 };
 use sqlx::{MySqlPool, mysql::MySqlConnectOptions};
 
@@ -73,31 +73,31 @@ impl MySqlLock {
     }
 }
 
-impl Operations for MySqlLock {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
+#[async_trait]
+impl DistributedLock for MySqlLock {
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        let enter = Change::Enter(claim.clone(), self.ttl(claim));
         let outcome = self.engine.change(&claim.key, enter).await?;
         if let Some(sweeps) = &self.sweeps {
             sweeps.acquired(&claim.key, || sweeper::Round(self.connection.clone()));
         }
         Ok(match outcome {
-            Outcome::Member(membership) => SharedAttempt::Admitted(membership),
-            Outcome::Busy { busy, .. } => SharedAttempt::Busy(busy),
-            _ => SharedAttempt::Busy(Busy::default()),
+            Outcome::Member(membership) => membership.granted(claim),
+            Outcome::Busy { busy, .. } => Attempt::Busy(busy),
+            _ => Attempt::Busy(Busy::default()),
         })
     }
 
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        // Concurrent renewals share a statement.
-        let renewals = Vec::from_iter(
-            holds
-                .iter()
-                .map(|(claim, mode)| self.engine.renew(claim, mode, self.ttl(claim))),
-        );
-        Renewed::all(join_all(renewals).await)
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        self.engine.renew(claim, self.ttl(claim)).await
     }
 
-    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        // Concurrent renewals share a statement.
+        join_all(Vec::from_iter(claims.iter().map(|claim| self.renew(claim)))).await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         let release = self.engine.leave(claim).await?;
         // The watchdog releases dropped guards through a dedicated handle, so update the original handle's waiters.
         if let Some(origin) = &self.origin {
@@ -106,13 +106,6 @@ impl Operations for MySqlLock {
         }
         Ok(release)
     }
-}
-
-#[async_trait]
-impl DistributedLock for MySqlLock {
-    // Generates `try_acquire`, `try_acquire_shared`, `renew`, `renew_all`, `renew_shared`, `release` and
-    // `release_shared` from the `Operations` implementation above.
-    lock_core::adapt_operations!();
 
     fn capabilities(&self) -> Capabilities {
         self.capabilities.clone()
@@ -181,7 +174,8 @@ impl DistributedLock for MySqlLock {
 
     async fn close(&self) -> Result<(), StoreError> {
         if let Some(task) = self.stop() {
-            let _ = timeout(self.connection.connector.options.operation_timeout, task).await;
+            let limit = self.connection.connector.options.settings.operation_timeout;
+            let _ = timeout(limit, task).await;
         }
         Ok(())
     }

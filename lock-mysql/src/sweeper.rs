@@ -22,7 +22,7 @@ pub(crate) struct Round(pub(crate) Arc<Connection>);
 impl SweepRound for Round {
     async fn step(&mut self, after: String) -> Result<Option<String>, StoreError> {
         let connection = &*self.0;
-        let keep_idle = connection.connector.options.keep_idle.as_millis();
+        let keep_idle = connection.connector.options.settings.keep_idle.as_millis();
         let cutoff = format!("({NOW}-{keep_idle})");
         // Run concurrently to share round trips, because a short-lived process may exit soon.
         let (last, has_more_waiters) = try_join(

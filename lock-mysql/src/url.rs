@@ -16,6 +16,8 @@ use sqlx::{
 };
 use url::Url;
 
+use crate::settings::MySqlConfig;
+
 pub(crate) const SCHEMES: &[&str] = &["mysql", "mariadb", "mysql2", "trilogy"];
 
 /// The parameters that sqlx reads (`options/parse.rs` of sqlx-mysql 0.9). It ignores all others, so a misspelled
@@ -108,7 +110,7 @@ pub(crate) fn parse(url: &str) -> Result<(MySqlConnectOptions, Vec<Ignored>)> {
             return Err(invalid(&format!(
                 "the parameter `{shown}` is unknown; remove it, or use one of {}{}",
                 PARAMETERS[..6].join(", "),
-                advice("MySQL", &shown)
+                advice("MySQL", &MySqlConfig::default(), &shown)
             )));
         }
     }

@@ -24,12 +24,12 @@
 //!
 //! | Function | Purpose |
 //! | --- | --- |
-//! | `distlock_run_vN` | Executes a batch in key order. It reports rows locked by other sessions instead of waiting, and the client retries. |
+//! | `distlock_run_v4` | Executes a batch in key order. It reports rows locked by other sessions instead of waiting, and the client retries. |
 //! | `distlock_tell_v1` | Notifies the channel `distlock_` plus the process ID in 32 hex digits, with the hold as payload. |
-//! | `distlock_share_vN` | Replaces a group if its row has a given version. |
+//! | `distlock_share_v4` | Replaces a group if its row has a given version. |
 //!
 //! Member renewals, and writes to a row that changed after it was loaded, lock the row and compute the new `members` in
-//! the statement that calls `distlock_share_vN`.
+//! the statement that calls `distlock_share_v4`.
 //!
 //! # Advisory locks
 //!
@@ -54,8 +54,8 @@
 //!
 //! # Schema versions
 //!
-//! Each step of `schema.sql` is additive and transactional, and ends with a function named `…_vN`; the highest N is the
-//! schema version. A process uses the newest version that both sides support, and rechecks when it reconnects.
+//! A function's name ends with the schema version that added it, and its body never changes. Version 3 added `members`,
+//! `permits`, `permit_limit` and `distlock_limit`. A migration adds what is missing in one transaction, and rewrites no row.
 
 use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 

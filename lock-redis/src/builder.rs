@@ -4,7 +4,6 @@ use std::{
     fmt,
     panic::{RefUnwindSafe, UnwindSafe},
     sync::Arc,
-    time::Duration,
 };
 
 use lock_core::{
@@ -12,6 +11,7 @@ use lock_core::{
     backend::{
         Boxed, Credentials, DEFAULT_PREFIX,
         certificates::Certificates,
+        config::{Key, Keys},
         parameter::{Ignored, check_ignored, warn_ignored},
     },
 };
@@ -21,7 +21,7 @@ use crate::{
     RedisLock,
     connection::{sentinel::Sentinels, server::Server, uptime::Voter},
     error::store_error,
-    settings,
+    settings::{self, RedisConfig},
     url::{self, SentinelConfig},
 };
 
@@ -61,41 +61,27 @@ pub struct RedisLockBuilder {
     certificates: Option<Certificates>,
     /// Whether certificates were given, as files or as data.
     has_certificates: bool,
-    pub(crate) options: Options,
+    prefix: String,
+    pub(crate) settings: RedisConfig,
 }
 
 // Only the credentials callback prevents the auto traits, and it is never mutated.
 impl UnwindSafe for RedisLockBuilder {}
 impl RefUnwindSafe for RedisLockBuilder {}
 
+/// What each node of an open store keeps from its builder.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) prefix: String,
-    pub(crate) operation_timeout: Duration,
-    pub(crate) claim_window: Duration,
-    pub(crate) token_retention: Duration,
-    pub(crate) acks: u32,
-    pub(crate) max_ttl: Duration,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self {
-            prefix: DEFAULT_PREFIX.to_owned(),
-            operation_timeout: settings::OPERATION_TIMEOUT.default,
-            claim_window: settings::CLAIM_WINDOW.default,
-            token_retention: settings::TOKEN_RETENTION.default,
-            acks: settings::ACKS.default as u32,
-            max_ttl: settings::MAX_TTL.default,
-        }
-    }
+    pub(crate) settings: RedisConfig,
 }
 
 impl fmt::Debug for RedisLockBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Omits the client, which contains the password.
         f.debug_struct("RedisLockBuilder")
-            .field("options", &self.options)
+            .field("prefix", &self.prefix)
+            .field("settings", &self.settings)
             .finish()
     }
 }
@@ -123,8 +109,8 @@ impl RedisLockBuilder {
         builder.nodes = nodes;
         builder.is_redlock = is_redlock;
         (builder.logins, builder.ignored) = (logins, ignored);
-        builder.options.acks = acks;
-        builder.options.max_ttl = max_ttl.unwrap_or(builder.options.max_ttl);
+        builder.settings.acks = acks;
+        builder.settings.max_ttl = max_ttl.unwrap_or(builder.settings.max_ttl);
         Ok(builder)
     }
 
@@ -139,7 +125,8 @@ impl RedisLockBuilder {
             credentials: None,
             certificates: None,
             has_certificates: false,
-            options: Options::default(),
+            prefix: DEFAULT_PREFIX.to_owned(),
+            settings: RedisConfig::default(),
         }
     }
 
@@ -148,59 +135,7 @@ impl RedisLockBuilder {
     /// It must be 1 to 100 bytes without braces or control characters. Locks with different
     /// prefixes or databases are isolated.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
-        self.options.prefix = prefix.into();
-        self
-    }
-
-    /// Sets the timeout for one command, including connecting. The default is 3 s, and the minimum
-    /// is 1 ms.
-    ///
-    /// A connection that times out is closed, and the next command opens a new one. Keep this below
-    /// the client's operation timeout (5 s by default) and well below the TTL.
-    pub fn operation_timeout(mut self, limit: Duration) -> Self {
-        self.options.operation_timeout = limit;
-        self
-    }
-
-    /// Sets how long a released lock is reserved for the first waiter. The default is 2 s, and the
-    /// minimum is 1 ms.
-    ///
-    /// A hung waiter delays the queue by this long. A waiter whose process has exited does not
-    /// delay it.
-    pub fn claim_window(mut self, window: Duration) -> Self {
-        self.options.claim_window = window;
-        self
-    }
-
-    /// Sets how long the server keeps a lock's last token. The default is 2 hours, and the minimum
-    /// is 1 s.
-    ///
-    /// Tokens follow the server's clock, so the last one matters only if that clock is set back:
-    /// tokens keep increasing if the step is shorter than this time. It costs one small key for
-    /// each lock used within this time.
-    pub fn token_retention(mut self, time: Duration) -> Self {
-        self.options.token_retention = time;
-        self
-    }
-
-    /// Sets how many replicas must acknowledge each grant and renewal, like `?acks=1` in the URL.
-    /// The default is 0.
-    ///
-    /// A lock survives a failover to a replica that has acknowledged it. That is certain only if
-    /// all replicas must acknowledge, in which case no lock can be acquired while one is
-    /// unreachable. Too few acknowledgments are a transient error.
-    pub fn acks(mut self, replicas: u32) -> Self {
-        self.options.acks = replicas;
-        self
-    }
-
-    /// Sets the maximum TTL on independent servers (`redlock://`), like `?max_ttl=SECONDS` in the
-    /// URL. The default is 60 s, and the minimum is 1 s.
-    ///
-    /// A restarted server may have forgotten locks, so its grants do not count for this long. All
-    /// clients must use the same value.
-    pub fn max_ttl(mut self, longest: Duration) -> Self {
-        self.options.max_ttl = longest;
+        self.prefix = prefix.into();
         self
     }
 
@@ -265,11 +200,16 @@ impl RedisLockBuilder {
 
     pub(crate) fn check_parameters(&self, has_certificates: bool) -> Result<()> {
         let database = self.client.get_connection_info().redis_settings().db();
-        check_ignored("Redis", &self.ignored, |key, value| match key {
-            "url" => value.parse() == Ok(database),
-            "prefix" => value == self.options.prefix,
-            key => key.starts_with("tls.") && has_certificates,
-        })
+        check_ignored(
+            "Redis",
+            &self.settings,
+            &self.ignored,
+            |key, value| match key {
+                "url" => value.parse() == Ok(database),
+                "prefix" => value == self.prefix,
+                key => key.starts_with("tls.") && has_certificates,
+            },
+        )
     }
 
     /// Connects, and logs a warning if the server's settings weaken the guarantees.
@@ -342,15 +282,15 @@ impl RedisLockBuilder {
 
     /// Validates the options. Returns the URL's first server, and all its nodes for a cluster or Redlock.
     fn servers(self) -> Result<(Server, Vec<Server>, Options)> {
-        self.options.check()?;
+        self.check()?;
         self.check_parameters(self.has_certificates)?;
-        warn_ignored("Redis", &self.ignored);
+        warn_ignored("Redis", &self.settings, &self.ignored);
         #[cfg(feature = "tls-no-provider")]
         if let redis::ConnectionAddr::TcpTls { .. } = self.client.get_connection_info().addr() {
             lock_core::backend::tls::ensure_provider()
                 .map_err(|what| Error::InvalidConfig { what: what.into() })?;
         }
-        let limit = self.options.operation_timeout;
+        let limit = self.settings.operation_timeout;
         let sentinels = match &self.sentinel {
             Some(sentinel) => {
                 let master = self.client.get_connection_info();
@@ -365,9 +305,9 @@ impl RedisLockBuilder {
             self.credentials,
             self.certificates,
             limit,
-            self.options.acks,
+            self.settings.acks,
         );
-        let voter = Voter::new(&self.options.prefix, self.options.max_ttl);
+        let voter = Voter::new(&self.prefix, self.settings.max_ttl);
         let named = self.nodes.iter().enumerate().map(|(index, (host, port))| {
             let node = server.node(host, *port);
             match self.logins.get(index) {
@@ -377,7 +317,16 @@ impl RedisLockBuilder {
             }
         });
         let named = named.collect();
-        Ok((server, named, self.options))
+        let options = Options {
+            prefix: self.prefix,
+            settings: self.settings,
+        };
+        Ok((server, named, options))
+    }
+
+    fn check(&self) -> Result<()> {
+        settings::PREFIX.check("prefix", &self.prefix)?;
+        Ok(self.settings.keys().iter().try_for_each(Key::check)?)
     }
 }
 
@@ -399,19 +348,10 @@ fn reason(error: &redis::RedisError) -> String {
     store_error(error).to_string()
 }
 
-impl Options {
-    fn check(&self) -> Result<()> {
-        settings::PREFIX.check("prefix", &self.prefix)?;
-        settings::OPERATION_TIMEOUT.check(self.operation_timeout)?;
-        settings::CLAIM_WINDOW.check(self.claim_window)?;
-        settings::TOKEN_RETENTION.check(self.token_retention)?;
-        settings::MAX_TTL.check(self.max_ttl)?;
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -446,16 +386,17 @@ mod tests {
 
     #[test]
     fn check_rejects_invalid_prefix_and_durations() {
-        let check = |change: fn(&mut Options)| {
-            let mut options = Options::default();
-            change(&mut options);
-            options.check().is_err()
+        let check = |change: fn(RedisLockBuilder) -> RedisLockBuilder| {
+            let builder = RedisLockBuilder::from_url("redis://h").unwrap();
+            change(builder).check().is_err()
         };
-        assert!(!check(|_| {}));
-        assert!(check(|o| o.prefix = "{x}".into()));
-        assert!(check(|o| o.prefix = String::new()));
-        assert!(check(|o| o.operation_timeout = Duration::ZERO));
-        assert!(check(|o| o.claim_window = Duration::MAX));
-        assert!(check(|o| o.token_retention = Duration::from_millis(1)));
+        assert!(!check(|builder| builder));
+        assert!(check(|builder| builder.prefix("{x}")));
+        assert!(check(|builder| builder.prefix("")));
+        assert!(check(|builder| builder.operation_timeout(Duration::ZERO)));
+        assert!(check(|builder| builder.claim_window(Duration::MAX)));
+        assert!(check(
+            |builder| builder.token_retention(Duration::from_millis(1))
+        ));
     }
 }

@@ -47,7 +47,10 @@ impl Node {
             capabilities.max_ttl = Ttl::new(voter.max_ttl).unwrap_or(Ttl::MAX);
             capabilities.max_ttl_setting = Some("`redis.max_ttl`");
         }
-        let scripts = Arc::new(Scripts::new(options.claim_window, options.token_retention));
+        let scripts = Arc::new(Scripts::new(
+            options.settings.claim_window,
+            options.settings.token_retention,
+        ));
         let may_batch = Arc::new(AtomicBool::new(is_single));
         let format = Format {
             prefix: options.prefix.clone(),
@@ -86,7 +89,7 @@ impl Node {
             &batcher.connection,
             options.prefix.clone(),
             channel_prefix,
-            options.claim_window,
+            options.settings.claim_window,
             waiters.clone(),
         );
         Self {

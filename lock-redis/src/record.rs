@@ -40,7 +40,7 @@
 //! after a restart or failover, so that its former waiters in an old copy of a queue count as dead. On a cluster, the `ID`
 //! ends with `@` and the node's `run_id`, so that another node does not take the waiter for dead. The database number
 //! is included because pub/sub ignores databases. A message is a space-separated list: `HOLD` means retry now, and
-//! `+HOLD` means retry after the claim window. Clients must also accept `HOLD=TOKEN@MICROS` for the former. The channel
+//! `+HOLD` means retry after the claim window. The channel
 //! `-` marks a polling waiter. A release may name its own channel to receive those notifications in the reply.
 //!
 //! # Operations
@@ -59,7 +59,7 @@
 //!   It reserves the lock for the claim window and notifies the waiter, which must then acquire the full lease. With an
 //!   empty queue, it deletes `claim`. If `claim` has expired, it first *probes* all waiters with the channel `offered`:
 //!   it notifies each and prepends `00` to its `PID`, or removes it if those zeros are already there. A waiter's next
-//!   attempt removes the zeros. `offered` is only a hint, which versions before 0.1.7 neither read nor update.
+//!   attempt removes the zeros. `offered` is only a hint, and can be missing.
 //!
 //! # Shared locks
 //!

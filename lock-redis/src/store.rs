@@ -5,10 +5,11 @@ use std::{fmt, num::NonZeroU32, sync::Arc};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use lock_core::{
-    Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
-    LockKey, LockPage, Majority, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError,
+    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
+    LockInfo, LockKey, LockPage, Majority, OwnerId, Page, Release, Renewal, Result, StoreError,
     Ticket,
-    backend::{Holds, Modes, Operations, RenewalResult, Renewed},
+    backend::{Modes, RenewByMode, only},
+    store::Composition,
 };
 use redis::Client;
 
@@ -163,94 +164,61 @@ fn log_warnings(found: &Capabilities, server: &dyn fmt::Debug) {
     }
 }
 
-impl Operations for RedisLock {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        let attempt = |node: Arc<Node>| async move { node.acquire_in(claim, mode).await };
+impl RenewByMode for RedisLock {
+    async fn renew_exclusive(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        match &self.0 {
+            Deployment::Server(node) => with_store_errors(node.renew_all(claims).await),
+            Deployment::Cluster(cluster) => cluster.renew_all(claims).await,
+        }
+    }
+
+    async fn renew_shared(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        match &self.0 {
+            Deployment::Server(node) => {
+                let renewals = claims.iter().map(|claim| node.renew_member(claim));
+                with_store_errors(join_all(renewals).await)
+            }
+            Deployment::Cluster(cluster) => cluster.renew_shared(claims).await,
+        }
+    }
+}
+
+fn with_store_errors(results: Vec<Result<Renewal, Failure>>) -> Vec<Result<Renewal, StoreError>> {
+    results.into_iter().map(|result| Ok(result?)).collect()
+}
+
+#[async_trait]
+impl DistributedLock for RedisLock {
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        let attempt = |node: Arc<Node>| async move { node.acquire_in(claim).await };
         self.with_node(&claim.key, RetryPolicy::Always, attempt)
             .await
     }
 
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        match (&self.0, holds) {
-            (Deployment::Server(node), Holds::Exclusive(claims)) => {
-                Renewed::all(node.renew_all(claims).await)
-            }
-            (Deployment::Server(node), Holds::Shared(claims)) => {
-                let renewals = claims
-                    .iter()
-                    .map(|(claim, mode)| node.renew_member(claim, *mode));
-                Renewed::all(join_all(renewals).await)
-            }
-            (Deployment::Cluster(cluster), Holds::Exclusive(claims)) => {
-                Renewed::all(cluster.renew_all(claims).await)
-            }
-            (Deployment::Cluster(cluster), Holds::Shared(claims)) => {
-                Renewed::all(cluster.renew_shared(claims).await)
-            }
-        }
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        only(self.renew_all(std::slice::from_ref(claim)).await)
     }
 
-    async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        self.renew_by_mode(claims).await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         let release = |node: Arc<Node>| async move {
             node.batcher.connection.check_before_release().await;
-            node.release_in(claim, mode).await
+            node.release_in(claim).await
         };
         match &self.0 {
             Deployment::Server(node) => Ok(release(node.clone()).await?),
             Deployment::Cluster(cluster) => Box::pin(cluster.release(claim, release)).await,
         }
     }
-}
-
-#[async_trait]
-impl DistributedLock for RedisLock {
-    // Generates `try_acquire`, `try_acquire_shared`, `renew`, `renew_all`, `renew_shared`, `release` and
-    // `release_shared` from the `Operations` implementation above.
-    lock_core::adapt_operations!();
 
     fn capabilities(&self) -> Capabilities {
         match &self.0 {
             Deployment::Server(node) => node.capabilities().clone(),
             Deployment::Cluster(cluster) => cluster.capabilities().clone(),
         }
-    }
-
-    async fn try_acquire_above(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        let attempt = |node: Arc<Node>| async move {
-            node.try_acquire_above(claim, mode, token, Backing::Unknown)
-                .await
-        };
-        self.with_node(&claim.key, RetryPolicy::Always, attempt)
-            .await
-    }
-
-    async fn restore_vote(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        let attempt = |node: Arc<Node>| async move {
-            node.try_acquire_above(claim, mode, token, Backing::Majority)
-                .await
-        };
-        self.with_node(&claim.key, RetryPolicy::Always, attempt)
-            .await
-    }
-
-    async fn replace_ticket(
-        &self,
-        current: FencingToken,
-        ticket: &Ticket,
-    ) -> Result<(), StoreError> {
-        let replace = |node: Arc<Node>| async move { node.replace_ticket(current, ticket).await };
-        self.with_node(&ticket.key, RetryPolicy::Always, replace)
-            .await
     }
 
     async fn inspect_group(&self, key: &LockKey) -> Result<GroupInfo, StoreError> {
@@ -352,5 +320,47 @@ impl DistributedLock for RedisLock {
             Deployment::Cluster(cluster) => cluster.close(),
         }
         Ok(())
+    }
+
+    fn composition(&self) -> &dyn Composition {
+        self
+    }
+}
+
+#[async_trait]
+impl Composition for RedisLock {
+    async fn try_acquire_above(
+        &self,
+        claim: &Claim,
+        token: FencingToken,
+    ) -> Result<Attempt, StoreError> {
+        let attempt = |node: Arc<Node>| async move {
+            node.try_acquire_above(claim, token, Backing::Unknown).await
+        };
+        self.with_node(&claim.key, RetryPolicy::Always, attempt)
+            .await
+    }
+
+    async fn restore_vote(
+        &self,
+        claim: &Claim,
+        token: FencingToken,
+    ) -> Result<Attempt, StoreError> {
+        let attempt = |node: Arc<Node>| async move {
+            node.try_acquire_above(claim, token, Backing::Majority)
+                .await
+        };
+        self.with_node(&claim.key, RetryPolicy::Always, attempt)
+            .await
+    }
+
+    async fn replace_ticket(
+        &self,
+        current: FencingToken,
+        ticket: &Ticket,
+    ) -> Result<(), StoreError> {
+        let replace = |node: Arc<Node>| async move { node.replace_ticket(current, ticket).await };
+        self.with_node(&ticket.key, RetryPolicy::Always, replace)
+            .await
     }
 }

@@ -10,7 +10,7 @@ use lock_core::backend::{
 };
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
 
-use crate::error::store_error;
+use crate::{error::store_error, settings::RedisConfig};
 
 /// The contents of a URL.
 #[derive(Debug)]
@@ -85,7 +85,7 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
     let Some(parts) = Parts::split_with_host_fragments(url) else {
         return single(url, false);
     };
-    let scheme = parts.scheme.to_ascii_lowercase().replace('+', "-");
+    let scheme = parts.scheme.to_ascii_lowercase();
     let is_secure = scheme.starts_with("rediss") || matches!(&*scheme, "redlocks" | "valkeys");
     let query = without_tls_requests(parts.query);
     let server = Parts {
@@ -98,7 +98,9 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
         ..parts
     };
     match &*scheme {
-        "redis-sentinel" | "rediss-sentinel" => sentinels(server),
+        "redis+sentinel" | "rediss+sentinel" | "redis-sentinel" | "rediss-sentinel" => {
+            sentinels(server)
+        }
         "redis-cluster" | "rediss-cluster" => cluster(server),
         "redlock" | "redlocks" => redlock(server),
         "redis" | "rediss" | "valkey" | "valkeys" => single(
@@ -197,7 +199,7 @@ fn sentinels(parts: Parts<'_>) -> Result<Target, String> {
     for (name, value) in pairs(parts.query) {
         match &*name {
             "acks" => acks = parse_acks(&value)?,
-            "sentinelMasterId" | "service_name" => config.name = value,
+            "sentinelMasterId" => config.name = value,
             "sentinel_username" => config.user = Some(value),
             "sentinel_password" => config.password = Some(value),
             _ => {
@@ -205,7 +207,7 @@ fn sentinels(parts: Parts<'_>) -> Result<Target, String> {
                 return Err(format!(
                     "its parameter {name:?} is unknown; expected one of sentinelMasterId, \
                      sentinel_username, sentinel_password and acks{}",
-                    advice("Redis", &name)
+                    advice("Redis", &RedisConfig::default(), &name)
                 ));
             }
         }
@@ -309,7 +311,7 @@ mod tests {
         for url in [
             "redis-sentinel://me:pass%20word@a:1,b/3?sentinelMasterId=main",
             "redis+sentinel://me:pass%20word@a:1,b/main/3",
-            "REDIS-sentinel://me:pass%20word@a:1,b/3?service_name=main",
+            "REDIS-sentinel://me:pass%20word@a:1,b/3?sentinelMasterId=main",
         ] {
             let (master, sentinel) = sentinel(url);
             assert_eq!(sentinel.name, "main", "{url}");

@@ -6,11 +6,18 @@ use std::{
 };
 
 use etcetera::BaseStrategy;
-use lock_core::{StoreError, backend::Boxed};
+use lock_core::{
+    StoreError,
+    backend::{
+        Boxed,
+        config::{Key, Keys},
+        parameter::advice,
+    },
+};
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-use crate::{SqliteLock, handle, settings};
+use crate::{SqliteLock, handle, settings::SqliteConfig};
 
 /// A builder for a [`SqliteLock`].
 ///
@@ -27,27 +34,8 @@ use crate::{SqliteLock, handle, settings};
 #[must_use = "nothing is opened before `open`"]
 pub struct SqliteLockBuilder {
     pub(crate) path: PathBuf,
-    pub(crate) settings: Settings,
+    pub(crate) settings: SqliteConfig,
     create_directory: bool,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Settings {
-    pub(crate) busy_timeout: Duration,
-    pub(crate) poll_interval: Duration,
-    pub(crate) claim_window: Duration,
-    pub(crate) forget_after: Duration,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            busy_timeout: settings::BUSY_TIMEOUT.default,
-            poll_interval: settings::POLL_INTERVAL.default,
-            claim_window: settings::CLAIM_WINDOW.default,
-            forget_after: settings::FORGET_AFTER.default,
-        }
-    }
 }
 
 impl SqliteLockBuilder {
@@ -56,7 +44,7 @@ impl SqliteLockBuilder {
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {
             path: path.into(),
-            settings: Settings::default(),
+            settings: SqliteConfig::default(),
             create_directory: false,
         }
     }
@@ -139,7 +127,7 @@ impl SqliteLockBuilder {
                     ));
                 }
                 _ => {
-                    let advice = lock_core::backend::parameter::advice("SQLite", &name);
+                    let advice = advice("SQLite", &builder.settings, &name);
                     return Err(invalid(format!("there is no parameter {name:?}{advice}")));
                 }
             }
@@ -151,40 +139,6 @@ impl SqliteLockBuilder {
     /// Returns the path of the file, which may not exist yet.
     pub fn path(&self) -> &Path {
         &self.path
-    }
-
-    /// Sets how long a call waits while another program has the file locked, up to 1 minute. The
-    /// default is 3 s.
-    pub fn busy_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.busy_timeout = timeout;
-        self
-    }
-
-    /// Sets how often a process with waiters polls the file, from 1 ms to 1 s. The default is
-    /// 10 ms.
-    ///
-    /// Polling happens only while the file is changing, or if the system does not report changes.
-    pub fn poll_interval(mut self, interval: Duration) -> Self {
-        self.settings.poll_interval = interval;
-        self
-    }
-
-    /// Sets how long an unresponsive waiter keeps its queue position, from 0.1 s to 10 s. The
-    /// default is 1.9 s.
-    ///
-    /// A killed waiter delays the queue by this long.
-    pub fn claim_window(mut self, window: Duration) -> Self {
-        self.settings.claim_window = window;
-        self
-    }
-
-    /// Sets how long a lock must be idle before its row may be deleted, up to 10 years. The default
-    /// is 1 day.
-    ///
-    /// Later grants still get larger tokens.
-    pub fn forget_after(mut self, idle: Duration) -> Self {
-        self.settings.forget_after = idle;
-        self
     }
 
     /// Opens the file, creating it and its tables if they are missing.
@@ -223,10 +177,7 @@ impl SqliteLockBuilder {
     }
 
     fn check(&self) -> Result<(), StoreError> {
-        settings::BUSY_TIMEOUT.check(self.settings.busy_timeout)?;
-        settings::POLL_INTERVAL.check(self.settings.poll_interval)?;
-        settings::CLAIM_WINDOW.check(self.settings.claim_window)?;
-        settings::FORGET_AFTER.check(self.settings.forget_after)?;
+        self.settings.keys().iter().try_for_each(Key::check)?;
         let path = self.path.to_str();
         if path.is_none_or(|path| path.is_empty() || path.contains('\0')) {
             return Err(StoreError::permanent(format!(

@@ -1,7 +1,6 @@
 //! A handle to a file: its connections and its waiters.
 
 use crate::{
-    builder::Settings,
     connection::{Connection, File},
     disk,
     error::invalid_value_error,
@@ -9,6 +8,7 @@ use crate::{
     ops::shared::GroupRows,
     record::InvalidValue,
     schema,
+    settings::SqliteConfig,
     wait::{
         claims::HandleId,
         waiters::{Waiters, waiters_of},
@@ -34,7 +34,7 @@ use std::{
 /// It uses one connection for writing and one for reading, regardless of the number of locks and
 /// waiters.
 pub struct SqliteLock {
-    pub(crate) settings: Settings,
+    pub(crate) settings: SqliteConfig,
     pub(crate) writer: Connection,
     pub(crate) reader: Connection,
     pub(crate) waiters: Arc<Waiters>,
@@ -109,7 +109,7 @@ impl SqliteLock {
     }
 }
 
-pub(crate) async fn open(path: PathBuf, settings: Settings) -> Result<SqliteLock, StoreError> {
+pub(crate) async fn open(path: PathBuf, settings: SqliteConfig) -> Result<SqliteLock, StoreError> {
     let file = File::new(path, settings.busy_timeout);
     let mut session = file.with_timeout(schema::open(&file)).await?;
     let version = schema::sqlite_version(&mut session.connection).await;

@@ -1,37 +1,50 @@
-//! The ranges and defaults of the settings.
+//! The settings, with their defaults and ranges.
 
 use std::time::Duration;
 
-use lock_core::backend::Setting;
+use lock_core::backend::config::duration::{self, DAY, MILLISECOND, MINUTE, SECOND};
 
-pub(crate) const BUSY_TIMEOUT: Setting<Duration> = Setting {
-    name: "busy_timeout",
-    min: Duration::ZERO,
-    max: Duration::from_secs(60),
-    default: Duration::from_secs(3),
-    about: "How long to wait for a locked database file.",
-};
+use crate::SqliteLockBuilder;
 
-pub(crate) const POLL_INTERVAL: Setting<Duration> = Setting {
-    name: "poll_interval",
-    min: Duration::from_millis(1),
-    max: Duration::from_secs(1),
-    default: Duration::from_millis(10),
-    about: "How often waiters poll the file for changes.",
-};
+lock_core::declare_settings! {
+    /// The `sqlite` section of the settings, with the options of [`SqliteLockBuilder`].
+    pub struct SqliteConfig for SqliteLockBuilder {
+        /// How long a call waits while another program has the file locked.
+        #[serde(deserialize_with = "duration::required")]
+        pub busy_timeout: Duration {
+            default: 3 * SECOND,
+            range: Duration::ZERO..=MINUTE,
+            setter: busy_timeout(Duration),
+        }
 
-pub(crate) const CLAIM_WINDOW: Setting<Duration> = Setting {
-    name: "claim_window",
-    min: Duration::from_millis(100),
-    max: Duration::from_secs(10),
-    default: Duration::from_millis(1900),
-    about: "How long an unresponsive waiter keeps its queue position.",
-};
+        /// How often waiters poll the file for changes.
+        ///
+        /// Polling happens only while the file is changing, or if the system does not report changes.
+        #[serde(deserialize_with = "duration::required")]
+        pub poll_interval: Duration {
+            default: 10 * MILLISECOND,
+            range: MILLISECOND..=SECOND,
+            setter: poll_interval(Duration),
+        }
 
-pub(crate) const FORGET_AFTER: Setting<Duration> = Setting {
-    name: "forget_after",
-    min: Duration::ZERO,
-    max: Duration::from_secs(10 * 366 * 24 * 60 * 60),
-    default: Duration::from_secs(24 * 60 * 60),
-    about: "Idle time before a lock's row may be deleted.",
-};
+        /// How long an unresponsive waiter keeps its queue position.
+        ///
+        /// A killed waiter delays the queue by this long.
+        #[serde(deserialize_with = "duration::required")]
+        pub claim_window: Duration {
+            default: 1900 * MILLISECOND,
+            range: 100 * MILLISECOND..=10 * SECOND,
+            setter: claim_window(Duration),
+        }
+
+        /// Idle time before a lock's row may be deleted.
+        ///
+        /// Later grants still get larger tokens.
+        #[serde(deserialize_with = "duration::required")]
+        pub forget_after: Duration {
+            default: DAY,
+            range: Duration::ZERO..=3660 * DAY,
+            setter: forget_after(Duration),
+        }
+    }
+}

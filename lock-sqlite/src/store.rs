@@ -9,9 +9,9 @@ use std::{
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use lock_core::{
-    Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
-    LockKey, LockPage, Mode, OwnerId, Page, Release, SharedAttempt, StoreError,
-    backend::{Holds, Modes, Operations, RenewalResult, Renewed},
+    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
+    LockInfo, LockKey, LockPage, OwnerId, Page, Release, Renewal, StoreError,
+    backend::{Modes, RenewByMode, only},
 };
 
 use crate::{
@@ -50,42 +50,43 @@ impl SqliteLock {
     }
 }
 
-impl Operations for SqliteLock {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        if !mode.is_exclusive() {
-            self.ensure_sharing().await?;
-        }
-        self.acquire_in(claim, mode).await
+impl RenewByMode for SqliteLock {
+    async fn renew_exclusive(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        self.renew_batches(claims).await
     }
 
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        let claims = match holds {
-            Holds::Exclusive(claims) => return Renewed::all(self.renew_batches(claims).await),
-            Holds::Shared(claims) => claims,
-        };
+    async fn renew_shared(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
         if let Err(error) = self.ensure_sharing().await {
             return vec![Err(error); claims.len()];
         }
         // Concurrent renewals of one lock share a read and a write.
-        let renewals = claims
-            .iter()
-            .map(|(claim, mode)| self.renew_member(claim, *mode));
-        Renewed::all(join_all(renewals).await)
-    }
-
-    async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
-        if !mode.is_exclusive() {
-            self.ensure_sharing().await?;
-        }
-        self.release_in(claim, mode).await
+        join_all(claims.iter().map(|claim| self.renew_member(claim))).await
     }
 }
 
 #[async_trait]
 impl DistributedLock for SqliteLock {
-    // Generates `try_acquire`, `try_acquire_shared`, `renew`, `renew_all`, `renew_shared`, `release` and
-    // `release_shared` from the `Operations` implementation above.
-    lock_core::adapt_operations!();
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        if !claim.mode.is_exclusive() {
+            self.ensure_sharing().await?;
+        }
+        self.acquire_in(claim).await
+    }
+
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        only(self.renew_all(std::slice::from_ref(claim)).await)
+    }
+
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        self.renew_by_mode(claims).await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        if !claim.mode.is_exclusive() {
+            self.ensure_sharing().await?;
+        }
+        self.release_in(claim).await
+    }
 
     fn capabilities(&self) -> Capabilities {
         self.capabilities.clone()
@@ -151,7 +152,7 @@ impl DistributedLock for SqliteLock {
             return Err(StoreError::closed());
         }
         Ok(Arc::new(
-            open(self.file.path.to_path_buf(), self.settings).await?,
+            open(self.file.path.to_path_buf(), self.settings.clone()).await?,
         ))
     }
 

@@ -5,18 +5,21 @@ use std::{
     future::ready,
     panic::{RefUnwindSafe, UnwindSafe},
     sync::Arc,
-    time::Duration,
 };
 
 use lock_core::{
     Error, Result, StoreError,
-    backend::{Boxed, Credentials, DEFAULT_PREFIX},
+    backend::{
+        Boxed, Credentials, DEFAULT_PREFIX,
+        config::{Key, Keys},
+    },
 };
 
 #[cfg(feature = "tls-no-provider")]
 use crate::connection::tls::{Certificates, Tls};
 use crate::{
-    ZooKeeperLock, settings,
+    ZooKeeperLock,
+    settings::{self, ZooKeeperConfig},
     url::{self, Auth},
 };
 
@@ -57,7 +60,7 @@ pub struct ZooKeeperLockBuilder {
     /// The parent path of the prefix node, such as `/apps/x`; may be empty.
     chroot: String,
     prefix: String,
-    pub(crate) operation_timeout: Duration,
+    pub(crate) settings: ZooKeeperConfig,
 }
 
 // Only the credentials callback prevents the auto traits, and it is never mutated.
@@ -70,7 +73,7 @@ impl fmt::Debug for ZooKeeperLockBuilder {
         f.debug_struct("ZooKeeperLockBuilder")
             .field("members", &self.members)
             .field("root", &self.root())
-            .field("operation_timeout", &self.operation_timeout)
+            .field("settings", &self.settings)
             .finish_non_exhaustive()
     }
 }
@@ -93,7 +96,7 @@ impl ZooKeeperLockBuilder {
             files: None,
             chroot: target.chroot,
             prefix: DEFAULT_PREFIX.to_owned(),
-            operation_timeout: settings::OPERATION_TIMEOUT.default,
+            settings: ZooKeeperConfig::default(),
         };
         Ok(match target.login {
             Some(login) => Self {
@@ -109,13 +112,6 @@ impl ZooKeeperLockBuilder {
     /// It must be a valid node name of 1 to 100 bytes. Locks with different prefixes are isolated.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.prefix = prefix.into();
-        self
-    }
-
-    /// Sets the timeout for one request, including connecting. The default is 3 s, and it must be
-    /// greater than zero.
-    pub fn operation_timeout(mut self, limit: Duration) -> Self {
-        self.operation_timeout = limit;
         self
     }
 
@@ -235,7 +231,7 @@ impl ZooKeeperLockBuilder {
     }
 
     pub(crate) fn check(&self) -> Result<()> {
-        settings::OPERATION_TIMEOUT.check(self.operation_timeout)?;
+        self.settings.keys().iter().try_for_each(Key::check)?;
         settings::PREFIX.check("prefix", &self.prefix)?;
         if self.auth.is_some() && self.login.is_none() {
             let what = "the ZooKeeper URL has the parameter `auth`, but no user and password";

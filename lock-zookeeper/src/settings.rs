@@ -1,16 +1,26 @@
-//! The ranges and defaults of the settings.
+//! The settings, with their defaults and ranges.
 
 use std::time::Duration;
 
-use lock_core::backend::{NameRule, Setting};
-
-pub(crate) const OPERATION_TIMEOUT: Setting<Duration> = Setting {
-    name: "operation_timeout",
-    min: Duration::from_millis(1),
-    max: Duration::from_secs(60 * 60),
-    default: Duration::from_secs(3),
-    about: "Request timeout, including connecting.",
+use lock_core::backend::{
+    NameRule,
+    config::duration::{self, HOUR, MILLISECOND, SECOND},
 };
+
+use crate::ZooKeeperLockBuilder;
+
+lock_core::declare_settings! {
+    /// The `zookeeper` section of the settings, with the options of [`ZooKeeperLockBuilder`].
+    pub struct ZooKeeperConfig for ZooKeeperLockBuilder {
+        /// Request timeout, including connecting.
+        #[serde(deserialize_with = "duration::required")]
+        pub operation_timeout: Duration {
+            default: 3 * SECOND,
+            range: MILLISECOND..=HOUR,
+            setter: operation_timeout(Duration),
+        }
+    }
+}
 
 pub(crate) const PREFIX: NameRule = NameRule {
     expected: "1 to 100 bytes that form a valid node name",

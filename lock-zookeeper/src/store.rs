@@ -12,11 +12,12 @@ use std::{
 use async_trait::async_trait;
 use futures_util::future::{join, join_all};
 use lock_core::{
-    Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo, LockInfo,
-    LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, StoreError,
+    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
+    LockInfo, LockKey, LockPage, OwnerId, Page, Release, Renewal, Result, StoreError,
     backend::{
-        Holds, KeyBatcher, Operations, RenewalResult, Renewed,
+        KeyBatcher,
         connection::{is_renewal, reply_timeout, timed_out},
+        only,
     },
 };
 
@@ -138,43 +139,42 @@ async fn with_timeout<T>(
     })
 }
 
-impl Operations for ZooKeeperLock {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+#[async_trait]
+impl DistributedLock for ZooKeeperLock {
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
         tokio::select! {
             biased;
-            attempt = self.with_operation_timeout(self.shared.attempt(claim, mode)) => attempt,
+            attempt = self.with_operation_timeout(self.shared.attempt(claim)) => attempt,
             // Fail fast in an outage, except for a waiter, which would only retry.
             error = self.shared.sessions.outage(), if !claim.queue => Err(error),
         }
     }
 
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        let own = holds.iter().filter(|_| is_renewal());
-        let own = Vec::from_iter(own.map(|(claim, _)| claim.hold));
-        let _try = self.shared.renewing.begin(own).await;
-        // A session pipelines the requests.
-        let renew = |(claim, mode)| {
-            self.with_retries(move || async move {
-                Ok(match holds {
-                    Holds::Exclusive(_) => Renewed::from(self.shared.renew(claim, mode).await?),
-                    Holds::Shared(_) => self.shared.renew_member(claim, mode).await?.into(),
-                })
-            })
-        };
-        join_all(Vec::from_iter(holds.iter().map(renew))).await
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        only(self.renew_all(std::slice::from_ref(claim)).await)
     }
 
-    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        let own = claims.iter().filter(|_| is_renewal());
+        let own = Vec::from_iter(own.map(|claim| claim.hold));
+        let _try = self.shared.renewing.begin(own).await;
+        // A session pipelines the requests.
+        let renewals = claims.iter().map(|claim| {
+            self.with_retries(move || async move {
+                if claim.mode.is_exclusive() {
+                    self.shared.renew(claim).await
+                } else {
+                    self.shared.renew_member(claim).await
+                }
+            })
+        });
+        join_all(Vec::from_iter(renewals)).await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         self.with_operation_timeout(self.shared.release(claim))
             .await
     }
-}
-
-#[async_trait]
-impl DistributedLock for ZooKeeperLock {
-    // Generates `try_acquire`, `try_acquire_shared`, `renew`, `renew_all`, `renew_shared`, `release` and
-    // `release_shared` from the `Operations` implementation above.
-    lock_core::adapt_operations!();
 
     fn capabilities(&self) -> Capabilities {
         self.shared.capabilities.clone()

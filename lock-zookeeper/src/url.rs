@@ -10,7 +10,7 @@ use lock_core::backend::{
 use rustls::pki_types::ServerName;
 use url::Url;
 
-use crate::settings::is_name;
+use crate::settings::{ZooKeeperConfig, is_name};
 
 const DEFAULT_PORT: u16 = 2181;
 
@@ -75,7 +75,7 @@ pub(crate) fn parse(url: &str) -> Result<Target, String> {
         Some("auth=digest") => Some(Auth::Digest),
         Some("auth=sasl") => Some(Auth::Sasl),
         Some(query) => {
-            let advice = advice_for_query("ZooKeeper", query);
+            let advice = advice_for_query("ZooKeeper", &ZooKeeperConfig::default(), query);
             return Err(format!(
                 "its parameters can only be `auth=digest` or `auth=sasl`{advice}"
             ));

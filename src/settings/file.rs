@@ -1,21 +1,24 @@
 //! Reads a settings file.
 
 use std::{
-    collections::HashMap,
+    collections::HashSet,
     fmt, fs,
     io::{self, ErrorKind, Read},
     path::Path,
 };
 
-use config::{Config, File, FileFormat, Map, Value, ValueKind};
 use lock_core::backend::config::InvalidSetting;
 use serde::{
     Deserialize, Deserializer,
     de::{IgnoredAny, MapAccess, Visitor},
 };
-use yaml_rust2::{Event, parser::Parser};
+use serde_saphyr::{MergeKeyPolicy, budget::BudgetBreach};
 
-use super::{keys::KEYS, load::invalid};
+use super::{
+    keys,
+    load::invalid,
+    value::{Value, Values},
+};
 use crate::Result;
 
 /// The size limit of a file, also after YAML aliases are expanded.
@@ -25,12 +28,12 @@ const MAX_BYTES: usize = 1 << 20;
 const MAX_DEPTH: usize = 32;
 
 /// Reads the values of a file; `None` if it is missing and not required.
-pub(super) fn read(path: &Path, required: bool) -> Result<Option<Map<String, Value>>> {
+pub(super) fn read(path: &Path, required: bool) -> Result<Option<Values>> {
     let extension = path.extension().unwrap_or_default().to_string_lossy();
-    let format = match &*extension.to_lowercase() {
-        "toml" => FileFormat::Toml,
-        "yaml" | "yml" => FileFormat::Yaml,
-        "json" => FileFormat::Json,
+    let parse: fn(&str) -> Result<Node, String> = match &*extension.to_lowercase() {
+        "toml" => |text| toml::from_str(text).map_err(|error| without_excerpt(&error.to_string())),
+        "yaml" | "yml" => parse_yaml,
+        "json" => |text| serde_json::from_str(text).map_err(|error| error.to_string()),
         _ => {
             return Err(invalid(format!(
                 "{}: the name must end in .toml, .yaml, .yml or .json",
@@ -45,24 +48,12 @@ pub(super) fn read(path: &Path, required: bool) -> Result<Option<Map<String, Val
         Err(error) => return Err(unreadable(&error.to_string())),
     };
     let text = decode(&bytes).map_err(unreadable)?;
-    if format == FileFormat::Yaml {
-        check_yaml(text).map_err(unreadable)?;
-    }
-    let values = Config::builder()
-        .add_source(File::from_str(text, format))
-        .build()
-        .and_then(|config| config.cache.into_table())
-        .map_err(|error| unreadable(&without_excerpt(&error.to_string())))?;
-    let duplicate = match format {
-        FileFormat::Json => JsonKeys::of(text).first_duplicate(),
-        // The parsers of the other formats check this.
-        _ => None,
+    let Node::Table(table) = parse(text).map_err(|error| unreadable(&error))? else {
+        return Err(unreadable("it must consist of keys with their values"));
     };
-    match duplicate {
-        Some(name) => Err(InvalidSetting::new(&name, "it is set twice")),
-        None => check_strings(&values, text),
-    }
-    .map_err(|error| invalid(format!("{error} (in {})", path.display())))?;
+    let in_file = |error| invalid(format!("{error} (in {})", path.display()));
+    let values = flatten(table).map_err(in_file)?;
+    check_strings(&values, text).map_err(in_file)?;
     Ok(Some(values))
 }
 
@@ -76,38 +67,39 @@ fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Rejects YAML that would exhaust the stack or memory, because the loader recurses and expands aliases by copying.
-/// Syntax errors are left to the loader.
-fn check_yaml(text: &str) -> Result<(), &'static str> {
-    let mut parser = Parser::new_from_str(text);
-    // `open` has the anchor and starting size of each open collection. `anchored` has the size of each anchored node.
-    let (mut open, mut anchored) = (Vec::new(), HashMap::new());
-    let mut size = 0;
-    while let Ok((event, _)) = parser.next_token() {
-        match event {
-            Event::StreamEnd => break,
-            Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
-                open.push((anchor, size));
-                size += 1;
-            }
-            Event::SequenceEnd | Event::MappingEnd => {
-                anchored.extend(open.pop().map(|(anchor, before)| (anchor, size - before)));
-            }
-            Event::Scalar(value, _, anchor, _) => {
-                anchored.insert(anchor, value.len().max(1));
-                size += value.len().max(1);
-            }
-            Event::Alias(anchor) => size += anchored.get(&anchor).unwrap_or(&1),
-            _ => {}
-        }
-        if open.len() > MAX_DEPTH {
-            return Err("it is nested more than 32 levels deep");
-        }
-        if size > MAX_BYTES {
-            return Err("it is larger than 1 MiB once its aliases are expanded");
-        }
+fn parse_yaml(text: &str) -> Result<Node, String> {
+    let options = serde_saphyr::options! {
+        budget: serde_saphyr::budget! { max_depth: MAX_DEPTH, max_total_scalar_bytes: MAX_BYTES },
+        // An excerpt may contain a password.
+        with_snippet: false,
+        // As in YAML 1.2, `on`, `1_000` and `0X1F` are strings, and `<<` is an ordinary key.
+        strict_booleans: true,
+        allow_numeric_underscores: false,
+        lowercase_radix_prefixes_only: true,
+        merge_keys: MergeKeyPolicy::AsOrdinary,
+        // A string is taken as it is written.
+        ignore_binary_tag_for_string: true,
+    };
+    match serde_saphyr::from_str_with_options(text, options) {
+        // A file with only comments.
+        Ok(Node::Null) => Ok(Node::Table(Table::default())),
+        Ok(node) => Ok(node),
+        Err(error) => Err(describe_yaml_error(&error)),
     }
-    Ok(())
+}
+
+fn describe_yaml_error(error: &serde_saphyr::Error) -> String {
+    use serde_saphyr::Error::{AliasError, Budget};
+    match error {
+        AliasError { error, .. } => describe_yaml_error(error),
+        Budget {
+            breach: BudgetBreach::Depth { .. },
+            ..
+        } => format!("it is nested more than {MAX_DEPTH} levels deep"),
+        Budget { .. } => "it is larger than 1 MiB once its aliases are expanded".to_owned(),
+        // The default format is for programmers, and recommends the parser's options.
+        other => other.render_with_formatter(&serde_saphyr::UserMessageFormatter),
+    }
 }
 
 /// Decodes a file as UTF-8. Editors on Windows may add a byte order mark, or write UTF-16.
@@ -119,83 +111,105 @@ fn decode(bytes: &[u8]) -> Result<&str, &'static str> {
     Ok(text.strip_prefix('\u{feff}').unwrap_or(text))
 }
 
-/// The dotted keys of a JSON object, to detect duplicates. The parser would silently keep the last one.
-#[derive(Default)]
-struct JsonKeys(Vec<String>);
-
+/// A value in any of the formats.
 #[derive(Deserialize)]
-#[serde(untagged)]
-enum Member {
-    Section(JsonKeys),
-    Value(IgnoredAny),
+#[serde(
+    untagged,
+    expecting = "it has a key that is not a string, or a number that is not finite"
+)]
+enum Node {
+    Null,
+    Flag(bool),
+    Number(serde_json::Number),
+    Text(String),
+    List(#[expect(dead_code, reason = "no setting is a list")] Vec<IgnoredAny>),
+    Date(toml::value::Datetime),
+    Table(Table),
 }
 
-impl JsonKeys {
-    fn of(json: &str) -> Self {
-        serde_json::from_str(json).unwrap_or_default()
-    }
+/// Keys and values in their order. A map would hide a duplicate key, which the JSON parser accepts.
+#[derive(Default)]
+struct Table(Vec<(String, Node)>);
 
-    fn first_duplicate(mut self) -> Option<String> {
-        self.0.sort();
-        let duplicate = self.0.windows(2).find(|pair| pair[0] == pair[1])?;
-        Some(duplicate[0].clone())
-    }
-}
-
-impl<'de> Deserialize<'de> for JsonKeys {
+impl<'de> Deserialize<'de> for Table {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         from.deserialize_map(Self::default())
     }
 }
 
-impl<'de> Visitor<'de> for JsonKeys {
+impl<'de> Visitor<'de> for Table {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
+        f.write_str("keys with their values")
     }
 
-    fn visit_map<A: MapAccess<'de>>(mut self, mut members: A) -> Result<Self, A::Error> {
-        while let Some((name, member)) = members.next_entry::<String, Member>()? {
-            if let Member::Section(inner) = member {
-                let inner = inner.0.iter().map(|inner| format!("{name}.{inner}"));
-                self.0.extend(inner);
-            }
-            self.0.push(name);
+    fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<Self, A::Error> {
+        while let Some(entry) = entries.next_entry()? {
+            self.0.push(entry);
         }
         Ok(self)
     }
 }
 
+impl From<Node> for Value {
+    fn from(node: Node) -> Self {
+        match node {
+            Node::Null => Self::Null,
+            Node::Flag(flag) => Self::Literal(flag.to_string()),
+            Node::Number(number) => Self::Literal(match number.as_f64() {
+                // A whole number is a valid count even if it is written as `7.0`.
+                Some(float) if number.is_f64() => float.to_string(),
+                _ => number.to_string(),
+            }),
+            Node::Text(text) => Self::Text(text),
+            Node::List(_) => Self::List,
+            Node::Date(date) => Self::Text(date.to_string()),
+            Node::Table(_) => Self::Section,
+        }
+    }
+}
+
+/// Returns the values by their dotted keys, or an error if a key or a section is repeated.
+fn flatten(table: Table) -> Result<Values, InvalidSetting> {
+    let mut values = Values::new();
+    let mut names = HashSet::new();
+    let mut check_is_new = |name: &str| {
+        if names.insert(name.to_owned()) {
+            return Ok(());
+        }
+        Err(InvalidSetting::new(name, "it is set twice"))
+    };
+    for (name, node) in table.0 {
+        check_is_new(&name)?;
+        match node {
+            Node::Table(Table(section)) if !section.is_empty() => {
+                for (key, node) in section {
+                    let name = format!("{name}.{key}");
+                    check_is_new(&name)?;
+                    values.insert(name, node.into());
+                }
+            }
+            node => _ = values.insert(name, node.into()),
+        }
+    }
+    Ok(values)
+}
+
 /// Rejects strings that the parser has changed by reading them as a number or a boolean, as in `007` becoming 7. Such a
 /// prefix would select different locks depending on the file format.
-fn check_strings(values: &Map<String, Value>, file: &str) -> Result<(), InvalidSetting> {
-    let strings = KEYS.iter().filter(|key| key.range.is_string());
-    for key in strings {
-        let (value, name) = match key.name.split_once('.') {
-            Some((section, name)) => match values.get(section).map(|section| &section.kind) {
-                Some(ValueKind::Table(section)) => (section.get(name), name),
-                _ => continue,
-            },
-            None => (values.get(&key.name), key.name.as_str()),
-        };
-        let read = match value.map(|value| &value.kind) {
-            Some(
-                other @ (ValueKind::Boolean(_)
-                | ValueKind::I64(_)
-                | ValueKind::I128(_)
-                | ValueKind::U64(_)
-                | ValueKind::U128(_)
-                | ValueKind::Float(_)),
-            ) => other.to_string(),
-            _ => continue,
-        };
-        if !contains_literal(file, name, &read) {
+fn check_strings(values: &Values, file: &str) -> Result<(), InvalidSetting> {
+    for (name, value) in values {
+        let last_part = name.rsplit('.').next().unwrap_or(name);
+        if let Value::Literal(read) = value
+            && keys::find(name).is_some_and(|key| key.range.is_string())
+            && !contains_literal(file, last_part, read)
+        {
             let what = format!(
                 "it is read as {read}, which is not a string; put the value in quotes, or write \
                  `\"{read}\"` to keep the locks of a client that read it this way"
             );
-            return Err(InvalidSetting::new(&key.name, what));
+            return Err(InvalidSetting::new(name, what));
         }
     }
     Ok(())

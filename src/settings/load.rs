@@ -4,14 +4,16 @@ use std::{
     collections::BTreeMap,
     env,
     ffi::{OsStr, OsString},
-    fmt, mem,
+    fmt,
     path::PathBuf,
 };
 
-use config::{Config, ConfigError, Environment, Map, Value, ValueKind};
 use lock_core::backend::config::InvalidSetting;
 
-use super::{LockConfig, check, file, keys, unknown};
+use super::{
+    LockConfig, check, file, keys, unknown,
+    value::{self, Value, Values},
+};
 use crate::{Error, Result};
 
 /// The sources of settings; later ones take precedence.
@@ -128,11 +130,11 @@ impl LockConfigLoader {
     }
 
     /// Reads the sources in their order.
-    pub(super) fn read(self) -> Result<Vec<(Source, Map<String, Value>)>> {
+    pub(super) fn read(self) -> Result<Vec<(Source, Values)>> {
         let mut read = Vec::new();
         for source in self.sources {
             if let Some(mut values) = source.read()? {
-                trim(&mut values, "");
+                trim(&mut values);
                 read.push((source, values));
             }
         }
@@ -142,35 +144,38 @@ impl LockConfigLoader {
 
 /// Merges the sources. Returns the settings, the origin of each, and the values as they were written.
 pub(super) fn merge(
-    sources: Vec<(Source, Map<String, Value>)>,
+    sources: Vec<(Source, Values)>,
     check: fn(&LockConfig) -> Result<(), InvalidSetting>,
-) -> Result<(LockConfig, Origins, Map<String, Value>)> {
-    let mut merged = Config::builder();
-    let mut origins = BTreeMap::new();
+) -> Result<(LockConfig, Origins, Values)> {
+    let (mut merged, mut origins) = (Values::new(), Origins::new());
     let url_origins = sources.iter().map(|(source, _)| source.origin("url"));
     let url_origins = url_origins.collect::<Vec<_>>().join(" or ");
-    for (source, mut values) in sources {
-        let mut names = source.keys(&values)?;
+    for (source, values) in sources {
+        let mut values = Vec::from_iter(values);
         // Aliases come first, so that the main name wins.
-        names.sort_by_key(|name| keys::canonical(name) == name);
-        for name in names {
-            origins.insert(keys::canonical(&name).to_owned(), source.origin(&name));
+        values.sort_by_key(|(name, _)| keys::canonical(name) == name);
+        for (name, value) in values {
+            source.check_key(&name, &value)?;
+            if let Some((section, _)) = name.split_once('.') {
+                origins.insert(section.to_owned(), source.origin(section));
+            } else if matches!(value, Value::Null) {
+                // Null resets a whole section.
+                merged.retain(|key, _| !key.starts_with(&format!("{name}.")));
+            }
+            let key = keys::canonical(&name).to_owned();
+            origins.insert(key.clone(), source.origin(&name));
+            merged.insert(key, value);
         }
-        resolve_aliases(&mut values, "");
-        merged = merged.add_source(ParsedSource(values));
     }
-    let merged = merged
-        .build()
-        .map_err(|error| convert_error(&error, &origins))?;
-    let values = merged.cache.clone().into_table().unwrap_or_default();
-    let settings: LockConfig = merged
-        .try_deserialize()
-        .map_err(|error| convert_error(&error, &origins))?;
-    if settings.url.expose().is_empty() && !url_origins.is_empty() {
+    let mut config = value::deserialize(&merged).map_err(|error| with_origin(&error, &origins))?;
+    let in_urls = config.urls().flat_map(|url| config.keys_in_url(url));
+    let in_urls = in_urls.map(|key| key.name);
+    config.explicit_defaults = in_urls.filter(|name| merged.contains_key(name)).collect();
+    if config.url.expose().is_empty() && !url_origins.is_empty() {
         origins.entry("url".to_owned()).or_insert(url_origins);
     }
-    check(&settings).map_err(|error| with_origin(&error.key, &error.to_string(), &origins))?;
-    Ok((settings, origins, values))
+    check(&config).map_err(|error| with_origin(&error, &origins))?;
+    Ok((config, origins, merged))
 }
 
 impl fmt::Debug for LockConfigLoader {
@@ -187,31 +192,12 @@ impl fmt::Debug for LockConfigLoader {
 
 /// Trims numbers, flags, durations and keywords, which often have stray whitespace in variables. In other strings,
 /// whitespace may be intended.
-fn trim(values: &mut Map<String, Value>, section: &str) {
+fn trim(values: &mut Values) {
     for (name, value) in values {
-        let name = format!("{section}{name}");
-        match &mut value.kind {
-            ValueKind::Table(section) => trim(section, &format!("{name}.")),
-            ValueKind::String(text)
-                if keys::find(&name).is_some_and(|key| !key.range.is_string()) =>
-            {
-                *text = text.trim().to_owned();
-            }
-            _ => {}
-        }
-    }
-}
-
-/// Renames aliases, so that a later source overrides a setting under either name. Within a source, the main name wins.
-fn resolve_aliases(values: &mut Map<String, Value>, section: &str) {
-    for (name, mut value) in mem::take(values) {
-        let path = format!("{section}{name}");
-        if let ValueKind::Table(inner) = &mut value.kind {
-            resolve_aliases(inner, &format!("{path}."));
-        }
-        match keys::canonical(&path).strip_prefix(section) {
-            Some(main) if main != name => _ = values.entry(main.to_owned()).or_insert(value),
-            _ => _ = values.insert(name, value),
+        if let Value::Text(text) = value
+            && keys::find(name).is_some_and(|key| !key.range.is_string())
+        {
+            *text = text.trim().to_owned();
         }
     }
 }
@@ -219,14 +205,10 @@ fn resolve_aliases(values: &mut Map<String, Value>, section: &str) {
 pub(super) type Origins = BTreeMap<String, String>;
 
 impl Source {
-    fn read(&self) -> Result<Option<Map<String, Value>>> {
+    fn read(&self) -> Result<Option<Values>> {
         match self {
             Self::Explicit { key, value, .. } => {
-                let set = Config::builder().set_override(key, value.as_str());
-                let values = set.and_then(|set| set.build()?.cache.into_table());
-                values
-                    .map(Some)
-                    .map_err(|error| invalid(format!("`{key}`: {error}")))
+                Ok(Some([(key.clone(), Value::Text(value.clone()))].into()))
             }
             Self::File { path, required } => file::read(path, *required),
             Self::Variables { prefix, variables } => read_variables(prefix, variables).map(Some),
@@ -237,33 +219,23 @@ impl Source {
         matches!(self, Self::Variables { .. })
     }
 
-    /// Returns the full names of the keys in this source, or an error if one is unknown.
-    fn keys(&self, values: &Map<String, Value>) -> Result<Vec<String>> {
-        let mut names = Vec::new();
-        for (name, value) in values {
-            match &value.kind {
-                ValueKind::Table(section) => {
-                    names.extend(section.keys().map(|key| format!("{name}.{key}")));
-                    names.push(name.clone());
-                }
-                _ => names.push(name.clone()),
-            }
-        }
-        for name in &names {
-            let section = name.split('.').next().unwrap_or(name);
-            let store = keys::store_of_section(section);
-            let is_section = name == "tls" || store.is_some_and(|store| store.name == name);
-            let what = if store.is_some_and(|store| store.defaults().is_none()) {
-                format!("the store is not compiled in; enable the feature `{section}`")
-            } else if !is_section && keys::find(name).is_none() {
-                let hint = unknown::suggestion(name).map(|key| self.hint(key));
-                format!("there is no such setting{}", hint.unwrap_or_default())
-            } else {
-                continue;
-            };
-            return Err(invalid(format!("`{name}`: {what} ({})", self.origin(name))));
-        }
-        Ok(names)
+    /// Checks that `name` is a key, or a section with a suitable value.
+    fn check_key(&self, name: &str, value: &Value) -> Result<()> {
+        let section = name.split('.').next().unwrap_or(name);
+        let store = keys::store_of_section(section);
+        let is_section = name == "tls" || store.is_some_and(|store| store.name == name);
+        let what = if store.is_some_and(|store| store.defaults().is_none()) {
+            format!("the store is not compiled in; enable the feature `{section}`")
+        } else if is_section && !matches!(value, Value::Section | Value::Null) {
+            // The message omits the value, which may be a URL with a password.
+            "it must be a section".to_owned()
+        } else if !is_section && keys::find(name).is_none() {
+            let hint = unknown::suggestion(name).map(|key| self.hint(key));
+            format!("there is no such setting{}", hint.unwrap_or_default())
+        } else {
+            return Ok(());
+        };
+        Err(invalid(format!("`{name}`: {what} ({})", self.origin(name))))
     }
 
     /// Returns a clause with the right spelling of `key` in this source.
@@ -287,8 +259,8 @@ impl Source {
     }
 }
 
-fn read_variables(prefix: &str, all: &[(OsString, OsString)]) -> Result<Map<String, Value>> {
-    let mut variables = Map::new();
+fn read_variables(prefix: &str, all: &[(OsString, OsString)]) -> Result<Values> {
+    let mut values = Values::new();
     for (name, value) in all {
         let Some(name) = name.to_str() else { continue };
         let Some(key) = name
@@ -303,18 +275,12 @@ fn read_variables(prefix: &str, all: &[(OsString, OsString)]) -> Result<Map<Stri
         let value = value
             .to_str()
             .ok_or_else(|| invalid(format!("the variable {name} is not UTF-8")))?;
-        variables.insert(name.to_owned(), value.to_owned());
+        if !value.is_empty() {
+            let key = key.to_lowercase().replace("__", ".");
+            values.insert(key, Value::Text(value.to_owned()));
+        }
     }
-    let source = Environment::with_prefix(prefix)
-        .prefix_separator("_")
-        .separator("__")
-        .ignore_empty(true)
-        .source(Some(variables));
-    Config::builder()
-        .add_source(source)
-        .build()
-        .and_then(|config| config.cache.into_table())
-        .map_err(|error| invalid(format!("the variables {prefix}_… cannot be used: {error}")))
+    Ok(values)
 }
 
 /// Returns whether Kubernetes has set this variable. It sets several in each container for every Service, whose name
@@ -341,65 +307,10 @@ fn is_from_kubernetes(key: &str, value: &OsStr) -> bool {
             .is_some_and(|(_, rest)| names_protocol(rest))
 }
 
-/// Values that were already read.
-#[derive(Clone, Debug)]
-struct ParsedSource(Map<String, Value>);
-
-impl config::Source for ParsedSource {
-    fn clone_into_box(&self) -> Box<dyn config::Source + Send + Sync> {
-        Box::new(self.clone())
-    }
-
-    fn collect(&self) -> Result<Map<String, Value>, ConfigError> {
-        Ok(self.0.clone())
-    }
-}
-
-/// Converts an error from the `config` crate, such as a type mismatch.
-fn convert_error(error: &ConfigError, origins: &Origins) -> Error {
-    let (key, what) = match error {
-        ConfigError::At { error, key, .. } => (key.clone(), error.to_string()),
-        ConfigError::Type {
-            unexpected,
-            expected,
-            key,
-            ..
-        } => {
-            let description = key.as_deref().and_then(keys::find).map(keys::expected);
-            let (is, description) = (
-                without_type_name(&unexpected.to_string()),
-                description.unwrap_or_else(|| (*expected).to_owned()),
-            );
-            (key.clone(), format!("it is {is}; it must be {description}"))
-        }
-        other => (None, other.to_string()),
-    };
-    match key {
-        Some(key) => with_origin(&key, &InvalidSetting::new(&key, what).to_string(), origins),
-        None => invalid(what),
-    }
-}
-
-/// Removes the parser's name for the type of a value: "64-bit integer `7`" becomes `7`.
-fn without_type_name(value: &str) -> String {
-    match value {
-        "unit value" => "null".to_owned(),
-        "sequence" => "a list".to_owned(),
-        "map" => "a section".to_owned(),
-        _ => match value.strip_prefix("string ") {
-            Some(text) => text.to_owned(),
-            None => value
-                .split_inclusive(' ')
-                .skip_while(|word| !word.starts_with('`'))
-                .collect(),
-        },
-    }
-}
-
-fn with_origin(key: &str, what: &str, origins: &Origins) -> Error {
-    invalid(match origins.get(key) {
-        Some(origin) => format!("{what} ({origin})"),
-        None => what.to_owned(),
+fn with_origin(error: &InvalidSetting, origins: &Origins) -> Error {
+    invalid(match origins.get(&error.key) {
+        Some(origin) => format!("{error} ({origin})"),
+        None => error.to_string(),
     })
 }
 

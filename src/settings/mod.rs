@@ -9,13 +9,22 @@ mod open;
 mod page;
 mod tools;
 mod unknown;
+mod value;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use lock_core::backend::config::{StoreConfig, StoreUrl, TlsConfig, duration, not_null};
-use serde::Deserialize;
+use lock_core::backend::{
+    NameRule,
+    config::{
+        Range, StoreConfig, StoreUrl, TlsConfig,
+        duration::{self, DAY, HOUR, MILLISECOND, SECOND},
+        not_null,
+    },
+};
 
-use crate::{DistributedLock, LockClient, Result, Wait, stores::with_stores};
+use crate::{
+    Both, DistributedLock, Finding, LockClient, Result, TokenOffset, Wait, stores::with_stores,
+};
 
 pub use load::LockConfigLoader;
 #[doc(hidden)]
@@ -25,129 +34,186 @@ pub use tools::{SettingInForce, StoreSettings};
 /// Defines `LockConfig` with a field for each store that is compiled in.
 macro_rules! define_config {
     ($($feature:literal, $module:ident, $krate:ident::$config:ident, $stems:expr;)*) => {
-        /// A store and how to use it, as read from TOML, YAML, JSON or the environment.
-        ///
-        /// `docs/configuration.md` lists every key with its unit, range and default. Durations are strings
-        /// with a unit, such as `500ms`, `30s` or `1h 30m`.
-        ///
-        /// ```
-        /// # use distlock::LockConfig;
-        /// # let directory = tempfile::tempdir()?;
-        /// # let file = directory.path().join("locks.toml");
-        /// # std::fs::write(&file, r#"
-        /// url = "memory:"          # or DISTLOCK_URL in the environment, which wins
-        /// ttl = "20s"
-        /// wait = "5s"
-        /// max_hold = "10m"
-        /// # "#)?;
-        /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        /// let locks = LockConfig::load(&file)?.connect().await?;
-        /// let guard = locks.acquire("orders/42").await?;
-        /// # guard.release().await?;
-        /// # Ok::<(), distlock::Error>(()) })?;
-        /// # Ok::<(), Box<dyn std::error::Error>>(())
-        /// ```
-        ///
-        /// It implements `Deserialize`, so it can be a part of an application's settings:
-        ///
-        /// ```
-        /// #[derive(serde::Deserialize)]
-        /// struct Settings {
-        ///     workers: u32,
-        ///     locks: distlock::LockConfig,
-        /// }
-        ///
-        /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-        /// let settings: Settings = serde_json::from_str(
-        ///     r#"{"workers": 8, "locks": {"url": "memory:", "ttl": "20s"}}"#,
-        /// )?;
-        /// assert_eq!(settings.locks.ttl.as_secs(), 20);
-        /// settings.locks.check()?;
-        /// # Ok(()) }
-        /// ```
-        #[derive(Clone, Debug, Deserialize, PartialEq)]
-        #[serde(default, deny_unknown_fields)]
-        #[non_exhaustive]
-        pub struct LockConfig {
-            /// The store. Required.
-            pub url: StoreUrl,
-            /// A namespace that separates applications sharing a store; `None` selects the store's default.
-            #[serde(deserialize_with = "not_null")]
-            pub prefix: Option<String>,
-            /// The old store during a move: every lock is held there too; see [`Both`](crate::Both).
-            pub also: Option<StoreUrl>,
-            /// The prefix in the old store; `None` is `prefix`.
-            pub also_prefix: Option<String>,
-            /// The key `move`: the name of the move, which keeps fencing tokens increasing.
-            #[serde(rename = "move")]
-            pub move_name: Option<String>,
-            /// Added to every fencing token of the store. If this is 0, the URL's parameter applies.
-            pub token_offset: u64,
-            /// The lease duration.
-            #[serde(deserialize_with = "duration::required")]
-            pub ttl: Duration,
-            /// How long to wait for a busy lock: a duration, `none` or `forever`.
-            #[serde(deserialize_with = "duration::wait")]
-            pub wait: Wait,
-            /// The maximum total hold time.
-            #[serde(deserialize_with = "duration::optional")]
-            pub max_hold: Option<Duration>,
-            /// The renewal interval; `None` is a third of the TTL.
-            #[serde(deserialize_with = "duration::optional")]
-            pub renewal: Option<Duration>,
-            /// The timeout for one store operation.
-            #[serde(deserialize_with = "duration::required")]
-            pub operation_timeout: Duration,
-            /// The maximum hold count of a reentrant lock.
-            pub max_holds: u32,
-            /// The maximum number of waiters per client and lock; `None` for no limit.
-            pub max_waiters: Option<u32>,
-            /// The maximum number of new lock requests in flight per client; `None` for no fixed limit.
-            pub max_in_flight: Option<u32>,
-            /// Whether every waiter joins the store's queue at once, even in overload.
-            pub strict_fifo: bool,
-            /// The client name, shown by `inspect` and in the `client` metric label.
-            pub label: Option<String>,
-            /// Whether every metric has the lock's key as a label.
-            pub metrics_by_key: bool,
-            /// The accepted [risks](crate::LockClientBuilder::allow) of the store, separated by commas.
-            pub allow: Option<String>,
-            /// Certificates for a store with TLS.
-            pub tls: Option<TlsConfig>,
-            $(
-                #[doc = concat!("The `", $feature, "` section.")]
-                #[cfg(feature = $feature)]
-                pub $module: Option<$krate::config::$config>,
-            )*
-        }
-
-        impl Default for LockConfig {
-            fn default() -> Self {
-                Self {
-                    url: StoreUrl::default(),
-                    prefix: None,
-                    also: None,
-                    also_prefix: None,
-                    move_name: None,
-                    token_offset: 0,
-                    ttl: Duration::from_secs(30),
-                    wait: Wait::AtMost(Duration::from_secs(35)),
-                    max_hold: None,
-                    renewal: None,
-                    operation_timeout: Duration::from_secs(5),
-                    max_holds: 1000,
-                    max_waiters: None,
-                    max_in_flight: None,
-                    strict_fifo: false,
-                    label: None,
-                    metrics_by_key: false,
-                    allow: None,
-                    tls: None,
-                    $(
-                        #[cfg(feature = $feature)]
-                        $module: None,
-                    )*
+        lock_core::declare_settings! {
+            /// A store and how to use it, as read from TOML, YAML, JSON or the environment.
+            ///
+            /// `docs/configuration.md` lists every key with its unit, range and default. Durations are strings
+            /// with a unit, such as `500ms`, `30s` or `1h 30m`.
+            ///
+            /// ```
+            /// # use distlock::LockConfig;
+            /// # let directory = tempfile::tempdir()?;
+            /// # let file = directory.path().join("locks.toml");
+            /// # std::fs::write(&file, r#"
+            /// url = "memory:"          # or DISTLOCK_URL in the environment, which wins
+            /// ttl = "20s"
+            /// wait = "5s"
+            /// max_hold = "10m"
+            /// # "#)?;
+            /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+            /// let locks = LockConfig::load(&file)?.connect().await?;
+            /// let guard = locks.acquire("orders/42").await?;
+            /// # guard.release().await?;
+            /// # Ok::<(), distlock::Error>(()) })?;
+            /// # Ok::<(), Box<dyn std::error::Error>>(())
+            /// ```
+            ///
+            /// It implements `Deserialize`, so it can be a part of an application's settings:
+            ///
+            /// ```
+            /// #[derive(serde::Deserialize)]
+            /// struct Settings {
+            ///     workers: u32,
+            ///     locks: distlock::LockConfig,
+            /// }
+            ///
+            /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+            /// let settings: Settings = serde_json::from_str(
+            ///     r#"{"workers": 8, "locks": {"url": "memory:", "ttl": "20s"}}"#,
+            /// )?;
+            /// assert_eq!(settings.locks.ttl.as_secs(), 20);
+            /// settings.locks.check()?;
+            /// # Ok(()) }
+            /// ```
+            pub struct LockConfig {
+                /// The store. Required.
+                pub url: StoreUrl {
+                    default: StoreUrl::default(),
+                    string: Range::Url,
                 }
+
+                /// Namespace for keys or tables. Separates applications that share a store.
+                ///
+                /// `None` selects the store's default.
+                #[serde(deserialize_with = "not_null")]
+                pub prefix: Option<String> {
+                    default: None,
+                    string: Range::Text("See the store's section"),
+                }
+
+                /// The old store while switching stores. Every lock is held there too.
+                ///
+                /// See [`Both`].
+                pub also: Option<StoreUrl> {
+                    default: None,
+                    string: Range::Url,
+                }
+
+                /// The prefix in the old store. Defaults to `prefix`.
+                pub also_prefix: Option<String> {
+                    default: None,
+                    string: Range::Text("Like `prefix`"),
+                }
+
+                /// A new name for each move. Keeps the old store's tokens until `distlock move`.
+                ///
+                /// The key is `move`.
+                #[serde(rename = "move")]
+                pub move_name: Option<String> {
+                    default: None,
+                    string: Range::Name(MOVE),
+                }
+
+                /// Added to every fencing token of the store. Also a parameter of every URL.
+                ///
+                /// If this is 0, the URL's parameter applies.
+                pub token_offset: u64 {
+                    default: 0,
+                    range: 0..=TokenOffset::MAX,
+                }
+
+                /// Lease duration: how long a crashed holder blocks others.
+                #[serde(deserialize_with = "duration::required")]
+                pub ttl: Duration {
+                    default: 30 * SECOND,
+                    range: MILLISECOND..=366 * DAY,
+                }
+
+                /// How long to wait for a busy lock.
+                #[serde(deserialize_with = "duration::wait")]
+                pub wait: Wait {
+                    default: Wait::AtMost(35 * SECOND),
+                    range: MILLISECOND..=3660 * DAY,
+                    or: ["none", "forever"],
+                }
+
+                /// Maximum total hold time. Unlimited by default.
+                #[serde(deserialize_with = "duration::optional")]
+                pub max_hold: Option<Duration> {
+                    default: None,
+                    range: MILLISECOND..=3660 * DAY,
+                }
+
+                /// Renewal interval. Defaults to a third of `ttl`.
+                #[serde(deserialize_with = "duration::optional")]
+                pub renewal: Option<Duration> {
+                    default: None,
+                    range: MILLISECOND..=366 * DAY,
+                }
+
+                /// Timeout for one store operation.
+                #[serde(deserialize_with = "duration::required")]
+                pub operation_timeout: Duration {
+                    default: 5 * SECOND,
+                    range: MILLISECOND..=HOUR,
+                }
+
+                /// Maximum hold count of a reentrant lock.
+                pub max_holds: u32 {
+                    default: 1000,
+                    range: 1..=u32::MAX as u64,
+                }
+
+                /// Maximum number of waiters per client and lock; further calls fail with `Busy`.
+                pub max_waiters: Option<u32> {
+                    default: None,
+                    range: 1..=u32::MAX as u64,
+                }
+
+                /// Maximum number of new lock requests in flight per client, for a rush on many locks. Excludes `strict_fifo`.
+                pub max_in_flight: Option<u32> {
+                    default: None,
+                    range: 1..=u32::MAX as u64,
+                }
+
+                /// Keeps FIFO order even in overload, at the cost of throughput.
+                pub strict_fifo: bool {
+                    default: false,
+                    words: ["false", "true"],
+                }
+
+                /// Client name, shown by `inspect` and in the `client` metric label.
+                pub label: Option<String> {
+                    default: None,
+                    string: Range::Name(LABEL),
+                }
+
+                /// Labels metrics with the lock key, adding series for every key.
+                pub metrics_by_key: bool {
+                    default: false,
+                    words: ["false", "true"],
+                }
+
+                /// Accepts risks with which a healthy store can grant a lock twice.
+                ///
+                /// The [subjects](crate::LockClientBuilder::allow) are separated by commas.
+                pub allow: Option<String> {
+                    default: None,
+                    string: Range::Name(ALLOW),
+                }
+            }
+
+            other_fields {
+                /// Certificates for a store with TLS.
+                pub tls: Option<TlsConfig>,
+                $(
+                    #[doc = concat!("The `", $feature, "` section.")]
+                    #[cfg(feature = $feature)]
+                    pub $module: Option<$krate::config::$config>,
+                )*
+                /// The keys that a source has set to their defaults, and that override a parameter of a URL.
+                #[serde(skip)]
+                pub(self) explicit_defaults: Vec<String>,
             }
         }
 
@@ -165,6 +231,24 @@ macro_rules! define_config {
     };
 }
 with_stores!(define_config);
+
+const MOVE: NameRule = NameRule {
+    expected: "1 to 64 ASCII letters, digits, `.`, `_` or `-`",
+    is_valid: |name| Both::check_move_name(name).is_ok(),
+};
+
+const LABEL: NameRule = NameRule {
+    expected: "1 to 255 bytes, without control characters",
+    is_valid: |label| (1..=255).contains(&label.len()) && !label.contains(char::is_control),
+};
+
+const ALLOW: NameRule = NameRule {
+    expected: "any of `disk`, `eviction`, `replication` and `version`, separated by commas",
+    is_valid: |list| {
+        list.split(',')
+            .all(|risk| Finding::RISKS.contains(&risk.trim()))
+    },
+};
 
 impl LockConfig {
     /// Returns the default settings for the store of `url`.

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use lock_core::backend::{
     DEFAULT_PREFIX,
-    config::{InvalidSetting, Opening, StoreConfig, StoreUrl, Target},
+    config::{InvalidSetting, Key, Opening, StoreConfig, StoreUrl, Target},
 };
 
-use super::LockConfig;
+use super::{LockConfig, keys::in_section};
 use crate::{
-    Both, DistributedLock, Error, Result, TokenOffset, connect::prepare_with, stores::Store,
+    Both, DistributedLock, Error, Result, TokenOffset, connect::prepare_with, split_token_offset,
+    store_of, stores::Store,
 };
 
 impl LockConfig {
@@ -94,9 +95,25 @@ impl LockConfig {
             store.is_some_and(|store| store.name == *name) && section.conflict_with(url).is_none()
         });
         (
-            Target { url, prefix, tls },
+            Target {
+                url,
+                prefix,
+                tls,
+                explicit_defaults: &self.explicit_defaults,
+            },
             section.map(|(_, section)| section),
         )
+    }
+
+    /// Returns the keys of a store's section that take their value from `url`.
+    pub(super) fn keys_in_url(&self, url: &str) -> Vec<Key> {
+        let (url, _) = split_token_offset(url).unwrap_or_default();
+        let (target, section) = self.target(&url, DEFAULT_PREFIX);
+        let defaults = Store::of(&url).and_then(Store::defaults);
+        match (store_of(&url), section.or(defaults.as_deref())) {
+            (Some(name), Some(section)) => in_section(name, section.keys_in_url(target)),
+            _ => Vec::new(),
+        }
     }
 
     /// Checks the certificate files, which [`check`](Self::check) does not read.

@@ -1,8 +1,7 @@
 //! Loads only the settings that select the locks, for tools that share an application's configuration.
 
-use std::{collections::BTreeMap, fmt};
+use std::fmt;
 
-use config::{Map, Value, ValueKind};
 use lock_core::backend::{
     config::{Key, Range, Value as KeyValue},
     parameter::is_decisive,
@@ -13,9 +12,10 @@ use lock_core::backend::{
 use super::{
     LockConfig, StoreUrl,
     check::{check, is_valid_duration, without_tls},
-    keys::{self, KEYS, format_value, in_section},
+    keys::{self, KEYS, format_value},
     load::{LockConfigLoader, Source, invalid, merge},
     unknown::meant_key,
+    value::{Value, Values},
 };
 use crate::{Result, split_token_offset, store_of, stores::Store};
 
@@ -61,7 +61,7 @@ impl LockConfigLoader {
         let mut sources = self.read()?;
         let last = |key| {
             let url = sources.iter().rev().find_map(|(_, values)| values.get(key));
-            url.map(|url| StoreUrl::new(url.to_string()))
+            url.map(|url| StoreUrl::new(url.text().unwrap_or_default()))
         };
         let urls = [Some(last("url").unwrap_or_default()), last("also")];
         let urls: Vec<_> = urls.into_iter().flatten().collect();
@@ -70,18 +70,17 @@ impl LockConfigLoader {
             retain(source, values, &urls, &mut ignored);
         }
         let (config, origins, values) = merge(sources, check)?;
-        let values = flatten(&values);
         let used = KEYS
             .iter()
             .filter(|key| relevance(&key.name, &urls) == Relevance::Used);
         let in_url = keys_in_url(&config);
         let in_force = used.filter_map(|key| {
             let name = key.name.as_str();
-            let (value, source) = match (in_url.iter().find(|it| it.name == name), values.get(name))
-            {
+            let written = values.get(name).and_then(Value::text);
+            let (value, source) = match (in_url.iter().find(|it| it.name == name), written) {
                 (Some(in_url), _) => (format_value(&in_url.value)?, "url"),
                 (_, Some(url)) if matches!(key.range, Range::Url) => (redact(url), name),
-                (_, Some(value)) => (value.clone(), name),
+                (_, Some(value)) => (value.to_owned(), name),
                 (_, None) => (format_value(&key.value)?, name),
             };
             Some(SettingInForce {
@@ -228,22 +227,14 @@ fn address(config: &LockConfig, url_origin: Option<&String>) -> Vec<SettingInFor
 
 /// Returns the keys that take their value from the URL.
 fn keys_in_url(config: &LockConfig) -> Vec<Key> {
-    let (url, offset) = split_token_offset(config.url.expose()).unwrap_or_default();
-    let mut keys = Vec::new();
+    let (_, offset) = split_token_offset(config.url.expose()).unwrap_or_default();
+    let mut keys = config.keys_in_url(config.url.expose());
     if let (Some(offset), Some(key)) = (offset, keys::find("token_offset")) {
         let value = KeyValue::Count(offset.get());
         keys.push(Key {
             value,
             ..key.clone()
         });
-    }
-    let Some(store) = Store::of(&url) else {
-        return keys;
-    };
-    let defaults = store.defaults();
-    let section = config.sections().find(|(name, _)| *name == store.name);
-    if let Some(section) = section.map(|(_, section)| section).or(defaults.as_deref()) {
-        keys.extend(in_section(store.name, section.keys_in_url(&url)));
     }
     keys
 }
@@ -297,89 +288,37 @@ fn relevance_for(name: &str, url: &StoreUrl) -> Relevance {
 /// Removes the unused settings. An unknown key in a file is kept, so that it causes an error later.
 fn retain(
     source: &Source,
-    values: &mut Map<String, Value>,
+    values: &mut Values,
     urls: &[StoreUrl],
     ignored: &mut Vec<IgnoredSetting>,
 ) {
     let is_known = |name: &str| keys::find(name).is_some();
-    let mut warn = |name: &str, value: &Value, reason| {
+    let is_variable = source.is_variables();
+    values.retain(|name, value| {
+        let section = name.split_once('.').map(|(section, _)| section);
+        // Other programs and earlier versions may ignore these, so a wrong value is not an error here.
+        let is_optional = name == "ttl" && is_variable || name == "operation_timeout";
+        let text = value.text().map_or_else(|| value.to_string(), String::from);
+        let reason = match relevance(name, urls) {
+            Relevance::OtherStore if section.is_none() && matches!(value, Value::Section) => {
+                return false;
+            }
+            Relevance::OtherStore => OTHER_STORE,
+            Relevance::Used if is_variable && section.is_some() && !is_known(name) => UNKNOWN,
+            Relevance::Used if is_optional && !is_valid_duration(name, &text) => {
+                "it is not a duration such as 30s, or out of range"
+            }
+            Relevance::Used => return true,
+            Relevance::Ignored if is_known(section.unwrap_or(name)) => return false,
+            Relevance::Ignored if is_variable => UNKNOWN,
+            Relevance::Ignored => return true,
+        };
         ignored.push(IgnoredSetting {
-            name: name.to_owned(),
-            value: value.to_string(),
+            name: name.clone(),
+            value: text,
             reason,
             source: source.clone(),
         });
-    };
-    values.retain(
-        |name, value| match (&mut value.kind, relevance(name, urls)) {
-            (ValueKind::Table(section), Relevance::OtherStore) => {
-                for (key, value) in section {
-                    warn(&format!("{name}.{key}"), value, OTHER_STORE);
-                }
-                false
-            }
-            (_, Relevance::OtherStore) => {
-                warn(name, value, OTHER_STORE);
-                false
-            }
-            (ValueKind::Table(section), Relevance::Used) if source.is_variables() => {
-                section.retain(|key, value| {
-                    let name = format!("{name}.{key}");
-                    let is_known = is_known(&name);
-                    if !is_known {
-                        warn(&name, value, UNKNOWN);
-                    }
-                    is_known
-                });
-                !section.is_empty()
-            }
-            // Other programs and earlier versions may ignore these, so a wrong value is not an error here.
-            (_, Relevance::Used)
-                if name == "ttl" && source.is_variables() || name == "operation_timeout" =>
-            {
-                let is_valid = is_valid_duration(name, &value.to_string());
-                if !is_valid {
-                    warn(
-                        name,
-                        value,
-                        "it is not a duration such as 30s, or out of range",
-                    );
-                }
-                is_valid
-            }
-            (_, Relevance::Used) => true,
-            (_, Relevance::Ignored) if is_known(name) => false,
-            (ValueKind::Table(section), Relevance::Ignored) if source.is_variables() => {
-                for (key, value) in section {
-                    warn(&format!("{name}.{key}"), value, UNKNOWN);
-                }
-                false
-            }
-            (_, Relevance::Ignored) if source.is_variables() => {
-                warn(name, value, UNKNOWN);
-                false
-            }
-            (_, Relevance::Ignored) => true,
-        },
-    );
-}
-
-/// Returns the values by their dotted keys.
-fn flatten(values: &Map<String, Value>) -> BTreeMap<String, String> {
-    let mut flatten = BTreeMap::new();
-    for (name, value) in values {
-        match &value.kind {
-            ValueKind::Table(section) => {
-                let section = section
-                    .iter()
-                    .filter(|(_, value)| value.kind != ValueKind::Nil);
-                flatten.extend(
-                    section.map(|(key, value)| (format!("{name}.{key}"), value.to_string())),
-                );
-            }
-            ValueKind::Nil => {}
-            _ => drop(flatten.insert(name.clone(), value.to_string())),
-        }
-    }
-    flatten
+        false
+    });
 }

@@ -2,11 +2,11 @@
 
 use lock_core::backend::{
     config::Key,
-    parameter::{normalize, setting},
+    parameter::{self, normalize},
 };
 
 use super::keys::{self, KEYS};
-use crate::{store_of, stores::STORES};
+use crate::{store_of, stores::MemoryConfig};
 
 /// Returns the key of the setting that `name` is another spelling of, or that has one other letter. `store` is the one in use.
 pub(super) fn meant_key(name: &str, store: &str) -> Option<String> {
@@ -28,14 +28,18 @@ pub(super) fn meant_key(name: &str, store: &str) -> Option<String> {
         ["service"] => None,
         [first, word] if is_store(first) && is_address(word) => Some("url".to_owned()),
         [first, ref rest @ ..] if is_store(first) && !rest.is_empty() => {
-            let named = STORES
-                .iter()
-                .find(|it| store_of(&format!("{first}://")) == Some(it.name));
-            setting(named.map_or(store, |it| it.name), &rest.concat())
+            let named = store_of(&format!("{first}://"));
+            setting(named.unwrap_or(store), &rest.concat())
         }
         _ => setting(store, &name),
     }
     .or_else(|| Some(KEYS.iter().find(is_near)?.name.clone()))
+}
+
+/// Returns the key of the client or of `store` that `name` resembles.
+fn setting(store: &str, name: &str) -> Option<String> {
+    let section = keys::store_of_section(store).and_then(|store| store.defaults());
+    parameter::setting(store, section.as_deref().unwrap_or(&MemoryConfig), name)
 }
 
 /// Suggests a similar key. It may guess, because the name is refused anyway.

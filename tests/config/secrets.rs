@@ -68,6 +68,21 @@ async fn debug_and_errors_omit_passwords() {
         let message = error_of(load("locks.toml", text));
         assert!(!message.contains("hunter2"), "{message}");
     }
+    for (name, text) in [
+        ("l.yaml", "url = 'redis://me:hunter2@h'"),
+        ("l.yaml", "url: 'redis://me:hunter2@h\nttl: 1s"),
+        (
+            "l.yaml",
+            "url: redis://me:hunter2@h\nurl: redis://me:hunter2@h",
+        ),
+        ("l.yaml", "url: redis://me:hunter2@h\n  ttl: 1s"),
+        ("l.yaml", "redis: redis://me:hunter2@h"),
+        ("l.json", r#""redis://me:hunter2@h""#),
+        ("l.json", r#"{"url": {"url": "redis://me:hunter2@h"}}"#),
+    ] {
+        let message = error_of(load(name, text));
+        assert!(!message.contains("hunter2"), "{message}");
+    }
     for wrong in [
         "redis://me:hunter2@h:x",
         "hunter2",

@@ -80,6 +80,42 @@ fn later_sources_take_precedence() {
     assert_eq!(config.label.as_deref(), Some("a"));
 }
 
+#[cfg(feature = "redis")]
+#[test]
+fn later_source_extends_section_and_null_resets_it() {
+    let directory = ConfigDir::new();
+    let base = directory.write("base.toml", "url = 'redis://h'\n[redis]\nacks = 1");
+    let section_with = |text| {
+        let local = directory.write("local.yaml", text);
+        let config = LockConfig::loader().file(&base).file(local).load().unwrap();
+        config
+            .redis
+            .map(|redis| (redis.acks, redis.max_ttl.as_secs()))
+    };
+    for text in ["redis:\n  max_ttl: 9s", "redis.max_ttl: 9s"] {
+        assert_eq!(section_with(text), Some((1, 9)), "{text}");
+    }
+    for text in ["", "# nothing", "redis: {}"] {
+        assert_eq!(section_with(text), Some((1, 60)), "{text}");
+    }
+    assert_eq!(section_with("redis:"), None);
+}
+
+#[test]
+fn load_accepts_quoted_numbers_and_common_words_for_flags() {
+    for (written, expected) in [("'true'", true), ("Yes", true), ("1", true), ("off", false)] {
+        let text = format!("url: 'memory:'\nmax_holds: '7'\nstrict_fifo: {written}");
+        let config = load("l.yaml", &text).unwrap();
+        assert_eq!((config.max_holds, config.strict_fifo), (7, expected));
+    }
+}
+
+#[test]
+fn load_reads_toml_date_as_string() {
+    let config = load("l.toml", "url = 'memory:'\nlabel = 2024-01-01").unwrap();
+    assert_eq!(config.label.as_deref(), Some("2024-01-01"));
+}
+
 #[test]
 fn errors_name_the_key_the_range_and_the_source() {
     let memory = |rest: &str| format!("url = 'memory:'\n{rest}");
@@ -229,6 +265,8 @@ fn load_preserves_or_rejects_numeric_strings() {
     for (name, text) in [
         ("l.yaml", "url: 'memory:'\nlabel: 42"),
         ("l.yaml", "url: 'memory:'\nlabel: '007'"),
+        ("l.yaml", "url: 'memory:'\nlabel: 0X1F"),
+        ("l.yaml", "url: 'memory:'\nlabel: !!binary c2hvcA=="),
         ("l.json", r#"{"label": 4.2, "url": "memory:"}"#),
         ("l.toml", "url = 'memory:'\nlabel = 42 # the answer"),
     ] {

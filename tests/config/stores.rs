@@ -243,11 +243,34 @@ async fn tls_section_needs_tls_url_and_complete_files() {
 #[cfg(feature = "redis")]
 #[test]
 fn load_store_shows_settings_from_redis_url() {
-    let url = "redis+cluster://h?acks=1&max_ttl=600";
+    let url = "redis-cluster://h?acks=1&max_ttl=600";
     let loader = distlock::LockConfig::loader().variables("APP", [("APP_URL", url)]);
     let in_force = loader.load_store().unwrap().in_force;
     let value = |key| &in_force.iter().find(|it| it.key == key).unwrap().value;
     assert_eq!([value("redis.acks"), value("redis.max_ttl")], ["1", "10m"]);
+}
+
+#[cfg(feature = "redis")]
+#[test]
+fn redis_setting_overrides_url_even_with_default_value() {
+    let url = ("DISTLOCK_URL", "redlock://a,b,c?acks=1&max_ttl=600");
+    for (variable, expected) in [
+        (("DISTLOCK_REDIS__ACKS", "0"), ["0", "10m"]),
+        (("DISTLOCK_REDIS__ACKS", "2"), ["2", "10m"]),
+        (("DISTLOCK_REDIS__MAX_TTL", "1m"), ["1", "1m"]),
+        (("DISTLOCK_REDIS__CLAIM_WINDOW", "1s"), ["1", "10m"]),
+    ] {
+        let in_force = crate::variables(&[url, variable])
+            .load_store()
+            .unwrap()
+            .in_force;
+        let value = |key| &in_force.iter().find(|it| it.key == key).unwrap().value;
+        assert_eq!([value("redis.acks"), value("redis.max_ttl")], expected);
+    }
+    let ttl = ("DISTLOCK_TTL", "5m");
+    crate::variables(&[url, ttl]).load().unwrap();
+    let refused = crate::variables(&[url, ttl, ("DISTLOCK_REDIS__MAX_TTL", "1m")]).load();
+    assert!(error_of(refused).contains("at most `redis.max_ttl`, 60s"));
 }
 
 #[tokio::test]

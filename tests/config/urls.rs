@@ -81,7 +81,7 @@ fn unusual_urls_stay_valid() {
         "postgres://me@/d?host=a,b&port=1,",
         "postgres://%2Frun,h/d?sslmode=disable\n",
         "redis://h/2?unknown=1&db=2&max_ttl=9s",
-        "redis+cluster://:p@w,d@a,[::1]:1?protocol=resp3#comment",
+        "redis-cluster://:p@w,d@a,[::1]:1?protocol=resp3#comment",
         "redis+sentinel://me:p@w,d@[::1],b:1//main//2/?acks=1#comment",
         "redis-sentinel://h?sentinelMasterId=main&sentinel_password=a@b",
         "redlock://:p@w,d@a,b,c/1",

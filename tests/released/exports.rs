@@ -21,8 +21,7 @@ fn modules_export_the_same_types_as_the_root() {
     #[expect(unused_imports, reason = "the paths must exist")]
     use {
         distlock::{
-            DistributedLock, Grant, HoldId, Membership, Release, Renewal, SharedAttempt,
-            SharedRenewal, admitted,
+            DistributedLock, Grant, HoldId, Release, Renewal, admitted,
             clocks::Clock,
             error_types::RunError,
             fencing::{FenceGate, Passage},

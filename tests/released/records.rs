@@ -86,18 +86,26 @@ const PERMITS: Mode = Mode::shared(NonZeroU32::new(2).unwrap(), NonZeroU32::new(
 async fn apply(step: usize, store: &dyn DistributedLock) -> Result<(), StoreError> {
     match step {
         0 => _ = store.try_acquire(&claim(0xa, 1)).await?,
-        1 => _ = store.try_acquire_shared(&claim(0xa, 2), Mode::READ).await?,
+        1 => {
+            _ = store
+                .try_acquire(&claim(0xa, 2).with_mode(Mode::READ))
+                .await?
+        }
         2 => _ = store.renew(&claim(0xa, 1)).await?,
         3 => _ = store.request_release(&key(), None, "deploy").await?,
         4 => store.set_limit(&key(), NonZeroU32::new(7)).await?,
         5 => _ = store.release(&claim(0xa, 1)).await?,
-        6 => _ = store.try_acquire_shared(&claim(0xb, 3), Mode::READ).await?,
+        6 => {
+            _ = store
+                .try_acquire(&claim(0xb, 3).with_mode(Mode::READ))
+                .await?
+        }
         7 => _ = store.try_acquire(&claim(0xc, 4)).await?,
-        8 => _ = store.try_acquire_shared(&claim(0xd, 5), PERMITS).await?,
+        8 => _ = store.try_acquire(&claim(0xd, 5).with_mode(PERMITS)).await?,
         9 => _ = store.release(&claim(0xc, 4)).await?,
         10 => _ = store.force_release(&key(), None).await?,
-        11 => _ = store.try_acquire_shared(&claim(0xd, 5), PERMITS).await?,
-        12 => _ = store.release_shared(&claim(0xd, 5)).await?,
+        11 => _ = store.try_acquire(&claim(0xd, 5).with_mode(PERMITS)).await?,
+        12 => _ = store.release(&claim(0xd, 5).with_mode(Mode::READ)).await?,
         _ => unreachable!(),
     }
     Ok(())
@@ -127,6 +135,7 @@ fn claim(owner: u128, hold: u128) -> Claim {
         key: key(),
         owner: OwnerId::from_u128(owner),
         hold: HoldId::from_u128(hold),
+        mode: Mode::Exclusive,
         ttl: Ttl::from_millis(30_000).unwrap(),
         queue: true,
         asker: Arc::new(Asker::new(label, "h".to_owned(), 7).unwrap()),

@@ -203,6 +203,7 @@ fn words_of_settings_have_a_type() {
 }
 
 #[test]
+#[expect(clippy::useless_conversion, reason = "programs have these conversions")]
 fn postgres_settings_convert_to_builder_options() {
     assert!(matches!(SchemaConfig::Check.into(), SchemaMode::Check));
     assert!(matches!(

@@ -31,7 +31,6 @@ const OF_SERVERS: &[&str] = &[
     "redis+sentinel://HOST1,HOST2,HOST3/main",
     "redis+sentinel://me:secret@HOST1/main/2?acks=1",
     "redis+sentinel://HOST1/main?sentinel_username=me&sentinel_password=secret",
-    "redis+sentinel://HOST1?service_name=main",
     "redis-sentinel://HOST1,HOST2/2?sentinelMasterId=main",
     "rediss+sentinel://HOST1/main",
     "rediss-sentinel://HOST1?sentinelMasterId=main",

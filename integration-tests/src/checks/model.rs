@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::{StreamExt, stream};
 use lock_core::{
-    Asker, Attempt, Claim, DistributedLock, HoldId, LockInfo, LockKey, MemoryLock, OwnerId,
+    Asker, Attempt, Claim, DistributedLock, HoldId, LockInfo, LockKey, MemoryLock, Mode, OwnerId,
     Release, Renewal, StoreError, Ttl,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
@@ -263,6 +263,7 @@ impl History {
             key: self.key.clone(),
             owner: self.owners[hold % self.owners.len()],
             hold: self.holds[hold],
+            mode: Mode::Exclusive,
             ttl: Ttl::from_millis(600_000).expect("a valid TTL"),
             queue: self.random.random_bool(0.7),
             asker: self.asker.clone(),

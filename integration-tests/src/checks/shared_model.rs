@@ -9,7 +9,7 @@ use std::{
 
 use lock_core::{
     Asker, Attempt, Claim, DistributedLock, FencingToken, HoldId, LockKey, MemoryLock, Mode,
-    OwnerId, Release, Renewal, SharedAttempt, SharedRenewal, StoreErrorKind, Ticket, Ttl,
+    OwnerId, Release, Renewal, StoreErrorKind, Ticket, Ttl,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -60,7 +60,11 @@ pub async fn compare(store: &dyn DistributedLock, histories: u64, at_once: usize
 async fn can_vote(store: &dyn DistributedLock) -> bool {
     let (claim, mode) = History::new(0, false).claims.remove(0);
     let token = FencingToken::new(1).expect("a nonzero value");
-    match store.try_acquire_above(&claim, mode, token).await {
+    match store
+        .composition()
+        .try_acquire_above(&claim.with_mode(mode), token)
+        .await
+    {
         Err(error) if error.kind() == StoreErrorKind::NotSupported => false,
         attempt => attempt.map(|_| true).expect("a reply"),
     }
@@ -114,6 +118,7 @@ impl History {
                 key: key.clone(),
                 owner: owners[hold % owners.len()],
                 hold: HoldId::random(),
+                mode: Mode::Exclusive,
                 ttl: Ttl::from_millis(600_000).expect("a valid TTL"),
                 queue: true,
                 asker: asker.clone(),
@@ -213,7 +218,7 @@ impl History {
             };
             let key = claim.key.clone();
             let ticket = Ticket { key, token, owner };
-            let replaced = store.replace_ticket(current, &ticket).await;
+            let replaced = store.composition().replace_ticket(current, &ticket).await;
             replaced.expect("a reply");
             *last = Some(token);
         }
@@ -238,11 +243,7 @@ impl History {
             }
             45..78 => {
                 for store in stores {
-                    let reply = if mode.is_exclusive() {
-                        store.release(&claim).await
-                    } else {
-                        store.release_shared(&claim).await
-                    };
+                    let reply = store.release(&claim.with_mode(mode)).await;
                     replies.push(Reply::Released(reply.expect("a reply")));
                 }
                 self.waiting.retain(|other| *other != place);
@@ -385,24 +386,14 @@ async fn attempt(
     last: &mut Option<FencingToken>,
 ) -> Reply {
     let given = above.and_then(|distance| shifted(*last, distance));
-    let (token, holds, founder) = if mode.is_exclusive() && given.is_none() {
-        match store.try_acquire(claim).await.expect("a reply") {
-            Attempt::Granted(grant) => (grant.token, grant.holds, None),
-            Attempt::Busy(busy) => return busy_reply(&busy),
-        }
-    } else {
-        let attempt = match given {
-            Some(given) => store.try_acquire_above(claim, mode, given).await,
-            None => store.try_acquire_shared(claim, mode).await,
-        };
-        match attempt.expect("a reply") {
-            SharedAttempt::Admitted(member) => {
-                let founder = (!mode.is_exclusive()).then_some(member.founder);
-                (member.token, member.holds, founder)
-            }
-            SharedAttempt::Busy(busy) => return busy_reply(&busy),
-            other => panic!("{other:?}"),
-        }
+    let claim = &claim.with_mode(mode);
+    let attempt = match given {
+        Some(given) => store.composition().try_acquire_above(claim, given).await,
+        None => store.try_acquire(claim).await,
+    };
+    let (token, holds, founder) = match attempt.expect("a reply") {
+        Attempt::Granted(grant) => (grant.token, grant.holds, grant.founder),
+        Attempt::Busy(busy) => return busy_reply(&busy),
     };
     assert!(Some(token) >= *last, "the token decreased");
     let is_new = last.replace(token) != Some(token);
@@ -427,6 +418,9 @@ async fn renew(store: &dyn DistributedLock, claim: &Claim, mode: Mode) -> bool {
         let reply = store.renew(claim).await.expect("a reply");
         return matches!(reply, Renewal::Renewed { .. });
     }
-    let reply = store.renew_shared(&[(claim.clone(), mode)]).await.remove(0);
-    matches!(reply.expect("a reply"), SharedRenewal::Renewed(_))
+    let reply = store.renew_all(&[claim.with_mode(mode)]).await.remove(0);
+    matches!(
+        reply.expect("a reply"),
+        Renewal::Renewed { grant: Some(_), .. }
+    )
 }

@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use clap::ValueEnum;
 use lock_core::{
     Attempt, Busy, Claim, Clock, DistributedLock, FencingToken, Grant, HoldId, LockKey, Mode,
-    OwnerId, Release, Renewal, SharedAttempt, SharedRenewal, StoreError, SystemClock, Ttl,
+    OwnerId, Release, Renewal, StoreError, SystemClock, Ttl,
     store::{Decorated, Decorator},
 };
 use parking_lot::Mutex;
@@ -114,7 +114,7 @@ struct State {
     /// Claims in the queue.
     queued: Vec<Claim>,
     /// Claims that were admitted to a shared lock.
-    members: Vec<(Claim, Mode)>,
+    members: Vec<Claim>,
 }
 
 impl Default for Shared {
@@ -225,6 +225,40 @@ impl BuggyStore {
         granted(token, ttl, grant.holds)
     }
 
+    async fn attempt_shared(
+        &self,
+        store: &dyn DistributedLock,
+        claim: &Claim,
+    ) -> Result<Attempt, StoreError> {
+        let mode = match (self.bug, claim.mode) {
+            (Bug::LimitOffByOne, Mode::Shared { permits, limit, .. }) => {
+                Mode::shared(permits, limit.saturating_add(1))
+            }
+            (_, mode) => mode,
+        };
+        let claim = &claim.with_mode(mode);
+        let reply = store.try_acquire(claim).await?;
+        let members = self.shared.state.lock().members.clone();
+        match reply {
+            Attempt::Granted(member) => {
+                let name = (claim.key.clone(), claim.owner);
+                self.granted.lock().insert(name, member.token.as_u64());
+                let mut state = self.shared.state.lock();
+                state.members.push(claim.clone());
+                Ok(Attempt::Granted(member))
+            }
+            Attempt::Busy(_) if self.bug == Bug::ReaderOvertakes && !members.is_empty() => {
+                // Pose as a member, because a reentrant acquire bypasses the queue.
+                let claim = Claim {
+                    owner: members[0].owner,
+                    ..claim.clone()
+                };
+                store.try_acquire(&claim).await
+            }
+            busy => Ok(busy),
+        }
+    }
+
     async fn renew(
         &self,
         store: &dyn DistributedLock,
@@ -237,6 +271,7 @@ impl BuggyStore {
                 return Ok(Renewal::Renewed {
                     ttl,
                     revocation: None,
+                    grant: None,
                 });
             }
             Bug::OneFailureEndsWatchdog if failed_before => {
@@ -247,9 +282,15 @@ impl BuggyStore {
         let begin = SystemClock.now();
         let reply = store.renew(&self.alter_claim(claim)).await;
         match (self.bug, reply) {
-            (_, Ok(Renewal::Renewed { ttl, revocation })) => Ok(Renewal::Renewed {
+            (
+                _,
+                Ok(Renewal::Renewed {
+                    ttl, revocation, ..
+                }),
+            ) => Ok(Renewal::Renewed {
                 ttl: self.renewed(claim, ttl, SystemClock.now().since(begin)),
                 revocation,
+                grant: None,
             }),
             (Bug::RenewalRecreates, Ok(Renewal::Gone { taken_over: false })) => {
                 let claim = Claim {
@@ -260,6 +301,7 @@ impl BuggyStore {
                     Attempt::Granted(grant) => Ok(Renewal::Renewed {
                         ttl: grant.ttl,
                         revocation: None,
+                        grant: None,
                     }),
                     Attempt::Busy(_) => Ok(Renewal::Gone { taken_over: true }),
                 }
@@ -284,7 +326,12 @@ impl BuggyStore {
 
 fn granted(token: u64, ttl: Ttl, holds: u32) -> Attempt {
     let token = FencingToken::new(token.max(1)).unwrap_or_else(|| unreachable!("at least 1"));
-    Attempt::Granted(Grant { token, ttl, holds })
+    Attempt::Granted(Grant {
+        token,
+        ttl,
+        holds,
+        founder: None,
+    })
 }
 
 fn millis(millis: u64) -> Ttl {
@@ -302,6 +349,9 @@ impl Decorator for BuggyStore {
         store: &dyn DistributedLock,
         claim: &Claim,
     ) -> Result<Attempt, StoreError> {
+        if !claim.mode.is_exclusive() {
+            return self.attempt_shared(store, claim).await;
+        }
         let begin = SystemClock.now();
         let reply = self.attempt(store, claim).await?;
         let mut state = self.shared.state.lock();
@@ -328,9 +378,18 @@ impl Decorator for BuggyStore {
         store: &dyn DistributedLock,
         claims: &[Claim],
     ) -> Vec<Result<Renewal, StoreError>> {
+        if self.bug == Bug::RenewalKeepsAll && claims.iter().any(|claim| !claim.mode.is_exclusive())
+        {
+            let members = self.shared.state.lock().members.clone();
+            store.renew_all(&members).await;
+        }
         let mut replies = Vec::with_capacity(claims.len());
         for claim in claims {
-            replies.push(self.renew(store, claim).await);
+            replies.push(if claim.mode.is_exclusive() {
+                self.renew(store, claim).await
+            } else {
+                store.renew(claim).await
+            });
         }
         replies
     }
@@ -340,6 +399,9 @@ impl Decorator for BuggyStore {
         store: &dyn DistributedLock,
         claim: &Claim,
     ) -> Result<Release, StoreError> {
+        if !claim.mode.is_exclusive() {
+            return store.release(claim).await;
+        }
         {
             let mut state = self.shared.state.lock();
             if self.bug == Bug::LateGrantStays && !state.answered.contains(&claim.hold) {
@@ -365,51 +427,5 @@ impl Decorator for BuggyStore {
     async fn wait(&self, store: &dyn DistributedLock, claim: &Claim, busy: &Busy) {
         store.wait(claim, busy).await;
         self.shared.state.lock().woken.insert(claim.hold);
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        store: &dyn DistributedLock,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        let mode = match (self.bug, mode) {
-            (Bug::LimitOffByOne, Mode::Shared { permits, limit, .. }) => {
-                Mode::shared(permits, limit.saturating_add(1))
-            }
-            (_, mode) => mode,
-        };
-        let reply = store.try_acquire_shared(claim, mode).await?;
-        let members = self.shared.state.lock().members.clone();
-        match reply {
-            SharedAttempt::Admitted(member) => {
-                let name = (claim.key.clone(), claim.owner);
-                self.granted.lock().insert(name, member.token.as_u64());
-                let mut state = self.shared.state.lock();
-                state.members.push((claim.clone(), mode));
-                Ok(SharedAttempt::Admitted(member))
-            }
-            SharedAttempt::Busy(_) if self.bug == Bug::ReaderOvertakes && !members.is_empty() => {
-                // Pose as a member, because a reentrant acquire bypasses the queue.
-                let claim = Claim {
-                    owner: members[0].0.owner,
-                    ..claim.clone()
-                };
-                store.try_acquire_shared(&claim, mode).await
-            }
-            busy => Ok(busy),
-        }
-    }
-
-    async fn renew_shared(
-        &self,
-        store: &dyn DistributedLock,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        if self.bug == Bug::RenewalKeepsAll {
-            let members = self.shared.state.lock().members.clone();
-            store.renew_shared(&members).await;
-        }
-        store.renew_shared(claims).await
     }
 }

@@ -3,7 +3,7 @@
 use std::{fmt::Display, panic::Location, sync::Arc, time::Duration};
 
 use lock_core::{
-    Asker, Attempt, Busy, Claim, DistributedLock, Grant, HoldId, LockKey, OwnerId, Ttl,
+    Asker, Attempt, Busy, Claim, DistributedLock, Grant, HoldId, LockKey, Mode, OwnerId, Ttl,
 };
 use tokio::time::{Instant, sleep};
 
@@ -25,6 +25,7 @@ pub fn claim(key: &str) -> Claim {
         key: LockKey::new(key).expect("a key"),
         owner: OwnerId::random(),
         hold: HoldId::random(),
+        mode: Mode::Exclusive,
         ttl: Ttl::from_millis(30_000).expect("a valid TTL"),
         queue: false,
         asker: Arc::new(Asker::this_process(Some("test")).expect("a label")),

@@ -88,6 +88,24 @@ pub fn unpack(commit: &str, into: &Path) {
     assert!(archive.wait().expect("git").success());
 }
 
+/// Returns the SQL that creates a version of the Postgres schema, from 1 to 4. The release has a step for each.
+///
+/// # Panics
+///
+/// When the clone lacks the release.
+pub fn postgres_schema(version: usize) -> String {
+    let file = format!("{RELEASE}:lock-postgres/sql/schema.sql");
+    let mut git = Command::new("git");
+    let output = git.args(["show", &file]).current_dir(sources()).output();
+    let output = output.expect("git");
+    assert!(output.status.success(), "{output:?}");
+    let mut schema = String::from_utf8(output.stdout).expect("UTF-8");
+    if let Some(next_step) = schema.find(&format!("\n-- Step {}", version + 1)) {
+        schema.truncate(next_step);
+    }
+    schema
+}
+
 /// Lets an unpacked commit build as `program` in this workspace's target directory.
 fn adapt_manifests(commit: &str, program: &str, into: &Path) {
     let (root, cli) = (into.join("Cargo.toml"), into.join("lock-cli/Cargo.toml"));

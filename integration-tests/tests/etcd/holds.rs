@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 
 use integration_tests::servers::etcd::EtcdCluster;
-use lock_core::{Claim, DistributedLock, Mode, Release, SharedAttempt};
+use lock_core::{Attempt, Claim, DistributedLock, Mode, Release};
 
 use crate::support::*;
 
@@ -12,8 +12,8 @@ fn permits(count: u32) -> Mode {
 }
 
 async fn is_admitted(store: &dyn DistributedLock, claim: &Claim, count: u32) -> bool {
-    let attempt = store.try_acquire_shared(claim, permits(count)).await;
-    matches!(attempt.unwrap(), SharedAttempt::Admitted(_))
+    let attempt = store.try_acquire(&claim.with_mode(permits(count))).await;
+    matches!(attempt.unwrap(), Attempt::Granted(_))
 }
 
 #[tokio::test]
@@ -28,7 +28,7 @@ async fn release_counts_hold_granted_from_queue() {
     store.release(&writer).await.unwrap();
     assert!(is_admitted(&*store, &first, 1).await);
     assert!(is_admitted(&*store, &second, 2).await);
-    let released = store.release_shared(&first).await.unwrap();
+    let released = store.release(&first.with_mode(Mode::READ)).await.unwrap();
     assert_eq!(released, Release::Released { holds: 1 });
 }
 
@@ -39,9 +39,9 @@ async fn release_counts_hold_granted_before_renewal() {
     let first = claim("l");
     assert!(is_admitted(&*store, &first, 1).await);
     assert!(is_admitted(&*store, &again(&first), 2).await);
-    let mut renewals = store.renew_shared(&[(first.clone(), permits(1))]).await;
+    let mut renewals = store.renew_all(&[first.with_mode(permits(1))]).await;
     let _ = renewals.remove(0).unwrap();
-    let released = store.release_shared(&first).await.unwrap();
+    let released = store.release(&first.with_mode(Mode::READ)).await.unwrap();
     assert_eq!(released, Release::Released { holds: 1 });
 }
 
@@ -54,7 +54,7 @@ async fn reentrant_hold_is_written_to_key_that_covers_it() {
     let [downgraded, last] = [(); 2].map(|()| again(&two));
     assert!(is_admitted(&*store, &two, 2).await);
     assert!(is_admitted(&*store, &downgraded, 3).await);
-    let mut renewals = store.renew_shared(&[(downgraded, permits(1))]).await;
+    let mut renewals = store.renew_all(&[downgraded.with_mode(permits(1))]).await;
     let _ = renewals.remove(0).unwrap();
     assert!(is_admitted(&*store, &last, 2).await);
     let keys = keys(&cluster).await;

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use integration_tests::{gate::Stop, proxy::Proxy, servers::etcd::EtcdCluster};
-use lock_core::{Claim, DistributedLock, Mode, SharedAttempt};
+use lock_core::{Attempt, Claim, DistributedLock, Mode};
 use lock_etcd::EtcdLock;
 
 use crate::support::*;
@@ -24,11 +24,13 @@ struct Round<'a> {
 
 impl Round<'_> {
     /// Makes an attempt. One of its requests is delayed, and the store sends it again on a new connection.
-    async fn attempt(&self, claim: &Claim) -> SharedAttempt {
+    async fn attempt(&self, claim: &Claim) -> Attempt {
         let gate = self.proxy.faults().gate();
         gate.close_after(self.passing, Stop::Detach);
-        let attempt = self.store.try_acquire_shared(claim, self.mode);
-        attempt.await.unwrap()
+        self.store
+            .try_acquire(&claim.with_mode(self.mode))
+            .await
+            .unwrap()
     }
 
     /// Drops `operation` as soon as one of its messages is delayed.
@@ -44,8 +46,8 @@ impl Round<'_> {
 
     /// Drops an attempt midway, and cancels its request on another connection, as the watchdog does.
     async fn cancel(&self, claim: &Claim) {
-        let attempt = self.store.try_acquire_shared(claim, self.mode);
-        self.drop_midway(attempt).await;
+        self.drop_midway(self.store.try_acquire(&claim.with_mode(self.mode)))
+            .await;
         let watchdog = self.store.dedicated().await.unwrap();
         watchdog.release(claim).await.unwrap();
     }
@@ -97,7 +99,7 @@ async fn late_copy_does_not_take_released_lock() {
     assert_lock_stays_free(async |round| {
         let request = claim(&round.key);
         let attempt = round.attempt(&request).await;
-        assert!(matches!(attempt, SharedAttempt::Admitted(_)));
+        assert!(matches!(attempt, Attempt::Granted(_)));
         round.store.release(&request).await.unwrap();
     })
     .await;
@@ -119,7 +121,7 @@ async fn late_copy_of_refused_attempt_takes_no_lock() {
         let held = claim(&round.key);
         granted(round.other, &held).await;
         let attempt = round.attempt(&claim(&round.key)).await;
-        assert!(matches!(attempt, SharedAttempt::Busy(_)));
+        assert!(matches!(attempt, Attempt::Busy(_)));
         round.other.release(&held).await.unwrap();
     })
     .await;
@@ -182,11 +184,11 @@ async fn canceled_reentrant_attempt_adds_no_hold() {
 async fn dropped_renewal_does_not_replace_lease_after_later_renewal() {
     assert_lock_stays_free(async |round| {
         let held = claim_for(&round.key, 20_000);
-        let _ = round.store.try_acquire_shared(&held, round.mode).await;
+        let _ = round.store.try_acquire(&held.with_mode(round.mode)).await;
         let watchdog = round.store.dedicated().await.unwrap();
-        let longer = [(with_ttl(held.clone(), 600_000), round.mode)];
-        round.drop_midway(round.store.renew_shared(&longer)).await;
-        let _ = watchdog.renew_shared(&[(held.clone(), round.mode)]).await;
+        let longer = [with_ttl(held.with_mode(round.mode), 600_000)];
+        round.drop_midway(round.store.renew_all(&longer)).await;
+        let _ = watchdog.renew_all(&[held.with_mode(round.mode)]).await;
         let is_long = async || {
             let info = round.other.inspect(&held.key).await.unwrap().unwrap();
             info.holder.unwrap().remaining > ms(60_000)

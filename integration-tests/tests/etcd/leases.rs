@@ -629,7 +629,7 @@ async fn outdated_state_does_not_revoke_lease_of_another_hold() {
             other.release(&request).await.unwrap();
         }
         if key == "late attempt" {
-            let late = store.try_acquire_shared(&request, Mode::READ).await;
+            let late = store.try_acquire(&request.with_mode(Mode::READ)).await;
             assert!(late.is_ok(), "{late:?}");
         } else {
             store.release(&request).await.unwrap();

@@ -2,7 +2,7 @@
 
 use etcd_client::PutOptions;
 use integration_tests::servers::etcd::EtcdCluster;
-use lock_core::{DistributedLock, Error, FencingToken, Mode, Release, SharedRenewal};
+use lock_core::{DistributedLock, Error, FencingToken, Mode, Release, Renewal};
 
 use crate::support::*;
 
@@ -131,9 +131,12 @@ async fn canceled_upgrade_does_not_lower_token() {
             [&other, &reader]
         };
         for claim in order {
-            let _ = store.try_acquire_shared(claim, Mode::READ).await.unwrap();
+            let _ = store
+                .try_acquire(&claim.with_mode(Mode::READ))
+                .await
+                .unwrap();
         }
-        store.release_shared(&other).await.unwrap();
+        store.release(&other.with_mode(Mode::READ)).await.unwrap();
         let before = key_of(&cluster, reader.owner).await;
         let upgrade = again(&reader);
         let upgraded = granted(&*store, &upgrade).await.token;
@@ -142,13 +145,19 @@ async fn canceled_upgrade_does_not_lower_token() {
         let undo = admin.put(before.key(), before.value(), Some(keep_lease));
         undo.await.unwrap();
 
-        let renewals = store.renew_shared(&[(reader.clone(), Mode::READ)]).await;
-        let [Ok(SharedRenewal::Renewed(member))] = renewals.as_slice() else {
+        let renewals = store.renew_all(&[reader.with_mode(Mode::READ)]).await;
+        let [
+            Ok(Renewal::Renewed {
+                grant: Some(member),
+                ..
+            }),
+        ] = renewals.as_slice()
+        else {
             panic!("{renewals:?}");
         };
         store.release(&upgrade).await.unwrap();
         let holder = store.inspect(&reader.key).await.unwrap().unwrap().holder;
         assert_eq!((member.token, holder.unwrap().token), (upgraded, upgraded));
-        store.release_shared(&reader).await.unwrap();
+        store.release(&reader.with_mode(Mode::READ)).await.unwrap();
     }
 }

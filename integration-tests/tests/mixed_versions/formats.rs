@@ -213,6 +213,8 @@ fn queue(old: &Cli) -> Check {
     Box::new(move |new| {
         let mut command = new.command("run queue --label last -- true");
         let _last = Process::start(command.stdin(Stdio::null()));
+        // On Postgres, `run` migrates the schema, and this version's `inspect` refuses it until then.
+        until("the migration", || new.code("inspect queue") == 0);
         until("a third waiter", || new.waiters("queue") == 3);
         let mut state = new.lock_state("queue");
         let last = state["waiters"].as_array_mut().unwrap().pop().unwrap();

@@ -17,7 +17,7 @@ use std::{fs, path::PathBuf, process::Stdio};
 
 use integration_tests::{
     process::Process,
-    program::{RELEASE, distlock, distlock_of},
+    program::{RELEASE, distlock, distlock_of, postgres_schema},
     servers::{
         cluster::RedisCluster, etcd::EtcdCluster, mysql::MySqlServer, postgres::PostgresServer,
         redis::RedisServer, sentinel::SentinelDeployment, until, zookeeper::ZooKeeper,
@@ -135,6 +135,26 @@ async fn postgres_schema_migration_keeps_holders_and_waiters() {
     let lines = "first begins\nfirst ends\nsecond begins\nsecond ends\n";
     assert_eq!(fs::read_to_string(log).unwrap(), lines);
     assert!(!server.log().contains("ERROR"), "{}", server.log());
+}
+
+/// The release checks for functions that it does not call, and only the tables' owner could add them.
+#[test]
+#[ignore = "slow"]
+fn unprivileged_release_accepts_new_postgres_schema() {
+    let server = PostgresServer::start();
+    server.psql(include_str!("../../../lock-postgres/sql/schema.sql"));
+    server.psql(
+        "CREATE ROLE app LOGIN; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO app",
+    );
+    let store = Store::at(server.url_of("app", "postgres"));
+    let [old, new] = programs().map(|program| Cli::new(&program, &store));
+    old.check_lock_is_visible_to(&new);
+    shared::check(&old, &new);
+    assert_eq!(old.code("doctor"), 0);
+
+    // A rollback runs the release's file.
+    server.psql(&postgres_schema(4));
+    assert_eq!(new.code("run k -- true"), 0);
 }
 
 /// The release and this version.

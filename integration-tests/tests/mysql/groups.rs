@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use integration_tests::claims::{again, claim, eventually, with_ttl};
-use lock_core::{Claim, DistributedLock, Mode, SharedRenewal};
+use lock_core::{Claim, DistributedLock, Mode, Renewal};
 
 use crate::support::{Fixture, join};
 
@@ -15,7 +15,7 @@ async fn version(fixture: &Fixture) -> i64 {
 
 /// 200 members are too many for one statement.
 #[tokio::test]
-async fn renew_shared_extends_only_given_members_without_write_conflicts() {
+async fn shared_renewal_extends_only_given_members_without_write_conflicts() {
     for count in [3, 200] {
         let fixture = Fixture::shared();
         let store = fixture.store().await;
@@ -24,13 +24,13 @@ async fn renew_shared_extends_only_given_members_without_write_conflicts() {
         join(&store, &again(&claims[1])).await;
         let before = version(&fixture).await;
 
-        let longer = |claim: &Claim| (with_ttl(claim.clone(), 60 * MINUTE), Mode::READ);
+        let longer = |claim: &Claim| with_ttl(claim.with_mode(Mode::READ), 60 * MINUTE);
         for renewal in store
-            .renew_shared(&Vec::from_iter(claims[1..].iter().map(longer)))
+            .renew_all(&Vec::from_iter(claims[1..].iter().map(longer)))
             .await
         {
             assert!(
-                matches!(renewal, Ok(SharedRenewal::Renewed(_))),
+                matches!(renewal, Ok(Renewal::Renewed { grant: Some(_), .. })),
                 "{renewal:?}"
             );
         }
@@ -43,7 +43,7 @@ async fn renew_shared_extends_only_given_members_without_write_conflicts() {
 }
 
 #[tokio::test]
-async fn renew_shared_returns_gone_for_expired_or_foreign_hold() {
+async fn shared_renewal_returns_gone_for_expired_or_foreign_hold() {
     let fixture = Fixture::shared();
     let store = fixture.store().await;
     let (expired, held) = (with_ttl(claim("k"), 300), with_ttl(claim("k"), MINUTE));
@@ -57,10 +57,10 @@ async fn renew_shared_returns_gone_for_expired_or_foreign_hold() {
     foreign_hold.hold = other.hold;
     for claim in [expired, foreign_hold, claim("k")] {
         let renewal = store
-            .renew_shared(&[(with_ttl(claim, 60 * MINUTE), Mode::READ)])
+            .renew_all(&[with_ttl(claim, 60 * MINUTE).with_mode(Mode::READ)])
             .await;
         assert!(
-            matches!(renewal[0], Ok(SharedRenewal::Gone { .. })),
+            matches!(renewal[0], Ok(Renewal::Gone { .. })),
             "{renewal:?}"
         );
     }

@@ -6,7 +6,7 @@ use integration_tests::{
     proxy::Proxy,
     servers::mysql::MySqlServer,
 };
-use lock_core::{DistributedLock, Mode, SharedRenewal};
+use lock_core::{DistributedLock, Mode, Renewal};
 
 use crate::support::{Fixture, builder, join};
 
@@ -34,7 +34,7 @@ async fn interrupted<T>(
 
 /// A renewal adds 1 to the version, so the one after a lost renewal repeats it.
 #[tokio::test]
-async fn try_acquire_shared_keeps_lease_renewed_after_lost_renewal() {
+async fn shared_attempt_keeps_lease_renewed_after_lost_renewal() {
     let fixture = Fixture::shared();
     let proxy = Proxy::start(fixture.server.address()).await.unwrap();
     let url = format!("mysql://admin@{}/test", proxy.address());
@@ -47,9 +47,12 @@ async fn try_acquire_shared_keeps_lease_renewed_after_lost_renewal() {
         let meanwhile = async {
             let undo = format!("UPDATE PREFIX_lock SET version=version-1 WHERE name='{name}'");
             fixture.sql(&undo).await;
-            let longer = (with_ttl(first.clone(), 60 * MINUTE), Mode::READ);
-            let renewal = near.renew_shared(&[longer]).await;
-            assert!(matches!(renewal[0], Ok(SharedRenewal::Renewed(_))));
+            let longer = with_ttl(first.with_mode(Mode::READ), 60 * MINUTE);
+            let renewal = near.renew_all(&[longer]).await;
+            assert!(matches!(
+                renewal[0],
+                Ok(Renewal::Renewed { grant: Some(_), .. })
+            ));
         };
         interrupted(&proxy, passing, join(&far, &second), meanwhile).await;
         let members = near.inspect_group(&first.key).await.unwrap().members;

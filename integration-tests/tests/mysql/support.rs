@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use integration_tests::{claims::PATIENCE, servers::mysql::MySqlServer};
-use lock_core::{Claim, DistributedLock, Error, HoldId, Mode, SharedAttempt, StoreErrorKind};
+use lock_core::{Attempt, Claim, DistributedLock, Error, HoldId, Mode, StoreErrorKind};
 use lock_mysql::{MySqlLock, MySqlLockBuilder};
 
 /// A unique table prefix on the shared server.
@@ -47,8 +47,11 @@ pub(crate) fn builder(url: &str) -> MySqlLockBuilder {
 
 /// Acquires a read lock, which must be granted.
 pub(crate) async fn join(store: &MySqlLock, claim: &Claim) {
-    let attempt = store.try_acquire_shared(claim, Mode::READ).await.unwrap();
-    assert!(matches!(attempt, SharedAttempt::Admitted(_)), "{attempt:?}");
+    let attempt = store
+        .try_acquire(&claim.with_mode(Mode::READ))
+        .await
+        .unwrap();
+    assert!(matches!(attempt, Attempt::Granted(_)), "{attempt:?}");
 }
 
 /// Checks that connecting fails with this kind of error and this advice, and returns the message.

@@ -125,7 +125,7 @@ async fn release_and_retried_acquire_wait_for_synchronous_standby() {
     let holder = with_implicit_owner(claim_for("released", 30_000));
     grant_of(store.try_acquire(&holder).await.unwrap());
     let reader = claim_for("shared", 600_000);
-    let shared = store.try_acquire_shared(&reader, Mode::READ).await;
+    let shared = store.try_acquire(&reader.with_mode(Mode::READ)).await;
     let _ = shared.unwrap();
     fixture.server.set_synchronous_standbys("*");
 
@@ -137,10 +137,10 @@ async fn release_and_retried_acquire_wait_for_synchronous_standby() {
     // Retrying a reentrant hold within a longer lease does not change the row.
     let reentrant = (with_ttl(again(&reader), 30_000), Mode::READ);
     for (request, mode) in [&exclusive, &exclusive, &reentrant, &reentrant] {
-        let error = match mode {
-            Mode::Exclusive => store.try_acquire(request).await.unwrap_err(),
-            _ => store.try_acquire_shared(request, *mode).await.unwrap_err(),
-        };
+        let error = store
+            .try_acquire(&request.with_mode(*mode))
+            .await
+            .unwrap_err();
         assert!(error.is_transient(), "{error}");
     }
 }

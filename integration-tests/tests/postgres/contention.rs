@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use integration_tests::{proxy::Proxy, servers::pgbouncer::PgBouncer};
-use lock_core::{DistributedLock, LockClient, Mode, Release, SharedAttempt, SharedRenewal};
+use lock_core::{Attempt, DistributedLock, LockClient, Mode, Release, Renewal};
 
 use crate::support::{Fixture, claim_for, grant_of, key, ms, queuing_for, refusal_of, secs, until};
 
@@ -23,20 +23,21 @@ async fn stalled_client_behind_pooler_does_not_block_others() {
             let stalled = stalled.connect().await.unwrap();
             let name = format!("{mode:?} {step}");
             let (first, second) = (claim_for(&name, 600_000), queuing_for(&name, 600_000));
-            let _ = store.try_acquire_shared(&first, mode).await.unwrap();
+            let _ = store.try_acquire(&first.with_mode(mode)).await.unwrap();
 
             proxy.faults().swallow_reply(step);
+            let request = second.with_mode(mode);
             tokio::select! {
                 biased;
                 () = until(secs(60), async || proxy.faults().swallowed() > 0) => {}
-                answer = stalled.try_acquire_shared(&second, mode) => {
+                answer = stalled.try_acquire(&request) => {
                     if proxy.faults().swallowed() == 0 {
                         let _ = answer.unwrap();
                         break;
                     }
                 }
             }
-            let released = store.release_shared(&first).await;
+            let released = store.release(&first.with_mode(Mode::READ)).await;
             assert_eq!(released.unwrap(), Release::Released { holds: 0 }, "{name}");
         }
     }
@@ -105,21 +106,33 @@ async fn distant_reader_acquires_renews_and_releases_in_busy_group() {
         let distant = fixture.builder_at(&url).operation_timeout(secs(20));
         let (distant, near) = (distant.connect().await.unwrap(), fixture.store().await);
         let first = claim_for("k", 600_000);
-        let _ = near.try_acquire_shared(&first, Mode::READ).await.unwrap();
+        let _ = near
+            .try_acquire(&first.with_mode(Mode::READ))
+            .await
+            .unwrap();
         proxy.faults().delay_replies(ms(100));
         let renewals = async {
             loop {
-                let renewed = near.renew_shared(&[(first.clone(), Mode::READ)]).await;
-                assert!(matches!(renewed[0], Ok(SharedRenewal::Renewed(_))));
+                let renewed = near.renew_all(&[first.with_mode(Mode::READ)]).await;
+                assert!(matches!(
+                    renewed[0],
+                    Ok(Renewal::Renewed { grant: Some(_), .. })
+                ));
             }
         };
         let cycle = async {
             let reader = claim_for("k", 600_000);
-            let attempt = distant.try_acquire_shared(&reader, Mode::READ).await;
-            assert!(matches!(attempt.unwrap(), SharedAttempt::Admitted(_)));
-            let renewed = distant.renew_shared(&[(reader.clone(), Mode::READ)]).await;
-            assert!(matches!(renewed[0], Ok(SharedRenewal::Renewed(_))));
-            distant.release_shared(&reader).await.unwrap()
+            let attempt = distant.try_acquire(&reader.with_mode(Mode::READ)).await;
+            assert!(matches!(attempt.unwrap(), Attempt::Granted(_)));
+            let renewed = distant.renew_all(&[reader.with_mode(Mode::READ)]).await;
+            assert!(matches!(
+                renewed[0],
+                Ok(Renewal::Renewed { grant: Some(_), .. })
+            ));
+            distant
+                .release(&reader.with_mode(Mode::READ))
+                .await
+                .unwrap()
         };
         tokio::select! {
             () = renewals => {}
@@ -127,7 +140,7 @@ async fn distant_reader_acquires_renews_and_releases_in_busy_group() {
         }
         let members = near.inspect_group(&first.key).await.unwrap().members;
         assert_eq!(members.len(), 1);
-        near.release_shared(&first).await.unwrap();
+        near.release(&first.with_mode(Mode::READ)).await.unwrap();
     }
 }
 

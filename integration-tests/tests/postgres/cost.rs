@@ -4,7 +4,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use futures_util::future::join_all;
 use integration_tests::servers::postgres::PostgresServer;
-use lock_core::{Claim, DistributedLock, Mode, SharedAttempt};
+use lock_core::{Attempt, Claim, DistributedLock, Mode};
 use lock_postgres::PostgresLock;
 use sqlx::Executor;
 
@@ -41,9 +41,8 @@ struct HandoverQueue<'a> {
 
 impl HandoverQueue<'_> {
     async fn join(&mut self) {
-        let last = queuing_for(&format!("{:?}", self.mode), 600_000);
-        let attempt = self.store.try_acquire_shared(&last, self.mode).await;
-        let _ = attempt.unwrap();
+        let last = queuing_for(&format!("{:?}", self.mode), 600_000).with_mode(self.mode);
+        let _ = self.store.try_acquire(&last).await.unwrap();
         self.claims.push_back(last);
     }
 
@@ -51,9 +50,12 @@ impl HandoverQueue<'_> {
         for _ in 0..times {
             self.join().await;
             let holder = self.claims.pop_front().unwrap();
-            self.store.release_shared(&holder).await.unwrap();
-            let next = self.store.try_acquire_shared(&self.claims[0], self.mode);
-            assert!(matches!(next.await.unwrap(), SharedAttempt::Admitted(_)));
+            self.store
+                .release(&holder.with_mode(Mode::READ))
+                .await
+                .unwrap();
+            let next = self.store.try_acquire(&self.claims[0]);
+            assert!(matches!(next.await.unwrap(), Attempt::Granted(_)));
         }
     }
 }

@@ -4,9 +4,7 @@ use std::{num::NonZeroU32, sync::Arc};
 
 use futures_util::future::join_all;
 use integration_tests::{proxy::Proxy, servers::postgres::PostgresServer};
-use lock_core::{
-    Claim, DistributedLock, FencingToken, Membership, Mode, Release, SharedAttempt, SharedRenewal,
-};
+use lock_core::{Attempt, Claim, DistributedLock, FencingToken, Grant, Mode, Release, Renewal};
 use lock_postgres::{PostgresLock, SchemaMode};
 
 use crate::support::{Fixture, claim_for, join, key, ms, queuing_for, refusal_of, secs, until};
@@ -23,10 +21,14 @@ async fn distant_store(fixture: &Fixture) -> (PostgresLock, Proxy) {
     (store, proxy)
 }
 
-async fn renew(store: &PostgresLock, claim: &Claim) -> Membership {
-    let mut renewals = store.renew_shared(&[(claim.clone(), Mode::READ)]).await;
-    match renewals.remove(0).unwrap() {
-        SharedRenewal::Renewed(membership) => membership,
+/// Renews a reader, and returns its grant and its release request.
+async fn renew(store: &PostgresLock, claim: &Claim) -> (Grant, Option<Arc<str>>) {
+    match store.renew(&claim.with_mode(Mode::READ)).await.unwrap() {
+        Renewal::Renewed {
+            grant: Some(grant),
+            revocation,
+            ..
+        } => (grant, revocation),
         other => panic!("{other:?}"),
     }
 }
@@ -46,11 +48,11 @@ async fn assert_distant_reader_progresses(fixture: &Fixture, overlap: bool) {
         loop {
             let next = claim_for(&name, LONG);
             if !overlap {
-                near.release_shared(&last).await.unwrap();
+                near.release(&last.with_mode(Mode::READ)).await.unwrap();
             }
             join(&near, &next, Mode::READ).await;
             renew(&near, &next).await;
-            near.release_shared(&last).await.unwrap();
+            near.release(&last.with_mode(Mode::READ)).await.unwrap();
             last = next;
         }
     };
@@ -58,8 +60,8 @@ async fn assert_distant_reader_progresses(fixture: &Fixture, overlap: bool) {
         for _ in 0..3 {
             let reader = claim_for(&name, LONG);
             let token = join(&far, &reader, Mode::READ).await.token;
-            assert_eq!(renew(&far, &reader).await.token, token);
-            let released = far.release_shared(&reader).await.unwrap();
+            assert_eq!(renew(&far, &reader).await.0.token, token);
+            let released = far.release(&reader.with_mode(Mode::READ)).await.unwrap();
             assert_eq!(released, Release::Released { holds: 0 });
         }
     };
@@ -75,17 +77,6 @@ async fn reader_churn_does_not_starve_distant_reader() {
     fixture.store().await;
     assert_distant_reader_progresses(&fixture, true).await;
     assert_distant_reader_progresses(&fixture, false).await;
-}
-
-#[tokio::test]
-async fn schema_v3_merges_concurrent_changes() {
-    let fixture = Fixture::on(Arc::new(PostgresServer::start()));
-    fixture.store().await;
-    let downgrade =
-        ["share_v4", "run_v4", "waiters_v4", "waiter_v4"].map(|name| fixture.table(name));
-    let downgrade = format!("DROP FUNCTION {}", downgrade.join(", "));
-    fixture.server.sql(&downgrade).await;
-    assert_distant_reader_progresses(&fixture, true).await;
 }
 
 /// A dead waiter stays in the queue for as long as the lock is held.
@@ -146,9 +137,9 @@ async fn concurrent_requests_stay_within_the_limit() {
     let stores = join_all((0..8).map(|_| distant_store(&fixture))).await;
     let attempts = stores.iter().map(async |(store, _)| {
         let attempt = store
-            .try_acquire_shared(&claim_for("k", LONG), one_permit_of(4))
+            .try_acquire(&claim_for("k", LONG).with_mode(one_permit_of(4)))
             .await;
-        matches!(attempt.unwrap(), SharedAttempt::Admitted(_))
+        matches!(attempt.unwrap(), Attempt::Granted(_))
     });
     let admitted = join_all(attempts).await.into_iter().filter(|it| *it);
     assert_eq!(admitted.count(), 3);
@@ -172,20 +163,28 @@ async fn concurrent_releases_free_the_lock_for_a_waiter() {
     let late = claim_for("k", LONG);
     join(&near, &late, Mode::READ).await;
     let releases = stores.iter().zip(&readers);
-    for released in join_all(releases.map(|((store, _), it)| store.release_shared(it))).await {
+    for released in join_all(
+        releases.map(async |((store, _), it)| store.release(&it.with_mode(Mode::READ)).await),
+    )
+    .await
+    {
         assert_eq!(released.unwrap(), Release::Released { holds: 0 });
     }
-    assert_eq!(renew(&near, &late).await.revocation, None);
+    assert_eq!(renew(&near, &late).await.1, None);
     let holder = near.inspect(&key("k")).await.unwrap().unwrap().holder;
     assert_eq!(holder.unwrap().revocation, None);
 
     for reader in &readers {
         join(&near, reader, Mode::READ).await;
     }
-    near.release_shared(&late).await.unwrap();
+    near.release(&late.with_mode(Mode::READ)).await.unwrap();
     refusal_of(near.try_acquire(&queuing_for("k", LONG)).await.unwrap());
     let releases = stores.iter().zip(&readers);
-    for released in join_all(releases.map(|((store, _), it)| store.release_shared(it))).await {
+    for released in join_all(
+        releases.map(async |((store, _), it)| store.release(&it.with_mode(Mode::READ)).await),
+    )
+    .await
+    {
         assert_eq!(released.unwrap(), Release::Released { holds: 0 });
     }
     let lock = fixture.table("lock");
@@ -204,7 +203,7 @@ async fn delayed_shared_acquire_neither_overtakes_writer_nor_blocks_renewal() {
     // Prepare the distant client's statements.
     let visitor = claim_for("k", LONG);
     join(&far, &visitor, Mode::READ).await;
-    far.release_shared(&visitor).await.unwrap();
+    far.release(&visitor.with_mode(Mode::READ)).await.unwrap();
 
     proxy.faults().hold_replies(true);
     let since: String = fixture.server.value("SELECT now()::text").await;
@@ -218,7 +217,7 @@ async fn delayed_shared_acquire_neither_overtakes_writer_nor_blocks_renewal() {
         refusal_of(near.try_acquire(&queuing_for("k", LONG)).await.unwrap());
         proxy.faults().hold_replies(false);
     };
-    let late = claim_for("k", LONG);
-    let (attempt, ()) = tokio::join!(far.try_acquire_shared(&late, Mode::READ), meanwhile);
-    assert!(matches!(attempt.unwrap(), SharedAttempt::Busy(_)));
+    let late = claim_for("k", LONG).with_mode(Mode::READ);
+    let (attempt, ()) = tokio::join!(far.try_acquire(&late), meanwhile);
+    assert!(matches!(attempt.unwrap(), Attempt::Busy(_)));
 }

@@ -3,7 +3,7 @@
 use std::{num::NonZeroU32, sync::Arc};
 
 use integration_tests::servers::{pgbouncer::PgBouncer, postgres::PostgresServer};
-use lock_core::{DistributedLock, Mode, SharedAttempt, SharedRenewal};
+use lock_core::{Attempt, DistributedLock, Mode, Renewal};
 use lock_postgres::PostgresLock;
 use rustix::process::{Pid, Signal, kill_process};
 use sqlx::Connection;
@@ -38,7 +38,7 @@ enum Write {
     Batch,
     FirstReader,
     SecondReader,
-    SharedRenewal,
+    Renewal,
 }
 
 impl Write {
@@ -47,7 +47,7 @@ impl Write {
         Self::Batch,
         Self::FirstReader,
         Self::SecondReader,
-        Self::SharedRenewal,
+        Self::Renewal,
     ];
 
     /// Gives the lock `name` a lease of a day, with a split commit. Returns whether the store has confirmed it.
@@ -59,8 +59,11 @@ impl Write {
         before: impl FnOnce(),
     ) -> bool {
         let (short, mut long) = (claim_for(name, 600_000), claim_for(name, 86_400_000));
-        if matches!(self, Self::SecondReader | Self::SharedRenewal) {
-            let _ = store.try_acquire_shared(&short, Mode::READ).await.unwrap();
+        if matches!(self, Self::SecondReader | Self::Renewal) {
+            let _ = store
+                .try_acquire(&short.with_mode(Mode::READ))
+                .await
+                .unwrap();
         }
         make_contended(fixture, store).await;
         before();
@@ -73,13 +76,13 @@ impl Write {
                 attempt.map(grant_of).is_ok()
             }
             Self::FirstReader | Self::SecondReader => {
-                let attempt = store.try_acquire_shared(&long, Mode::READ).await;
-                matches!(attempt, Ok(SharedAttempt::Admitted(_)))
+                let attempt = store.try_acquire(&long.with_mode(Mode::READ)).await;
+                matches!(attempt, Ok(Attempt::Granted(_)))
             }
-            Self::SharedRenewal => {
+            Self::Renewal => {
                 (long.owner, long.hold) = (short.owner, short.hold);
-                let renewed = store.renew_shared(&[(long, Mode::READ)]).await;
-                matches!(renewed[0], Ok(SharedRenewal::Renewed(_)))
+                let renewed = store.renew_all(&[long.with_mode(Mode::READ)]).await;
+                matches!(renewed[0], Ok(Renewal::Renewed { grant: Some(_), .. }))
             }
         }
     }
@@ -147,8 +150,8 @@ async fn merged_join_obeys_limit_set_during_wait_for_latch() {
     let joins = async |store: &PostgresLock, name| {
         let one_of_five = Mode::shared(NonZeroU32::MIN, NonZeroU32::new(5).unwrap());
         let claim = claim_for(name, 600_000);
-        let attempt = store.try_acquire_shared(&claim, one_of_five).await;
-        matches!(attempt.unwrap(), SharedAttempt::Admitted(_))
+        let attempt = store.try_acquire(&claim.with_mode(one_of_five)).await;
+        matches!(attempt.unwrap(), Attempt::Granted(_))
     };
     assert!(joins(&other, "a").await && joins(&other, "k").await);
     let latch = fixture.take_latch("a").await;

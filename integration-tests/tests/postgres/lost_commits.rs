@@ -13,7 +13,7 @@ const LONG: u64 = 600_000;
 /// The crash undoes a change of the queue, so the row's next version gets the same `ctid` and `xmin`. Only a child process
 /// dies, so the server keeps its start time.
 #[tokio::test]
-async fn release_shared_keeps_reader_that_joined_after_crash() {
+async fn shared_release_keeps_reader_that_joined_after_crash() {
     let fixture = Fixture::on(Arc::new(PostgresServer::with(&["autovacuum=off"])));
     let server = &fixture.server;
     let proxy = Proxy::start(server.address()).await.unwrap();
@@ -58,7 +58,8 @@ async fn release_shared_keeps_reader_that_joined_after_crash() {
         join(&near, &second, Mode::READ).await;
         gate.open().await;
     };
-    let (released, ()) = tokio::join!(far.release_shared(&first), crash);
+    let first = first.with_mode(Mode::READ);
+    let (released, ()) = tokio::join!(far.release(&first), crash);
     assert_eq!(released.unwrap(), Release::Released { holds: 0 });
     let members = near.inspect_group(&key("k")).await.unwrap().members;
     let owners = Vec::from_iter(members.iter().map(|member| member.owner));

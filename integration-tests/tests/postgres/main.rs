@@ -17,6 +17,7 @@ mod latches;
 mod late_requests;
 mod lost_commits;
 mod metrics;
+mod migration;
 mod model;
 mod notifications;
 mod repair;

@@ -5,7 +5,7 @@
 use std::{num::NonZeroU32, sync::Arc};
 
 use futures_util::future::join_all;
-use lock_core::{Claim, DistributedLock, HoldId, Mode, SharedAttempt, backend::FRONT};
+use lock_core::{Attempt, Claim, DistributedLock, HoldId, Mode, backend::FRONT};
 use lock_postgres::PostgresLock;
 use sqlx::{Connection, postgres::PgListener};
 use tokio::time::timeout;
@@ -65,7 +65,7 @@ impl Processes {
         self.queue_dead_waiter().await;
         let front = join_all((0..FRONT).map(|_| self.queue(Mode::READ))).await;
         let behind = self.queue(Mode::READ).await;
-        let mut renewals = self.other.renew_shared(&[(holder, Mode::READ)]).await;
+        let mut renewals = self.other.renew_all(&[holder.with_mode(Mode::READ)]).await;
         let _ = renewals.remove(0).unwrap();
         (front, behind)
     }
@@ -112,8 +112,8 @@ fn hold_in(payload: &str) -> HoldId {
 }
 
 async fn joins(store: &PostgresLock, claim: &Claim, mode: Mode) -> bool {
-    let attempt = store.try_acquire_shared(claim, mode).await;
-    matches!(attempt.unwrap(), SharedAttempt::Admitted(_))
+    let attempt = store.try_acquire(&claim.with_mode(mode)).await;
+    matches!(attempt.unwrap(), Attempt::Granted(_))
 }
 
 async fn all_join(store: &PostgresLock, readers: &[Claim]) {
@@ -122,7 +122,7 @@ async fn all_join(store: &PostgresLock, readers: &[Claim]) {
 }
 
 async fn release(store: &PostgresLock, holder: &Claim) {
-    store.release_shared(holder).await.unwrap();
+    store.release(&holder.with_mode(Mode::READ)).await.unwrap();
 }
 
 #[tokio::test]

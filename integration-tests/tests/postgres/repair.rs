@@ -134,7 +134,7 @@ async fn dropped_tables_and_columns_are_restored() {
 }
 
 #[tokio::test]
-async fn unprivileged_role_reports_missing_column_and_keeps_exclusive_locks() {
+async fn unprivileged_role_reports_missing_column() {
     let fixture = Fixture::on(Arc::new(PostgresServer::start()));
     fixture.store().await;
     let url = create_app_role(&fixture, "SELECT, INSERT, UPDATE, DELETE").await;
@@ -143,25 +143,14 @@ async fn unprivileged_role_reports_missing_column_and_keeps_exclusive_locks() {
         .server
         .sql(&format!("ALTER TABLE {lock} DROP members"))
         .await;
-    let store = fixture.builder_at(&url).connect().await.unwrap();
-    grant_of(store.try_acquire(&claim_for("k", 1_000)).await.unwrap());
-    let error = store
-        .inspect_group(&claim_for("k", 1).key)
-        .await
-        .unwrap_err();
-    assert!(
-        error.to_string().contains("distlock_lock.members"),
-        "{error}"
-    );
-    let findings = store.examine().await.unwrap();
-    let tables = findings.iter().find(|it| it.subject == "tables").unwrap();
-    assert_eq!(tables.severity, Severity::Failure);
-    assert!(tables.what.contains("distlock_lock.members"), "{tables}");
+    let error = fixture.builder_at(&url).connect().await.unwrap_err();
+    let error = error.store_error().unwrap().to_string();
+    assert!(error.contains("distlock_lock.members"), "{error}");
 }
 
 /// The owner of a hardened database has migrated it, but has not granted the new functions yet.
 #[tokio::test]
-async fn falls_back_to_older_functions_without_execute_permission() {
+async fn examine_names_functions_without_execute_permission() {
     let fixture = Fixture::on(Arc::new(PostgresServer::start()));
     fixture.store().await;
     let url = create_app_role(&fixture, "SELECT, INSERT, UPDATE, DELETE").await;
@@ -169,9 +158,16 @@ async fn falls_back_to_older_functions_without_execute_permission() {
     let revoke = format!("REVOKE EXECUTE ON FUNCTION {run}, {group} FROM PUBLIC");
     fixture.server.sql(&revoke).await;
     let store = fixture.builder_at(&url).schema_mode(SchemaMode::Check);
-    let store = Arc::new(store.connect().await.unwrap());
-    grant_of(store.try_acquire(&claim_for("mutex", 1_000)).await.unwrap());
-    assert_shared_locks_work(store).await;
+    let store = store.connect().await.unwrap();
+    let error = store.try_acquire(&claim_for("k", 1_000)).await.unwrap_err();
+    assert!(error.to_string().contains("lacks a permission"), "{error}");
+    let findings = store.examine().await.unwrap();
+    let failure = findings.iter().find(|it| it.severity == Severity::Failure);
+    let what = &failure.unwrap().what;
+    assert!(
+        what.contains("run_v4") && what.contains("share_v4"),
+        "{what}"
+    );
 }
 
 /// The waiter count in a lock's row limits how much of its queue is read, so the two tables must agree again.

@@ -1,4 +1,4 @@
-//! Schema creation, checks and migration, and lock names.
+//! Schema creation and checks, and lock names.
 
 use std::sync::Arc;
 
@@ -6,10 +6,7 @@ use integration_tests::{
     client_process::ClientProcess,
     servers::{pgbouncer::PgBouncer, postgres::PostgresServer},
 };
-use lock_core::{
-    Claim, DistributedLock, Error, Finding, HoldId, LockClient, Release, Renewal, Severity,
-    StoreErrorKind, Wait,
-};
+use lock_core::{DistributedLock, Error, HoldId, LockClient, Release, StoreErrorKind, Wait};
 use lock_postgres::{PostgresLock, SchemaMode};
 use sqlx::Executor;
 use tokio::task::JoinSet;
@@ -57,7 +54,7 @@ async fn concurrent_schema_creation_by_tasks() {
     }
 }
 
-/// `IF NOT EXISTS` alone would fail while an operator or version 0.1.0 is creating the tables.
+/// `IF NOT EXISTS` alone would fail while an operator is creating the tables.
 #[tokio::test]
 async fn connect_waits_for_uncommitted_schema_creation() {
     let server = PostgresServer::start();
@@ -206,96 +203,6 @@ async fn schema_sql_satisfies_schema_mode_check() {
 }
 
 const SCHEMA: &str = include_str!("../../../lock-postgres/sql/schema.sql");
-
-/// Starts a server with schema version 1. Also returns a store, and its request that holds the lock `held`.
-async fn server_of_version_1() -> (PostgresServer, PostgresLock, Claim) {
-    let server = PostgresServer::with(&["log_statement=ddl"]);
-    let (first, _) = SCHEMA.split_once("\n-- Step 2").unwrap();
-    server.sql(first).await;
-    let old = with_mode(&server.url(), SchemaMode::Check).await;
-    let holder = claim_for("held", 60_000);
-    grant_of(old.try_acquire(&holder).await.unwrap());
-    (server, old, holder)
-}
-
-async fn with_mode(url: &str, mode: SchemaMode) -> PostgresLock {
-    let builder = PostgresLock::builder(url).unwrap().schema_mode(mode);
-    builder.connect().await.unwrap()
-}
-
-async fn functions_finding(store: &PostgresLock) -> Finding {
-    let findings = store.examine().await.unwrap().into_iter();
-    let mut found = findings.filter(|finding| finding.subject == "functions");
-    found.next().unwrap()
-}
-
-/// Of twenty stores that connect concurrently, only one migrates. A store that uses the old functions keeps working.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_schema_is_migrated_once() {
-    let (server, old, holder) = server_of_version_1().await;
-    let before = server.log().len();
-    let mut starting = JoinSet::new();
-    for _ in 0..20 {
-        let url = server.url();
-        starting.spawn(async move { with_mode(&url, SchemaMode::Ensure).await });
-    }
-    let stores = starting.join_all().await;
-    for store in &stores {
-        refusal_of(store.try_acquire(&claim_for("held", 1_000)).await.unwrap());
-    }
-    let log = server.log().split_off(before);
-    let made = "CREATE OR REPLACE FUNCTION \"public\".distlock_run_v2(";
-    assert_eq!(log.matches(made).count(), 1, "{log}");
-    assert!(!log.contains("ERROR"), "{log}");
-    assert_eq!(functions_finding(&stores[0]).await.severity, Severity::Ok);
-
-    assert!(matches!(
-        old.renew(&holder).await.unwrap(),
-        Renewal::Renewed { .. }
-    ));
-    old.release(&holder).await.unwrap();
-    grant_of(stores[0].try_acquire(&holder).await.unwrap());
-    refusal_of(old.try_acquire(&claim_for("held", 1_000)).await.unwrap());
-}
-
-/// Without DDL permission, or with `SchemaMode::Check`, the store uses the existing functions, and `examine` notes
-/// that. Functions created by another role are ignored.
-#[tokio::test]
-async fn old_schema_works_without_migration() {
-    let (server, _old, holder) = server_of_version_1().await;
-    let (_, second) = SCHEMA.split_once("\n-- Step 2").unwrap();
-    let (second, _) = second.split_once("\n-- Step 3").unwrap();
-    let (_, second) = second.split_once('\n').unwrap();
-    server
-        .sql(
-            "CREATE ROLE app LOGIN; CREATE ROLE stranger; GRANT CREATE ON SCHEMA public TO app, stranger;
-             GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO app, stranger",
-        )
-        .await;
-    let before = server.log().len();
-    let urls = [server.url(), server.url_of("app", "postgres")];
-    for (url, mode) in urls.iter().zip([SchemaMode::Check, SchemaMode::Ensure]) {
-        let store = with_mode(url, mode).await;
-        refusal_of(store.try_acquire(&claim_for("held", 1_000)).await.unwrap());
-        let found = functions_finding(&store).await;
-        assert_eq!(found.severity, Severity::Note, "{found}");
-        assert!(found.meaning.contains("ensure_schema()"));
-    }
-    assert!(
-        !server.log()[before..].contains("CREATE"),
-        "{}",
-        server.log()
-    );
-
-    server.sql(&format!("SET ROLE stranger; {second}")).await;
-    let store = with_mode(&urls[1], SchemaMode::Check).await;
-    assert_eq!(functions_finding(&store).await.severity, Severity::Note);
-    let owner = with_mode(&urls[0], SchemaMode::Check).await;
-    assert_eq!(
-        owner.release(&holder).await.unwrap(),
-        Release::Released { holds: 0 }
-    );
-}
 
 /// An overload with more specific argument types would shadow the built-in function, and run with the store's
 /// permissions.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use integration_tests::{claims::again, servers::postgres::PostgresServer};
-use lock_core::{DistributedLock, Mode, Page, Release, SharedRenewal};
+use lock_core::{DistributedLock, Mode, Page, Release, Renewal};
 use lock_postgres::{Pooler, SchemaMode};
 
 use crate::support::{Fixture, claim_for, grant_of, join, key, queuing_for, refusal_of};
@@ -38,9 +38,12 @@ async fn works_with_unusual_session_defaults() {
         assert_eq!(busy.position, Some(1));
         assert!((500..=600).contains(&busy.remaining.as_secs()), "{busy:?}");
         for reader in readers.clone() {
-            let renewal = store.renew_shared(&[(reader.clone(), Mode::READ)]).await;
-            assert!(matches!(renewal[0], Ok(SharedRenewal::Renewed(_))));
-            let released = store.release_shared(&reader).await.unwrap();
+            let renewal = store.renew_all(&[reader.with_mode(Mode::READ)]).await;
+            assert!(matches!(
+                renewal[0],
+                Ok(Renewal::Renewed { grant: Some(_), .. })
+            ));
+            let released = store.release(&reader.with_mode(Mode::READ)).await.unwrap();
             assert_eq!(released, Release::Released { holds: 0 });
         }
         assert!(grant_of(store.try_acquire(&writer).await.unwrap()).token > token);

@@ -4,17 +4,18 @@ use std::{num::NonZeroU32, sync::Arc};
 
 use futures_util::future::try_join_all;
 use integration_tests::servers::{pgbouncer::PgBouncer, postgres::PostgresServer};
-use lock_core::{DistributedLock, LockClient, Mode, SharedAttempt};
+use lock_core::{Attempt, DistributedLock, LockClient, Mode};
 use lock_postgres::{PostgresLock, SchemaMode, SynchronousCommit};
 use tokio::time::timeout;
 
 use crate::support::{Fixture, claim_for, grant_of, queuing_for, secs, until};
 
 #[tokio::test]
-async fn readers_queue_and_are_admitted_on_schema_3() {
+async fn readers_queue_and_are_admitted_directly_and_behind_pooler() {
     let server = PostgresServer::start();
-    let schema = include_str!("../../../lock-postgres/sql/schema.sql");
-    server.psql(schema.split_once("\n-- Step 4").unwrap().0);
+    server
+        .sql(include_str!("../../../lock-postgres/sql/schema.sql"))
+        .await;
     let pooler = PgBouncer::start(&server);
     for url in [server.url(), pooler.url()] {
         let builder = PostgresLock::builder(&url).unwrap();
@@ -53,7 +54,10 @@ async fn mode_of_waiter_commits_asynchronously_unless_configured() {
         fixture.server.sql(&sql).await;
         grant_of(store.try_acquire(&claim_for("k", 600_000)).await.unwrap());
         let reader = queuing_for("k", 600_000);
-        let _ = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
+        let _ = store
+            .try_acquire(&reader.with_mode(Mode::READ))
+            .await
+            .unwrap();
         let level: String = fixture.server.value(&format!("TABLE {log}")).await;
         assert_eq!(level, expected);
     }
@@ -71,20 +75,20 @@ async fn semaphore_waiter_far_back_keeps_polling_behind_pooler() {
     let claims = [(); 12].map(|()| queuing_for("pool", 600_000));
     let mut attempts = Vec::new();
     for claim in &claims {
-        attempts.push(store.try_acquire_shared(claim, mode).await.unwrap());
+        attempts.push(store.try_acquire(&claim.with_mode(mode)).await.unwrap());
     }
     // The first holder stays.
     for (index, attempt) in attempts.iter().enumerate().skip(2) {
-        let SharedAttempt::Busy(busy) = attempt else {
+        let Attempt::Busy(busy) = attempt else {
             panic!("{attempt:?}");
         };
-        elsewhere.release_shared(&claims[index - 1]).await.unwrap();
+        elsewhere
+            .release(&claims[index - 1].with_mode(Mode::READ))
+            .await
+            .unwrap();
         let turn = timeout(secs(20), store.wait(&claims[index], busy));
         turn.await.unwrap_or_else(|_| panic!("{busy:?}"));
-        let attempt = store.try_acquire_shared(&claims[index], mode).await;
-        assert!(
-            matches!(attempt, Ok(SharedAttempt::Admitted(_))),
-            "{attempt:?}"
-        );
+        let attempt = store.try_acquire(&claims[index].with_mode(mode)).await;
+        assert!(matches!(attempt, Ok(Attempt::Granted(_))), "{attempt:?}");
     }
 }

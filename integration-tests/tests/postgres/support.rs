@@ -6,9 +6,7 @@ pub(crate) use integration_tests::claims::{
     claim_for, grant_of, ms, queuing_for, refusal_of, until,
 };
 use integration_tests::servers::postgres::PostgresServer;
-use lock_core::{
-    Claim, DistributedLock, HoldId, LockClient, LockKey, Membership, Mode, SharedAttempt,
-};
+use lock_core::{Attempt, Claim, DistributedLock, Grant, HoldId, LockClient, LockKey, Mode};
 use lock_postgres::{PostgresLock, PostgresLockBuilder};
 use sqlx::{AssertSqlSafe, PgConnection};
 
@@ -80,9 +78,9 @@ impl Fixture {
 }
 
 /// Acquires a shared hold, which must be granted.
-pub(crate) async fn join(store: &PostgresLock, claim: &Claim, mode: Mode) -> Membership {
-    match store.try_acquire_shared(claim, mode).await.unwrap() {
-        SharedAttempt::Admitted(membership) => membership,
+pub(crate) async fn join(store: &PostgresLock, claim: &Claim, mode: Mode) -> Grant {
+    match store.try_acquire(&claim.with_mode(mode)).await.unwrap() {
+        Attempt::Granted(grant) => grant,
         other => panic!("{other:?}"),
     }
 }

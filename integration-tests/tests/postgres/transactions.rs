@@ -7,8 +7,8 @@ use integration_tests::{
     servers::postgres::PostgresServer,
 };
 use lock_core::{
-    DistributedLock, Error, FencingToken, LockClient, LostReason, Mode, OwnerId, SharedAttempt,
-    Ticket, Wait,
+    Attempt, DistributedLock, Error, FencingToken, LockClient, LostReason, Mode, OwnerId, Ticket,
+    Wait,
 };
 use lock_postgres::{PostgresLock, RowFence};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgTransaction, postgres::PgPoolOptions};
@@ -84,17 +84,20 @@ async fn reader_waits_for_transaction_lock_without_spinning() {
         .await
         .unwrap();
 
-    let reader = queuing_for("k", 30_000);
+    let reader = queuing_for("k", 30_000).with_mode(Mode::READ);
     for _ in 0..2 {
-        let attempt = tokio::time::timeout(secs(10), store.try_acquire_shared(&reader, Mode::READ));
+        let attempt = tokio::time::timeout(secs(10), store.try_acquire(&reader));
         match attempt.await.expect("the attempt never ends").unwrap() {
-            SharedAttempt::Busy(busy) => assert_eq!(busy.position, Some(1)),
+            Attempt::Busy(busy) => assert_eq!(busy.position, Some(1)),
             granted => panic!("{granted:?}"),
         }
     }
     transaction.commit().await.unwrap();
-    let attempt = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
-    assert!(matches!(attempt, SharedAttempt::Admitted(_)), "{attempt:?}");
+    let attempt = store
+        .try_acquire(&reader.with_mode(Mode::READ))
+        .await
+        .unwrap();
+    assert!(matches!(attempt, Attempt::Granted(_)), "{attempt:?}");
 }
 
 #[tokio::test]

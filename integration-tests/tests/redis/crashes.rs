@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use integration_tests::servers::redis::RedisServer;
-use lock_core::{DistributedLock, Mode, Renewal, SharedAttempt, Ttl};
+use lock_core::{Attempt, DistributedLock, Mode, Renewal, Ttl};
 use tokio::time::{sleep, timeout};
 
 use crate::support::*;
@@ -32,11 +32,8 @@ async fn waiter_outwaits_lease_that_server_has_forgotten() {
         let mut server = RedisServer::start();
         let (store, other) = (store(&server).await, store(&server).await);
         let (first, second, waiter) = (queuing("l"), queuing("l"), queuing("l"));
-        let attempt = async || match mode {
-            Mode::Exclusive => Ok(other.try_acquire(&waiter).await?.into_shared(waiter.owner)),
-            _ => other.try_acquire_shared(&waiter, mode).await,
-        };
-        let is_refused = async || matches!(attempt().await.unwrap(), SharedAttempt::Busy(_));
+        let attempt = async || other.try_acquire(&waiter.with_mode(mode)).await;
+        let is_refused = async || matches!(attempt().await.unwrap(), Attempt::Busy(_));
         granted(&*store, &first).await;
         if snapshot == Snapshot::EarlierGrant {
             busy(&*store, &second).await;
@@ -62,7 +59,7 @@ async fn waiter_outwaits_lease_that_server_has_forgotten() {
 
         server.restart();
         until(PATIENCE, async || other.inspect(&waiter.key).await.is_ok()).await;
-        let SharedAttempt::Busy(refusal) = attempt().await.unwrap() else {
+        let Attempt::Busy(refusal) = attempt().await.unwrap() else {
             panic!("{snapshot:?}, {mode:?}: the waiter holds the lock beside its holder");
         };
         assert!(refusal.remaining > holder.ttl.as_duration() / 2);

@@ -4,9 +4,7 @@ use std::{collections::HashSet, num::NonZeroU32, sync::Arc};
 
 use futures_util::future::join_all;
 use integration_tests::servers::redis::RedisServer;
-use lock_core::{
-    Claim, DistributedLock, LockClient, Mode, OwnerId, SharedAttempt, conformance::Subject,
-};
+use lock_core::{Attempt, Claim, DistributedLock, LockClient, Mode, OwnerId, conformance::Subject};
 
 use crate::support::*;
 
@@ -28,8 +26,8 @@ async fn queue(store: &dyn DistributedLock, key: &str, mode: Mode) -> OwnerId {
 }
 
 async fn is_granted(store: &dyn DistributedLock, claim: &Claim, mode: Mode) -> bool {
-    let attempt = store.try_acquire_shared(claim, mode).await.unwrap();
-    matches!(attempt, SharedAttempt::Admitted(_))
+    let attempt = store.try_acquire(&claim.with_mode(mode)).await.unwrap();
+    matches!(attempt, Attempt::Granted(_))
 }
 
 #[tokio::test]
@@ -56,8 +54,8 @@ pub(crate) async fn assert_two_missed_turns(subject: &dyn Subject, key: &str, mo
     let mut missed = HashSet::new();
     for waiter in &waiters {
         eventually("a live waiter gets the lock", async || {
-            let attempt = live.try_acquire_shared(waiter, mode).await.unwrap();
-            let SharedAttempt::Busy(busy) = attempt else {
+            let attempt = live.try_acquire(&waiter.with_mode(mode)).await.unwrap();
+            let Attempt::Busy(busy) = attempt else {
                 return true;
             };
             missed.extend(
@@ -69,7 +67,7 @@ pub(crate) async fn assert_two_missed_turns(subject: &dyn Subject, key: &str, mo
             false
         })
         .await;
-        live.release_shared(waiter).await.unwrap();
+        live.release(&waiter.with_mode(Mode::READ)).await.unwrap();
     }
     assert!(!missed.is_empty());
 }
@@ -86,11 +84,13 @@ async fn frozen_process_does_not_block_free_permit() {
     for _ in 0..CALLS {
         queue(&*frozen, "l", mode).await;
     }
-    live.release_shared(&members[0]).await.unwrap();
+    live.release(&members[0].with_mode(Mode::READ))
+        .await
+        .unwrap();
     let (waiter, mut lengths) = (queuing("l"), HashSet::new());
     eventually("the live waiter gets the permit", async || {
-        let attempt = live.try_acquire_shared(&waiter, mode).await.unwrap();
-        let SharedAttempt::Busy(busy) = attempt else {
+        let attempt = live.try_acquire(&waiter.with_mode(mode)).await.unwrap();
+        let Attempt::Busy(busy) = attempt else {
             return true;
         };
         lengths.insert(busy.queued);
@@ -117,8 +117,11 @@ async fn expired_lease_is_no_missed_turn() {
         assert!(is_granted(&*store, &expiring, mode).await);
         // The first waiter misses its turn. Had the expiry counted as another, all others would be removed.
         eventually("the second waiter gets its turn", async || {
-            let attempt = store.try_acquire_shared(&claim(key), mode).await.unwrap();
-            let SharedAttempt::Busy(busy) = attempt else {
+            let attempt = store
+                .try_acquire(&claim(key).with_mode(mode))
+                .await
+                .unwrap();
+            let Attempt::Busy(busy) = attempt else {
                 panic!("{key}: the waiters were removed");
             };
             busy.holder.is_some_and(|it| it.owner == waiters[1])

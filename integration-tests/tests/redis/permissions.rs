@@ -176,17 +176,17 @@ async fn denied_command_leaves_no_key_without_ttl() {
 
         let readers = [claim("l"), claim("l")];
         for reader in &readers {
-            let _ = limited.try_acquire_shared(reader, Mode::READ).await;
+            let _ = limited.try_acquire(&reader.with_mode(Mode::READ)).await;
             check("a reader");
         }
         server.command(&["FLUSHALL"]);
         granted(&*holder, &held).await;
-        let _ = limited.renew_shared(&[(held.clone(), Mode::READ)]).await;
+        let _ = limited.renew_all(&[held.with_mode(Mode::READ)]).await;
         check("a downgrade");
         for reader in &readers {
-            let _ = holder.try_acquire_shared(reader, Mode::READ).await;
+            let _ = holder.try_acquire(&reader.with_mode(Mode::READ)).await;
         }
-        let _ = limited.release_shared(&readers[0]).await;
+        let _ = limited.release(&readers[0].with_mode(Mode::READ)).await;
         check("a reader's release");
         server.command(&["FLUSHALL"]);
     }

@@ -275,7 +275,7 @@ async fn spurious_notifications_do_not_grant_lock() {
         &hold,
         &hold,
         &format!("{hold} +{hold}"),
-        &format!("{hold}=18446744073709551615@1"), // a grant in the format of version 0.1
+        &format!("{hold}=18446744073709551615@1"), // a forged grant
     ] {
         server.command(&["PUBLISH", &channel, notification]);
     }

@@ -82,24 +82,24 @@ async fn release_notifies_only_waiters_that_newly_fit() {
     let mode = Mode::shared(NonZeroU32::MIN, NonZeroU32::new(10).unwrap());
     let mut members = Vec::from_iter((0..10).map(|_| claim_for("l", 600_000)));
     for member in &members {
-        let _ = store.try_acquire_shared(member, mode).await.unwrap();
+        let _ = store.try_acquire(&member.with_mode(mode)).await.unwrap();
     }
     for _ in 0..20 {
         let _ = waiting
-            .try_acquire_shared(&queuing("l"), mode)
+            .try_acquire(&queuing("l").with_mode(mode))
             .await
             .unwrap();
     }
     server.command(&["CONFIG", "RESETSTAT"]);
     for member in members.drain(..5) {
-        store.release_shared(&member).await.unwrap();
+        store.release(&member.with_mode(Mode::READ)).await.unwrap();
     }
     assert_eq!(server.calls("publish"), 5);
 
     // Another request removes an expired member, whose permit no release will report.
     let owner = members[0].owner.to_string();
     server.command(&["ZADD", "distlock:{l}:leases", "1", &owner]);
-    let renewed = store.renew_shared(&[(members[1].clone(), mode)]).await;
+    let renewed = store.renew_all(&[members[1].with_mode(mode)]).await;
     assert!(renewed[0].is_ok());
     assert_eq!(server.calls("publish"), 5 + 6);
 }
@@ -137,8 +137,13 @@ async fn canceled_shared_waiter_leaves_no_field() {
     server.command(&["HSET", waiters, "mode:0123", "1/1"]);
     for _ in 0..3 {
         let waiter = queuing("l");
-        drop(store.try_acquire_shared(&waiter, Mode::READ).await.unwrap());
-        store.release_shared(&waiter).await.unwrap();
+        drop(
+            store
+                .try_acquire(&waiter.with_mode(Mode::READ))
+                .await
+                .unwrap(),
+        );
+        store.release(&waiter.with_mode(Mode::READ)).await.unwrap();
     }
     assert_eq!(server.command(&["HLEN", waiters]), "0");
 }

@@ -20,7 +20,7 @@ use integration_tests::{
 };
 use lock_core::{
     Asker, Attempt, Claim, DistributedLock, FencingToken, Grant, HoldId, LockInfo, LockKey, Mode,
-    OwnerId, Renewal, SharedRenewal, StoreError, Ttl,
+    OwnerId, Renewal, StoreError, Ttl,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -363,6 +363,7 @@ impl Fixture {
                     First | Second => OwnerId::random(),
                 },
                 hold: HoldId::random(),
+                mode: Mode::Exclusive,
                 ttl: TTL,
                 queue: true,
                 asker: Arc::new(Asker::this_process(None).unwrap()),
@@ -403,14 +404,8 @@ impl Fixture {
     }
 
     async fn attempt(&self, actor: Actor, claim: &Claim) -> Result<Attempt, StoreError> {
-        let store = self.store_of(actor);
-        match self.mode(actor) {
-            Mode::Exclusive => store.try_acquire(claim).await,
-            mode => store
-                .try_acquire_shared(claim, mode)
-                .await
-                .map(Attempt::from),
-        }
+        let claim = claim.with_mode(self.mode(actor));
+        self.store_of(actor).try_acquire(&claim).await
     }
 
     /// Runs an operation under a fault. Also returns whether the fault took effect.
@@ -505,11 +500,7 @@ impl Fixture {
                 })
             }
             Operation::Release => {
-                let release = if self.readers.contains(&Caller) {
-                    store.release_shared(&claim).await
-                } else {
-                    store.release(&claim).await
-                };
+                let release = store.release(&claim.with_mode(self.mode(Caller))).await;
                 release.map(|release| format!("{release:?}"))
             }
             Operation::Remove(actor) => {
@@ -534,22 +525,15 @@ impl Fixture {
 
     /// Whether a hold of [`SameOwner`]'s owner has the lock, without a release request.
     async fn is_untouched(&self, claim: &Claim) -> bool {
-        let renew = async || match self.mode(SameOwner) {
-            Mode::Exclusive => Ok(matches!(
-                self.others.renew(claim).await?,
-                Renewal::Renewed {
-                    revocation: None,
-                    ..
-                }
-            )),
-            mode => {
-                let mut answers = self.others.renew_shared(&[(claim.clone(), mode)]).await;
-                Ok(
-                    matches!(answers.remove(0)?, SharedRenewal::Renewed(it) if it.revocation.is_none()),
-                )
+        let claim = claim.with_mode(self.mode(SameOwner));
+        let renewal = retry_transient(async || self.others.renew(&claim).await).await;
+        matches!(
+            renewal,
+            Renewal::Renewed {
+                revocation: None,
+                ..
             }
-        };
-        retry_transient(renew).await
+        )
     }
 
     /// Waits until the hold of [`SameOwner`] is removed or has a release request, and then acquires a new hold. Returns
@@ -581,9 +565,12 @@ impl Fixture {
     /// Renews the claim as a reader.
     async fn renew_as_reader(&self, claim: Claim) -> Result<String, StoreError> {
         let ttl = claim.ttl;
-        let claims = [(claim, Mode::READ)];
-        Ok(match self.store.renew_shared(&claims).await.remove(0)? {
-            SharedRenewal::Renewed(member) => format!("full TTL: {}", member.ttl >= ttl),
+        let claims = [claim.with_mode(Mode::READ)];
+        Ok(match self.store.renew_all(&claims).await.remove(0)? {
+            Renewal::Renewed {
+                grant: Some(member),
+                ..
+            } => format!("full TTL: {}", member.ttl >= ttl),
             gone => format!("{gone:?}"),
         })
     }

@@ -16,7 +16,7 @@ use integration_tests::{
     test_deployments,
 };
 use lock_core::{
-    Claim, DistributedLock, LockClient, Mode, SharedAttempt, StoreError,
+    Attempt, Claim, DistributedLock, LockClient, StoreError,
     store::{Decorated, Decorator},
 };
 
@@ -85,14 +85,16 @@ struct Attempts(Arc<AtomicU64>);
 
 #[async_trait]
 impl Decorator for Attempts {
-    async fn try_acquire_shared(
+    async fn try_acquire(
         &self,
         store: &dyn DistributedLock,
         claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
+    ) -> Result<Attempt, StoreError> {
+        if claim.mode.is_exclusive() {
+            return store.try_acquire(claim).await;
+        }
         let length = self.0.load(SeqCst) + 1;
-        let attempt = store.try_acquire_shared(claim, mode).await;
+        let attempt = store.try_acquire(claim).await;
         self.0.fetch_max(length, SeqCst);
         attempt
     }

@@ -8,8 +8,8 @@ use std::{
 
 use futures_util::future::join_all;
 use lock_core::{
-    Claim, DistributedLock, LockKey, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
-    SharedRenewal, StoreError, StoreErrorKind,
+    Attempt, Claim, DistributedLock, LockKey, Mode, OwnerId, Page, Release, Renewal, StoreError,
+    StoreErrorKind,
 };
 use lock_sqlite::SqliteLock;
 use sqlx::Connection;
@@ -354,7 +354,10 @@ async fn renew_reports_loss_after_files_are_deleted() {
             let dedicated = store.dedicated().await.unwrap();
             let (held, reader) = (claim_for("k", 600_000), claim_for("shared", 600_000));
             granted(&store, &held).await;
-            let _ = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
+            let _ = store
+                .try_acquire(&reader.with_mode(Mode::READ))
+                .await
+                .unwrap();
             store.inspect(&held.key).await.unwrap();
             for suffix in suffixes {
                 std::fs::remove_file(format!("{}{suffix}", file.path().display())).unwrap();
@@ -368,9 +371,9 @@ async fn renew_reports_loss_after_files_are_deleted() {
             let renewal = dedicated.renew(&held).await.expect(&case);
             let taken_over = has_rival;
             assert_eq!(renewal, Renewal::Gone { taken_over }, "{case}");
-            let renewal = store.renew_shared(&[(reader, Mode::READ)]).await;
+            let renewal = store.renew_all(&[reader.with_mode(Mode::READ)]).await;
             assert!(
-                matches!(renewal[0], Ok(SharedRenewal::Gone { .. })),
+                matches!(renewal[0], Ok(Renewal::Gone { .. })),
                 "{case}: {renewal:?}"
             );
             granted(&store, &claim_for("new", 600_000)).await;
@@ -387,7 +390,10 @@ async fn release_finds_upgraded_hold_that_is_still_queued() {
     let file = TempDb::new();
     let store = file.store().await;
     let reader = claim_for("k", 600_000);
-    let _ = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
+    let _ = store
+        .try_acquire(&reader.with_mode(Mode::READ))
+        .await
+        .unwrap();
     let writer = claims::again(&reader);
     granted(&store, &writer).await;
     let enqueue = "INSERT INTO waiters (key, owner, hold, host, pid, since, alive_until)
@@ -544,11 +550,8 @@ async fn first_shared_lock_creates_group_table() {
     let stores = join_all((0..8).map(|_| file.store())).await;
     let sharing = stores.iter().map(async |store| {
         let claim = crate::support::claim_for("k", 600_000);
-        let answer = store.try_acquire_shared(&claim, Mode::READ).await;
-        assert!(
-            matches!(answer, Ok(SharedAttempt::Admitted(_))),
-            "{answer:?}"
-        );
+        let answer = store.try_acquire(&claim.with_mode(Mode::READ)).await;
+        assert!(matches!(answer, Ok(Attempt::Granted(_))), "{answer:?}");
     });
     join_all(sharing).await;
     assert_eq!(tables().await.len(), before.len() + 1);

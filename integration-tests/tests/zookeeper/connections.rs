@@ -4,7 +4,7 @@ use std::{cell::Cell, net::TcpStream};
 
 use futures_util::{FutureExt, future::join_all};
 use integration_tests::{claims::*, proxy::Proxy, servers::zookeeper::ZooKeeper};
-use lock_core::{Claim, DistributedLock, LockKey, Mode, Release, Renewal, SharedRenewal};
+use lock_core::{Claim, DistributedLock, LockKey, Mode, Release, Renewal};
 use lock_zookeeper::ZooKeeperLock;
 use tokio::time::sleep;
 
@@ -145,7 +145,10 @@ async fn manual_renewal_leaves_a_silent_session() {
     let store = open(&fixture, &proxy.address().to_string(), 6000).await;
     let (writer, reader) = (with_ttl(claim("w"), 37_000), with_ttl(claim("r"), 37_000));
     let token = granted(&store, &writer).await.token;
-    let _ = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
+    let _ = store
+        .try_acquire(&reader.with_mode(Mode::READ))
+        .await
+        .unwrap();
     proxy.forget_all();
     assert_renewed(&store, &writer, reader).await;
     let info = store.inspect(&writer.key).await.unwrap().unwrap();
@@ -160,7 +163,10 @@ async fn renewal_leaves_a_session_that_cannot_reconnect() {
     let store = open(&fixture, &proxy.address().to_string(), 6000).await;
     let (writer, reader) = (with_ttl(claim("w"), 37_000), with_ttl(claim("r"), 37_000));
     granted(&store, &writer).await;
-    let _ = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
+    let _ = store
+        .try_acquire(&reader.with_mode(Mode::READ))
+        .await
+        .unwrap();
     let token = async |name| {
         let info = store.inspect(&LockKey::new(name).unwrap()).await.unwrap();
         info.unwrap().holder.unwrap().token
@@ -207,11 +213,14 @@ async fn renewal_that_races_a_move_reports_no_loss() {
 }
 
 async fn assert_renewed(store: &ZooKeeperLock, writer: &Claim, reader: Claim) {
-    let readers = [(reader, Mode::READ)];
-    let (written, read) = tokio::join!(store.renew(writer), store.renew_shared(&readers));
+    let readers = [reader.with_mode(Mode::READ)];
+    let (written, read) = tokio::join!(store.renew(writer), store.renew_all(&readers));
     assert!(
         matches!(written, Ok(Renewal::Renewed { .. })),
         "{written:?}"
     );
-    assert!(matches!(read[0], Ok(SharedRenewal::Renewed(_))), "{read:?}");
+    assert!(
+        matches!(read[0], Ok(Renewal::Renewed { grant: Some(_), .. })),
+        "{read:?}"
+    );
 }

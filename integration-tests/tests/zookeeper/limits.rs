@@ -7,7 +7,7 @@ use integration_tests::{
     claims::*,
     servers::zookeeper::{NO_LIMITS, ZooKeeper},
 };
-use lock_core::{DistributedLock, LockClient, Mode, Severity, SharedAttempt, conformance::Subject};
+use lock_core::{Attempt, DistributedLock, LockClient, Mode, Severity, conformance::Subject};
 use zookeeper_client::{Acls, CreateMode};
 
 use crate::{Fixture, finding, long_timeout_store};
@@ -184,9 +184,9 @@ async fn requests_per_reader_are_bounded() {
     for (readers, processes, max_each) in [(200, 1, 20), (50, 50, 50)] {
         let before = server.statistic(0, "Received");
         let read = (0..readers).map(async |n| {
-            let reader = queuing(&format!("l{processes}"));
-            let attempt = stores[n % processes].try_acquire_shared(&reader, Mode::READ);
-            assert!(matches!(attempt.await.unwrap(), SharedAttempt::Admitted(_)));
+            let reader = queuing(&format!("l{processes}")).with_mode(Mode::READ);
+            let attempt = stores[n % processes].try_acquire(&reader);
+            assert!(matches!(attempt.await.unwrap(), Attempt::Granted(_)));
         });
         join_all(read).await;
         let each = (server.statistic(0, "Received") - before) / readers as u64;

@@ -42,8 +42,10 @@ async fn kazoo_lock_is_rejected_and_reported() {
 
     // kazoo's semaphore keeps its limit here.
     kazoo.set_data(&lock, b"3", None).await.unwrap();
-    let _ = store.try_acquire_shared(&job, Mode::READ).await.unwrap();
-    let second = store.try_acquire_shared(&queuing("job"), Mode::READ).await;
+    let _ = store.try_acquire(&job.with_mode(Mode::READ)).await.unwrap();
+    let second = store
+        .try_acquire(&queuing("job").with_mode(Mode::READ))
+        .await;
     assert!(!second.unwrap_err().is_transient());
     assert_eq!(kazoo.get_data(&lock).await.unwrap().0, b"3");
 }

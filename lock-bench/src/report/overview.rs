@@ -44,7 +44,7 @@ pub(super) fn ratios(report: &Report) -> Option<Table> {
     let headings = RATIOS.iter().map(|column| column.3);
     let head = ["store", "contender", "divided by"].into_iter();
     (!rows.is_empty()).then(|| Table {
-        scenario: None,
+        charts: Vec::new(),
         title: "Summary: ratios".to_owned(),
         text: "distlock's figure divided by the other contender's, from the medians of the per-round ratios. \
                Less is better for the cycle time, and more for the rates."
@@ -93,7 +93,10 @@ pub(super) fn latency(report: &Report) -> Option<Table> {
         format!("{}: {heading}", table::size(SCENARIO, tasks))
     }));
     Some(Table {
-        scenario: Some(SCENARIO),
+        charts: vec![
+            (SCENARIO, Metric::PairsPerSecond),
+            (SCENARIO, Metric::TurnsPerSecond),
+        ],
         title: table::title(SCENARIO).to_owned(),
         text: format!(
             "{} Times are median / 99th percentile; parentheses are relative to the baseline. {} Measured added \

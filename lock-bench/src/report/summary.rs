@@ -14,7 +14,7 @@ pub(super) fn best_alternatives(report: &Report) -> Option<Table> {
     };
     let rows: Vec<_> = report.stores().into_iter().flat_map(rows_of).collect();
     (!rows.is_empty()).then(|| Table {
-        scenario: None,
+        charts: Vec::new(),
         title: "Summary: distlock and the best alternative".to_owned(),
         text: "The best other library for each store and figure. On Postgres and MySQL that is an advisory lock, which \
                writes nothing but needs a connection for each holder and waiter. The last column is the \
@@ -209,7 +209,7 @@ pub(super) fn growth(report: &Report) -> Option<Table> {
         })
         .collect();
     (!rows.is_empty()).then(|| Table {
-        scenario: None,
+        charts: Vec::new(),
         title: "Summary: cost per lock at scale".to_owned(),
         text: "The distlock client's CPU time in µs per renewal, and \
                memory in bytes for each lock."

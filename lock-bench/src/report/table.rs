@@ -11,7 +11,8 @@ use crate::{
 
 /// A table with a title and a description.
 pub(super) struct Table {
-    pub(super) scenario: Option<Scenario>,
+    /// The metrics that the HTML page draws above the table.
+    pub(super) charts: Vec<(Scenario, Metric)>,
     pub(super) title: String,
     pub(super) text: String,
     pub(super) head: Vec<String>,
@@ -72,7 +73,7 @@ fn features(report: &Report) -> Option<Table> {
         cells
     });
     Some(Table {
-        scenario: None,
+        charts: Vec::new(),
         title: "Contenders".to_owned(),
         text: "The features of each contender. The baseline, named floor, is the bare store."
             .to_owned(),
@@ -82,11 +83,7 @@ fn features(report: &Report) -> Option<Table> {
 }
 
 fn metric_table(report: &Report, scenario: Scenario, metric: Metric) -> Table {
-    let records: Vec<&Record> = report
-        .records
-        .iter()
-        .filter(|record| (record.scenario, record.metric) == (scenario, metric))
-        .collect();
+    let records = Vec::from_iter(report.records_of(scenario, metric));
     let sizes: BTreeSet<usize> = records.iter().map(|record| record.tasks).collect();
     let contenders = contenders(records.iter().copied());
     let rows = contenders.iter().map(|(kind, name)| {
@@ -105,7 +102,7 @@ fn metric_table(report: &Report, scenario: Scenario, metric: Metric) -> Table {
     let mut head = vec!["store".to_owned(), "contender".to_owned()];
     head.extend(sizes.iter().map(|tasks| size(scenario, *tasks)));
     Table {
-        scenario: Some(scenario),
+        charts: vec![(scenario, metric)],
         title: format!("{}: {}", title(scenario), metric_heading(metric)),
         text: format!(
             "{} {} {RANGES}",
@@ -160,7 +157,7 @@ fn gaps(report: &Report) -> Option<Table> {
         ]
     });
     Some(Table {
-        scenario: None,
+        charts: Vec::new(),
         title: "Missing figures".to_owned(),
         text: "Figures that could not be measured, and why.".to_owned(),
         head: ["store", "contender", "scenario", "why"]
@@ -171,37 +168,32 @@ fn gaps(report: &Report) -> Option<Table> {
 }
 
 impl Table {
-    /// Which columns hold numbers.
-    pub(super) fn numbers(&self) -> Vec<bool> {
-        let is_number =
-            |cell: &String| cell == NONE || cell.starts_with(|c: char| c.is_ascii_digit());
-        let of = |column: usize| {
-            self.rows
-                .iter()
-                .all(|row| row.get(column).is_some_and(is_number))
-        };
-        (0..self.head.len()).map(of).collect()
-    }
-
     pub(super) fn markdown(&self) -> String {
-        let line = |cells: &[String]| {
-            let cells: Vec<_> = cells.iter().map(|cell| cell.replace('|', "\\|")).collect();
-            format!("| {} |\n", cells.join(" | "))
-        };
-        let mut text = format!("\n### {}\n\n{}\n\n", self.title, self.text);
-        text.push_str(&line(&self.head));
-        let rule = |is_number| if is_number { "---:" } else { "---" };
-        let rules: Vec<_> = self
-            .numbers()
-            .into_iter()
-            .map(|it| rule(it).to_owned())
-            .collect();
-        text.push_str(&line(&rules));
-        for row in &self.rows {
-            text.push_str(&line(row));
-        }
-        text
+        let table = markdown_table(&self.head, &self.rows);
+        format!("\n### {}\n\n{}\n\n{table}", self.title, self.text)
     }
+}
+
+/// Renders a Markdown table. Columns of numbers are aligned to the right.
+pub fn markdown_table(head: &[String], rows: &[Vec<String>]) -> String {
+    let line = |cells: &[String]| {
+        let cells: Vec<_> = cells.iter().map(|cell| cell.replace('|', "\\|")).collect();
+        format!("| {} |\n", cells.join(" | "))
+    };
+    let rule = |is_numeric| if is_numeric { "---:" } else { "---" }.to_owned();
+    let rules = Vec::from_iter(numeric_columns(head, rows).into_iter().map(rule));
+    let body = String::from_iter(rows.iter().map(|row| line(row)));
+    format!("{}{}{body}", line(head), line(&rules))
+}
+
+/// Returns for each column whether it holds only numbers.
+pub(super) fn numeric_columns(head: &[String], rows: &[Vec<String>]) -> Vec<bool> {
+    let is_number = |cell: &String| cell == NONE || cell.starts_with(|c: char| c.is_ascii_digit());
+    let is_numeric = |column| {
+        rows.iter()
+            .all(|row| row.get(column).is_some_and(is_number))
+    };
+    (0..head.len()).map(is_numeric).collect()
 }
 
 /// Formats a number with about three digits, and commas between thousands.
@@ -237,7 +229,17 @@ pub(super) fn number(value: f64) -> String {
 
 /// Formats the size of a scenario, such as its number of tasks.
 pub(super) fn size(scenario: Scenario, tasks: usize) -> String {
-    let noun = match scenario {
+    let unit = size_unit(scenario);
+    match tasks {
+        CALM if scenario == Scenario::Rush => "calm".to_owned(),
+        1 => format!("1 {}", unit.trim_end_matches('s')),
+        _ => format!("{} {unit}", number(tasks as f64)),
+    }
+}
+
+/// Returns what the size of a scenario counts.
+pub(super) fn size_unit(scenario: Scenario) -> &'static str {
+    match scenario {
         Scenario::Pairs
         | Scenario::Reentry
         | Scenario::Handover
@@ -245,17 +247,12 @@ pub(super) fn size(scenario: Scenario, tasks: usize) -> String {
         | Scenario::Readers
         | Scenario::Semaphore
         | Scenario::LockAll
-        | Scenario::Latency => "task",
-        Scenario::Death | Scenario::Waiting | Scenario::WaitingApart => "waiter",
-        Scenario::Held | Scenario::Growth => "lock",
-        Scenario::Clients => "client",
-        Scenario::Rush if tasks == CALM => return "calm".to_owned(),
-        Scenario::Rush | Scenario::RushMany => {
-            return format!("{} arrivals/s", number(tasks as f64));
-        }
-    };
-    let plural = if tasks == 1 { "" } else { "s" };
-    format!("{} {noun}{plural}", number(tasks as f64))
+        | Scenario::Latency => "tasks",
+        Scenario::Death | Scenario::Waiting | Scenario::WaitingApart => "waiters",
+        Scenario::Held | Scenario::Growth => "locks",
+        Scenario::Clients => "clients",
+        Scenario::Rush | Scenario::RushMany => "arrivals/s",
+    }
 }
 
 /// Returns the display name of a store.
@@ -295,7 +292,7 @@ pub(super) fn title(scenario: Scenario) -> &'static str {
 }
 
 /// Returns the heading of a metric, including its unit.
-fn metric_heading(metric: Metric) -> &'static str {
+pub(super) fn metric_heading(metric: Metric) -> &'static str {
     match metric {
         Metric::PairLatency => "cycle time, µs",
         Metric::PairsPerSecond => "cycles/s",

@@ -10,13 +10,13 @@ use std::{
 use tracing::Instrument;
 
 use crate::{
-    Asker, Claim, Error, HoldId, LockGuard, LockKey, Membership, Mode, Moment, OwnerId, Result,
+    Asker, Claim, Error, Grant, HoldId, LockGuard, LockKey, Mode, Moment, OwnerId, Result,
     StoreError, Ttl, Wait,
     acquire::{pending::PendingRequest, retry::Deadlines},
     admission::{AdmissionPermit, Refusal},
-    backend::timeout,
     client::{Inner, reentry::Entry, shutdown::Phase},
     host::PausedTime,
+    host::timeout,
     metrics::{AcquireMetrics, Metrics},
     watchdog::held::{GrantInfo, HoldOptions, LeaseStart},
 };
@@ -223,6 +223,7 @@ impl<'a> Acquisition<'a> {
                 None => HoldId::from_u128(owner.as_u128()),
                 Some(_) => HoldId::random(),
             },
+            mode: self.mode,
             ttl: self.first_ttl,
             // A store without FIFO order may keep a free lock from waiters for longer than a short wait. Such a
             // call queues only once it has found the lock busy.
@@ -236,7 +237,7 @@ impl<'a> Acquisition<'a> {
     pub(super) fn granted(
         &self,
         pending: &mut PendingRequest<'_>,
-        grant: Membership,
+        grant: Grant,
     ) -> Result<Option<LockGuard>> {
         let (inner, sent) = (self.inner, pending.place.sent);
         let granted = LeaseStart {
@@ -257,7 +258,7 @@ impl<'a> Acquisition<'a> {
             grant_info: GrantInfo {
                 mode: self.mode,
                 token: grant.token,
-                founder: grant.founder,
+                founder: grant.founder.unwrap_or(pending.claim().owner),
             },
             others: grant.holds.saturating_sub(1),
             ttl: self.ttl,

@@ -112,14 +112,7 @@ impl<'a> Applicant<'a, '_> {
             None => Place::new(self.call.claim()),
         };
         let (permit, slot) = (self.permit.take(), self.slot.take());
-        PendingRequest::new(
-            self.call.inner,
-            place,
-            self.call.mode,
-            permit,
-            slot,
-            activity,
-        )
+        PendingRequest::new(self.call.inner, place, permit, slot, activity)
     }
 
     /// Ends this stage without a request. Returns the last refusal of another call for the lock.

@@ -62,7 +62,7 @@ impl AcquireOptions {
             Some(label) => Arc::new(Asker::this_process(Some(label))?),
             None => inner.asker.clone(),
         };
-        inner.check_mode(&key, mode)?;
+        inner.check_mode("acquire", &key, mode)?;
         Ok(Acquisition {
             inner,
             metrics: inner.metrics.of(&key),

@@ -8,7 +8,7 @@ use crate::{
     Error, LockGuard, Result, Wait,
     acquire::{acquisition::Acquisition, run::first_lost},
     admission::AdmissionPermit,
-    backend::timeout,
+    host::timeout,
 };
 
 /// How many locks are tried concurrently. More would delay the client's other requests.

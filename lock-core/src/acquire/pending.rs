@@ -3,7 +3,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use crate::{
-    Claim, Mode, Moment, SharedAttempt, StoreError,
+    Attempt, Claim, Moment, StoreError,
     acquire::resend::ResendWatch,
     admission::{
         AdmissionPermit, Slot,
@@ -14,7 +14,6 @@ use crate::{
         outage::FailureStreak,
         shutdown::{Activity, Phase},
     },
-    store::dispatch,
     watchdog::{PriorReleases, Withdrawal},
 };
 
@@ -25,7 +24,6 @@ pub(crate) struct PendingRequest<'a> {
     pub(super) place: Place,
     /// The limiter's slot for the first attempt. It moves into the request, which an heir may continue.
     pub(super) slot: Option<Slot>,
-    mode: Mode,
     attempts: u32,
     pub(super) failures: FailureStreak<'a>,
     /// `None` for a call that does not wait.
@@ -38,7 +36,6 @@ impl<'a> PendingRequest<'a> {
     pub(crate) fn new(
         inner: &'a Arc<Inner>,
         place: Place,
-        mode: Mode,
         permit: Option<Box<AdmissionPermit<'a>>>,
         slot: Option<Slot>,
         activity: Activity<'a>,
@@ -47,7 +44,6 @@ impl<'a> PendingRequest<'a> {
             inner,
             place,
             slot,
-            mode,
             attempts: 0,
             failures: FailureStreak::new(&inner.outages),
             permit,
@@ -100,7 +96,7 @@ impl<'a> PendingRequest<'a> {
         &mut self,
         now: Moment,
         own_limit: Duration,
-    ) -> Result<SharedAttempt, StoreError> {
+    ) -> Result<Attempt, StoreError> {
         let mut slot = self.take_slot(now);
         self.attempts += 1;
         if let Some(permit) = &mut self.permit {
@@ -112,10 +108,7 @@ impl<'a> PendingRequest<'a> {
         }
         let mut limit = own_limit;
         if self.place.state == State::NothingToCancel
-            && let Some(prior) = self
-                .inner
-                .watchdog
-                .releases_before(&self.place.claim, self.mode)
+            && let Some(prior) = self.inner.watchdog.releases_before(&self.place.claim)
         {
             limit = Box::pin(self.wait_for_releases(prior, limit)).await?;
         }
@@ -128,10 +121,10 @@ impl<'a> PendingRequest<'a> {
         } = &mut self.place;
         let request = request.get_or_insert_with(|| {
             (*state, *sent) = (State::Unanswered, now);
-            let (store, claim, mode) = (self.inner.store.clone(), claim.clone(), self.mode);
+            let (store, claim) = (self.inner.store.clone(), claim.clone());
             PlaceFuture::Polled(Box::pin(async move {
                 let mut resends = ResendWatch::begin(&*store, &claim).await;
-                let request = pin!(dispatch::acquire(&*store, &claim, mode));
+                let request = pin!(store.try_acquire(&claim));
                 let answer = match &mut slot {
                     Some(slot) => slot.send(request).await,
                     None => request.await,
@@ -158,11 +151,9 @@ impl<'a> PendingRequest<'a> {
             self.failures.answered();
         }
         match &answer {
-            Ok(SharedAttempt::Admitted(_)) => self.place.state = State::Recorded,
-            Ok(SharedAttempt::Busy(_)) if self.place.claim.queue => {
-                self.place.state = State::Recorded
-            }
-            Ok(SharedAttempt::Busy(_)) => self.place.state = State::NothingToCancel,
+            Ok(Attempt::Granted(_)) => self.place.state = State::Recorded,
+            Ok(Attempt::Busy(_)) if self.place.claim.queue => self.place.state = State::Recorded,
+            Ok(Attempt::Busy(_)) => self.place.state = State::NothingToCancel,
             Err(error) if error.is_transient() => self.place.attempt_in_flight = true,
             // The store may have failed after it applied the attempt, for example while replicating it.
             Err(_) => self.place.state = State::Recorded,
@@ -205,7 +196,7 @@ impl<'a> PendingRequest<'a> {
         self.place.turn = None;
         if self.place.state == State::Recorded && !self.place.attempt_in_flight && !limit.is_zero()
         {
-            let release = dispatch::release(&*self.inner.store, &self.place.claim, self.mode);
+            let release = self.inner.store.release(&self.place.claim);
             if self.inner.send_within(limit, release, || ()).await.is_ok() {
                 self.place.state = State::NothingToCancel;
             }
@@ -255,7 +246,6 @@ impl<'a> PendingRequest<'a> {
         } else {
             return;
         };
-        let withdrawal = withdrawal.in_mode(self.mode);
         self.inner.withdraw(if self.place.claim.queue {
             withdrawal.of_waiter()
         } else {

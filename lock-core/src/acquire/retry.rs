@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     Busy, Moment, Wait,
     admission::Refusal,
-    backend::{CLAIM_WINDOW, backoff, jitter},
+    timing::{CLAIM_WINDOW, backoff, jitter},
 };
 
 /// How long past its deadline a call waits for a request in flight, or for its cancellation. With a healthy store, the

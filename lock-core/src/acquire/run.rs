@@ -20,7 +20,7 @@ use futures_util::{
 use tokio::{runtime::Handle, sync::oneshot};
 use tracing::Instrument;
 
-use crate::{Error, LockGuard, LockKey, LostReason, Result, RunError, backend::Boxed, host};
+use crate::{Error, LockGuard, LockKey, LostReason, Result, RunError, host, host::Boxed};
 
 /// Where the application's work runs, if the current runtime must not be blocked. The blocking API of `distlock`
 /// sets it, because its one thread drives all connections.

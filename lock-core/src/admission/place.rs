@@ -14,8 +14,8 @@ use std::{
 use tokio::sync::oneshot;
 
 use crate::{
-    Asker, Busy, Claim, Mode, Moment, SharedAttempt, StoreError, Ttl,
-    backend::Boxed,
+    Asker, Attempt, Busy, Claim, Mode, Moment, StoreError, Ttl,
+    host::Boxed,
     host::{self, Runtime},
 };
 
@@ -29,7 +29,7 @@ pub(crate) struct Place {
     /// When the last attempt was sent. Its lease and its timeout count from then, also for an heir.
     pub(crate) sent: Moment,
     /// The last attempt, until it is answered. The flag says whether the store may have resent it.
-    pub(crate) request: Option<PlaceFuture<(Result<SharedAttempt, StoreError>, bool)>>,
+    pub(crate) request: Option<PlaceFuture<(Result<Attempt, StoreError>, bool)>>,
     /// The last refusal and the wait that follows it, until another attempt is due.
     pub(crate) turn: Option<(Box<Busy>, PlaceFuture<Wakeup>)>,
 }

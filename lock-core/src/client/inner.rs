@@ -6,7 +6,6 @@ use crate::{
     Asker, Claim, Clock, DistributedLock, Error, Finding, LockKey, Mode, Release, Renewal, Result,
     StoreError, StoreErrorKind, Ttl,
     admission::Admission,
-    backend::timeout,
     client::{
         builder::Options,
         outage::OutageLog,
@@ -14,8 +13,9 @@ use crate::{
         shutdown::{Lifecycle, Phase},
     },
     host::PausedTime,
+    host::timeout,
     metrics::Metrics,
-    store::{cannot_share, dispatch},
+    store::cannot_share,
     watchdog::{
         Watchdog, Withdrawal,
         held::{Held, HoldOptions, LeaseStart},
@@ -94,7 +94,12 @@ impl Inner {
     }
 
     /// Rejects a mode that the store does not support, before anything is sent.
-    pub(crate) fn check_mode(&self, key: &LockKey, mode: Mode) -> Result<()> {
+    pub(crate) fn check_mode(
+        &self,
+        operation: &'static str,
+        key: &LockKey,
+        mode: Mode,
+    ) -> Result<()> {
         if mode.is_exclusive() {
             return Ok(());
         }
@@ -110,7 +115,7 @@ impl Inner {
                 ),
             ),
         };
-        Err(Error::store("acquire", key, error))
+        Err(Error::store(operation, key, error))
     }
 
     /// Whether this is a copy in a forked child process, which has no watchdog.
@@ -197,7 +202,7 @@ impl Inner {
     pub(crate) async fn renew(&self, held: &Held, ttl: Ttl) -> Result<(), StoreError> {
         let claim = Claim {
             ttl,
-            ..held.claim.clone()
+            ..held.claim()
         };
         let sent = self.clock.now();
         let answer = self.send_renewal(held, claim).await;
@@ -225,10 +230,10 @@ impl Inner {
 
     /// Sends the release of a lock.
     pub(crate) async fn release(&self, held: &Held) -> Result<Release, StoreError> {
-        let mode = held.mode();
-        let release = dispatch::release(&*self.store, &held.claim, mode);
+        let claim = held.claim_to_release();
+        let release = self.store.release(&claim);
         let sent = || {
-            if self.in_order && mode.is_exclusive() {
+            if self.in_order && claim.mode.is_exclusive() {
                 self.admission.released(&held.claim.key);
             }
         };

@@ -15,8 +15,8 @@ use tokio::sync::Notify;
 
 use crate::{
     Error, LockClient, LockGuard, LockKey, LostReason, Moment, Release, Result, StoreError,
-    backend::timeout,
     client::Inner,
+    host::timeout,
     watchdog::{Withdrawal, held::Held},
 };
 
@@ -366,8 +366,7 @@ async fn release_all(
         inner.watchdog.stop_renewing(held.id);
         if held.min_hold_end > now {
             if held.take_release() {
-                let release =
-                    Withdrawal::certain(held.claim.clone(), now, now).in_mode(held.mode());
+                let release = Withdrawal::certain(held.claim_to_release(), now, now);
                 inner.withdraw(
                     release
                         .not_before(held.min_hold_end)

@@ -16,8 +16,7 @@ use tokio::time::timeout;
 use super::{PATIENCE, Subject};
 use crate::{
     Asker, Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Grant, GroupInfo,
-    HoldId, LockClient, LockInfo, LockKey, Membership, Mode, OwnerId, Release, Renewal,
-    SharedRenewal, StoreError, Ttl, store::dispatch,
+    HoldId, LockClient, LockInfo, LockKey, Mode, OwnerId, Release, Renewal, Ttl,
 };
 
 /// A TTL longer than any check takes, so that nothing expires by accident.
@@ -55,7 +54,6 @@ pub(super) struct Actor {
     pub(super) name: &'static str,
     pub(super) store: Arc<dyn DistributedLock>,
     pub(super) claim: Claim,
-    pub(super) mode: Mode,
 }
 
 impl Actor {
@@ -74,11 +72,11 @@ impl Actor {
                 key: key.clone(),
                 owner: OwnerId::random(),
                 hold: HoldId::random(),
+                mode: Mode::Exclusive,
                 ttl: ttl(LONG).min(store.capabilities().max_ttl),
                 queue: false,
                 asker: Arc::new(asker),
             },
-            mode: Mode::Exclusive,
         }
     }
 
@@ -114,7 +112,7 @@ impl Actor {
 
     /// Requests the lock in `mode`.
     pub(super) fn sharing(mut self, mode: Mode) -> Self {
-        self.mode = mode;
+        self.claim.mode = mode;
         self
     }
 
@@ -124,10 +122,8 @@ impl Actor {
 
     /// Sends one acquire request, and panics on a store error.
     pub(super) async fn attempt(&self) -> Attempt {
-        let attempt = dispatch::acquire(&*self.store, &self.claim, self.mode).await;
-        attempt
-            .unwrap_or_else(|error| panic!("{}: the attempt failed: {error}", self.name))
-            .into()
+        let attempt = self.store.try_acquire(&self.claim).await;
+        attempt.unwrap_or_else(|error| panic!("{}: the attempt failed: {error}", self.name))
     }
 
     /// Sends one acquire request, and asserts that it is granted.
@@ -213,28 +209,17 @@ impl Actor {
     }
 
     pub(super) async fn renew(&self) -> Renewal {
-        let renewal = if self.mode.is_exclusive() {
-            self.store.renew(&self.claim).await
-        } else {
-            self.renew_shared().await.map(|answer| match answer {
-                SharedRenewal::Renewed(Membership {
-                    ttl, revocation, ..
-                }) => Renewal::Renewed { ttl, revocation },
-                SharedRenewal::Gone { taken_over } => Renewal::Gone { taken_over },
-            })
-        };
+        let renewal = self.store.renew(&self.claim).await;
         renewal.unwrap_or_else(|error| panic!("{}: the renewal failed: {error}", self.name))
     }
 
-    async fn renew_shared(&self) -> Result<SharedRenewal, StoreError> {
-        let claims = [(self.claim.clone(), self.mode)];
-        self.store.renew_shared(&claims).await.remove(0)
-    }
-
     /// Renews a shared lock, and asserts that it is still held.
-    pub(super) async fn expect_member(&self) -> Membership {
-        match self.renew_shared().await {
-            Ok(SharedRenewal::Renewed(membership)) => membership,
+    pub(super) async fn expect_member(&self) -> Grant {
+        match self.store.renew(&self.claim).await {
+            Ok(Renewal::Renewed {
+                grant: Some(membership),
+                ..
+            }) => membership,
             other => panic!("{} should be a member: {other:?}", self.name),
         }
     }
@@ -248,7 +233,7 @@ impl Actor {
     }
 
     pub(super) async fn release(&self) -> Release {
-        let release = dispatch::release(&*self.store, &self.claim, self.mode).await;
+        let release = self.store.release(&self.claim).await;
         release.unwrap_or_else(|error| panic!("{}: the release failed: {error}", self.name))
     }
 

@@ -266,6 +266,7 @@ macro_rules! __with_behaviours {
             sharing::later_members_are_not_asked,
             sharing::readers_and_writers_never_meet,
             sharing::a_reader_is_renewed,
+            sharing::a_batch_renews_readers_and_writers,
             sharing::a_reader_is_handed_over,
             sharing::what_a_store_cannot_share_is_not_sent,
 

@@ -13,8 +13,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 
 use crate::{
-    Attempt, Busy, Claim, DistributedLock, LockKey, Mode, Release, Renewal, SharedAttempt,
-    SharedRenewal, StoreError,
+    Attempt, Busy, Claim, DistributedLock, LockKey, Release, Renewal, StoreError,
     store::{Decorated, Decorator},
 };
 
@@ -143,8 +142,10 @@ impl Decorator for Arc<SpyState> {
         store: &dyn DistributedLock,
         claim: &Claim,
     ) -> Result<Attempt, StoreError> {
-        let key = claim.key.clone();
-        *self.exclusive_attempts.lock().entry(key).or_default() += 1;
+        if claim.mode.is_exclusive() {
+            let key = claim.key.clone();
+            *self.exclusive_attempts.lock().entry(key).or_default() += 1;
+        }
         let reply = store.try_acquire(claim);
         self.forward(&self.attempts, 1, reply).await
     }
@@ -177,33 +178,5 @@ impl Decorator for Arc<SpyState> {
         } else {
             store.wait(claim, busy).await;
         }
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        store: &dyn DistributedLock,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        let reply = store.try_acquire_shared(claim, mode);
-        self.forward(&self.attempts, 1, reply).await
-    }
-
-    async fn renew_shared(
-        &self,
-        store: &dyn DistributedLock,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let replies = store.renew_shared(claims);
-        self.forward(&self.renewals, claims.len(), replies).await
-    }
-
-    async fn release_shared(
-        &self,
-        store: &dyn DistributedLock,
-        claim: &Claim,
-    ) -> Result<Release, StoreError> {
-        self.releases.fetch_add(1, Ordering::SeqCst);
-        store.release_shared(claim).await
     }
 }

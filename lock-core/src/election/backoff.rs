@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::backend::backoff;
+use crate::timing::backoff;
 
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(5);

@@ -2,7 +2,7 @@
 
 use metrics::{Counter, Gauge, Label, counter, describe_counter, describe_gauge, gauge};
 
-use crate::{LockKey, backend::instruments::register, client::Inner};
+use crate::{LockKey, client::Inner, instruments::register};
 
 /// The instruments of one candidate. They always have the label `key`, which names the election.
 pub(super) struct Metrics {

@@ -5,8 +5,8 @@ use std::{fmt, time::Duration};
 use parking_lot::Mutex;
 
 use crate::{
-    Error, FencingToken, Holder, LockClient, LockKey, Moment, OwnerId, Result, backend::Boxed,
-    client::shutdown::Phase, host,
+    Error, FencingToken, Holder, LockClient, LockKey, Moment, OwnerId, Result,
+    client::shutdown::Phase, host, host::Boxed,
 };
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,14 +1,15 @@
 //! Transferring a lock to another process.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Claim, Error, FencingToken, LockClient, LockGuard, LockKey, LostReason, Membership, Mode,
-    Moment, OwnerId, Renewal, Result, SharedRenewal, StoreError,
+    Claim, Error, FencingToken, Grant, LockClient, LockGuard, LockKey, LostReason, Mode, Moment,
+    OwnerId, Renewal, Result, StoreError,
     client::{Inner, shutdown::Phase},
     guard::takeover::Takeover,
+    store::{claim::is_exclusive, renewals::no_result},
     watchdog::held::{GrantInfo, HoldOptions},
 };
 
@@ -39,6 +40,7 @@ use crate::{
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handoff {
+    /// The request without its mode, which the format has in `mode`.
     pub(crate) claim: Claim,
     pub(crate) token: FencingToken,
     /// The owner in the ticket, if that is another member of the group.
@@ -55,10 +57,6 @@ pub struct Handoff {
     /// Whether the lock is held in two stores. Version 0.1.1 omits this even then.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) in_two_stores: bool,
-}
-
-fn is_exclusive(mode: &Mode) -> bool {
-    mode.is_exclusive()
 }
 
 impl Handoff {
@@ -99,28 +97,29 @@ impl LockClient {
     pub async fn attach(&self, handoff: &Handoff, max_hold: Option<Duration>) -> Result<LockGuard> {
         let inner = &self.inner;
         inner.check_open(Phase::Draining)?;
-        let claim = &handoff.claim;
+        let claim = &handoff.claim();
+        inner.check_mode("attach", &claim.key, claim.mode)?;
         let failed = |error| Error::store("attach", &claim.key, error);
         inner.watchdog.start().map_err(failed)?;
 
         // Otherwise the renewal could find half of the lock missing, and release the other half.
         if inner.has_two_stores && !handoff.in_two_stores {
-            let is_adopted = inner.send(inner.store.adopt(claim, handoff.mode)).await;
+            let is_adopted = inner.send(inner.store.composition().adopt(claim)).await;
             if !is_adopted.map_err(failed)? {
                 return Err(handoff
                     .held_in("one store, and this client cannot acquire it in the second store"));
             }
         }
         let started = inner.clock.now();
-        let membership = handoff.check(claim, Some(handoff.token), inner).await?;
+        let (grant, revocation) = handoff.check(claim, Some(handoff.token), inner).await?;
         let mut takeover = Takeover::new(inner, handoff);
-        let (granted, holds) = takeover.replace_hold(membership.holds).await?;
+        let (granted, holds) = takeover.replace_hold(grant.holds).await?;
         let mut grant_info = GrantInfo {
             mode: handoff.mode,
             token: handoff.token,
             founder: handoff.founder.unwrap_or(claim.owner),
         };
-        grant_info.update_ticket(&membership);
+        grant_info.update_ticket(&grant);
         let hold_options = HoldOptions {
             grant_info,
             others: holds.saturating_sub(1),
@@ -137,7 +136,7 @@ impl LockClient {
         // The detached hold is gone, so a drain that has begun meanwhile must not fail the call.
         let held = inner.register(takeover.claim.clone(), granted, hold_options, Phase::Closed)?;
         takeover.complete();
-        held.set_release_request(membership.revocation);
+        held.set_release_request(revocation);
         let waited = inner.clock.now().since(started);
         let mut guard = LockGuard::new(inner.clone(), held, inner.options.wait, waited, 2);
         if let Some(mode) = handoff.downgrade_to.filter(|mode| !mode.is_exclusive()) {
@@ -148,23 +147,14 @@ impl LockClient {
 }
 
 impl Handoff {
-    /// Renews `claim`, and returns its owner's hold count. Redlock may have raised the token for a new hold.
-    pub(super) async fn count_holds(&self, claim: &Claim, inner: &Inner) -> Result<u32> {
-        Ok(self.check(claim, None, inner).await?.holds)
+    /// Returns the detached request.
+    pub(super) fn claim(&self) -> Claim {
+        self.claim.with_mode(self.mode)
     }
 
-    /// Renews `claim`, and checks that an exclusive grant has `token`.
-    async fn check(
-        &self,
-        claim: &Claim,
-        token: Option<FencingToken>,
-        inner: &Inner,
-    ) -> Result<Membership> {
-        match self.renew_and_compare(claim, token, inner).await? {
-            SharedRenewal::Renewed(membership) => Ok(membership),
-            SharedRenewal::Gone { taken_over: true } => Err(self.lost(LostReason::TakenOver)),
-            SharedRenewal::Gone { taken_over: false } => Err(self.lost(LostReason::Expired)),
-        }
+    /// Renews `claim`, and returns its owner's hold count. Redlock may have raised the token for a new hold.
+    pub(super) async fn count_holds(&self, claim: &Claim, inner: &Inner) -> Result<u32> {
+        Ok(self.check(claim, None, inner).await?.0.holds)
     }
 
     pub(super) fn lost(&self, reason: LostReason) -> Error {
@@ -172,22 +162,31 @@ impl Handoff {
         Error::Lost { key, reason }
     }
 
-    async fn renew_and_compare(
+    fn gone(&self, taken_over: bool) -> Error {
+        self.lost(if taken_over {
+            LostReason::TakenOver
+        } else {
+            LostReason::Expired
+        })
+    }
+
+    /// Renews `claim`, and checks that an exclusive grant has `token`. Also returns the reason of a release request.
+    async fn check(
         &self,
         claim: &Claim,
         token: Option<FencingToken>,
         inner: &Inner,
-    ) -> Result<SharedRenewal> {
+    ) -> Result<(Grant, Option<Arc<str>>)> {
         let store = &inner.store;
         let failed = |error| Error::store("attach", &claim.key, error);
-        if !self.mode.is_exclusive() {
-            let claims = [(claim.clone(), self.mode)];
-            let renewal = async { store.renew_shared(&claims).await.remove(0) };
-            return inner.send(renewal).await.map_err(failed);
-        }
         let (ttl, revocation) = match inner.send(store.renew(claim)).await.map_err(failed)? {
-            Renewal::Renewed { ttl, revocation } => (ttl, revocation),
-            Renewal::Gone { taken_over } => return Ok(SharedRenewal::Gone { taken_over }),
+            Renewal::Renewed {
+                ttl, revocation, ..
+            } if claim.mode.is_exclusive() => (ttl, revocation),
+            Renewal::Renewed {
+                grant, revocation, ..
+            } => return Ok((grant.ok_or_else(|| failed(no_result()))?, revocation)),
+            Renewal::Gone { taken_over } => return Err(self.gone(taken_over)),
         };
         let info = inner
             .send(store.inspect(&claim.key))
@@ -196,7 +195,7 @@ impl Handoff {
         let Some(holder) = info.and_then(|info| info.holder) else {
             // The lock has just been force-released, or a different majority answered the renewal.
             return match inner.send(store.renew(claim)).await.map_err(failed)? {
-                Renewal::Gone { taken_over } => Ok(SharedRenewal::Gone { taken_over }),
+                Renewal::Gone { taken_over } => Err(self.gone(taken_over)),
                 Renewal::Renewed { .. } => Err(failed(StoreError::transient(
                     "the lock was renewed, but the store reports no holder",
                 ))),
@@ -204,7 +203,7 @@ impl Handoff {
         };
         let mut has_token = token.is_none_or(|token| token == holder.token);
         if !has_token {
-            let in_voter = inner.send(store.has_voter_with(&claim.key, self.token));
+            let in_voter = inner.send(store.composition().has_voter_with(&claim.key, self.token));
             has_token = in_voter.await.map_err(failed)?;
         }
         if !has_token && self.in_two_stores && !inner.has_two_stores {
@@ -223,13 +222,13 @@ impl Handoff {
             }
             _ => None,
         };
-        Ok(match holds {
-            Some(holds) => SharedRenewal::Renewed(Membership {
-                revocation,
-                ..Membership::new(ttl, holds, self.token, claim.owner)
-            }),
-            None => SharedRenewal::Gone { taken_over: true },
-        })
+        let grant = Grant {
+            token: self.token,
+            ttl,
+            holds: holds.ok_or_else(|| self.gone(true))?,
+            founder: None,
+        };
+        Ok((grant, revocation))
     }
 
     fn held_in(&self, stores: &str) -> Error {

@@ -4,10 +4,9 @@
 //! to one caller, which keeps its hold. The others withdraw theirs. The lock is held throughout, with the same ticket.
 
 use crate::{
-    Claim, Error, Handoff, HoldId, LostReason, Release, Result, SharedAttempt, StoreError,
+    Attempt, Claim, Error, Handoff, HoldId, LostReason, Release, Result, StoreError,
     acquire::resend::ResendWatch,
     client::{Inner, shutdown::Activity},
-    store::dispatch,
     watchdog::{Withdrawal, held::LeaseStart},
 };
 
@@ -30,7 +29,7 @@ impl<'a> Takeover<'a> {
             claim: Claim {
                 hold: HoldId::random(),
                 queue: false,
-                ..handoff.claim.clone()
+                ..handoff.claim()
             },
             attempt_in_flight: true,
             has_guard: false,
@@ -47,7 +46,7 @@ impl<'a> Takeover<'a> {
         let capabilities = inner.store.capabilities();
         let may_confirm_twice = capabilities.is_combined || capabilities.may_confirm_release_twice;
         if may_confirm_twice {
-            handoff.count_holds(&handoff.claim, inner).await?;
+            handoff.count_holds(&handoff.claim(), inner).await?;
         }
         let max_holds = match self.release_detached().await? {
             (Release::Released { holds }, _) if !may_confirm_twice => return Ok((granted, holds)),
@@ -65,20 +64,22 @@ impl<'a> Takeover<'a> {
 
     /// Also returns whether the owner held the lock already.
     async fn add_hold(&mut self) -> Result<(LeaseStart, bool)> {
-        let (inner, mode) = (self.inner, self.handoff.mode);
+        let inner = self.inner;
         let mut resends = ResendWatch::begin(&*inner.store, &self.claim).await;
         let sent = inner.clock.now();
-        let attempt = inner.send(dispatch::acquire(&*inner.store, &self.claim, mode));
+        let attempt = inner.send(inner.store.try_acquire(&self.claim));
         let attempt = attempt.await.map_err(|error| self.failed(error))?;
         self.attempt_in_flight = resends.may_have_resent().await;
         match attempt {
-            SharedAttempt::Admitted(grant) => {
+            Attempt::Granted(grant) => {
                 let ttl = grant.ttl;
                 Ok((LeaseStart { sent, ttl }, grant.holds > 1))
             }
             // One of several stores may have refused it, although the detached hold is intact.
-            SharedAttempt::Busy(_) => {
-                self.handoff.count_holds(&self.handoff.claim, inner).await?;
+            Attempt::Busy(_) => {
+                self.handoff
+                    .count_holds(&self.handoff.claim(), inner)
+                    .await?;
                 let refused = "the store has refused another hold of the lock's owner";
                 Err(self.failed(StoreError::transient(refused)))
             }
@@ -88,8 +89,8 @@ impl<'a> Takeover<'a> {
     /// Tries twice, because the lock may be released if the call fails from here on. Also returns whether the
     /// release may have been sent twice.
     async fn release_detached(&self) -> Result<(Release, bool)> {
-        let (inner, Handoff { claim, mode, .. }) = (self.inner, self.handoff);
-        let release = || inner.send(dispatch::release(&*inner.store, claim, *mode));
+        let (inner, claim) = (self.inner, self.handoff.claim());
+        let release = || inner.send(inner.store.release(&claim));
         let mut resends = ResendWatch::of(&*inner.store).await;
         let (answer, is_repeated) = match release().await {
             Err(error) if error.is_transient() => (release().await, true),
@@ -98,7 +99,7 @@ impl<'a> Takeover<'a> {
         let answer = answer.map_err(|error| self.failed(error))?;
         if self.handoff.attempt_in_flight {
             let (now, limit) = (inner.clock.now(), inner.options.operation_timeout);
-            inner.withdraw(Withdrawal::uncertain(claim.clone(), now, limit).in_mode(*mode));
+            inner.withdraw(Withdrawal::uncertain(claim, now, limit));
         }
         Ok((answer, is_repeated))
     }
@@ -124,6 +125,6 @@ impl Drop for Takeover<'_> {
         } else {
             Withdrawal::certain(claim, now, now + self.claim.ttl.as_duration())
         };
-        inner.withdraw(withdrawal.in_mode(self.handoff.mode));
+        inner.withdraw(withdrawal);
     }
 }

@@ -164,7 +164,8 @@ impl LockGuard {
         if !self.mode().is_exclusive() {
             return Ok(());
         }
-        self.inner().check_mode(self.key(), self.shared)?;
+        self.inner()
+            .check_mode("acquire", self.key(), self.shared)?;
         if !self.inner().reentry.downgrade(self.held(), self.shared) {
             return Err(Error::InvalidConfig {
                 what: "the owner has more than one guard in this client; downgrade requires exactly one"

@@ -12,8 +12,7 @@ use super::{
     voters::STRAGGLER_TIMEOUT,
 };
 use crate::{
-    Busy, Claim, DistributedLock, FencingToken, Holder, Membership, Mode, SharedAttempt,
-    StoreError, Ticket,
+    Attempt, Busy, Claim, DistributedLock, FencingToken, Grant, Holder, Mode, StoreError, Ticket,
     backend::{CLAIM_WINDOW, backoff},
     host::{Instant, sleep},
 };
@@ -27,7 +26,7 @@ pub(super) const SETTLING_TIME: Duration = Duration::from_millis(500);
 
 /// The outcome of one round of an attempt.
 enum RoundOutcome {
-    Done(Result<SharedAttempt, StoreError>),
+    Done(Result<Attempt, StoreError>),
     /// Start again from the same store, after a pause.
     Retry,
     /// Start again from this store, without having queued.
@@ -44,11 +43,7 @@ struct RoundState {
 
 impl Majority {
     /// Makes one attempt in any mode.
-    pub(super) async fn attempt(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
+    pub(super) async fn attempt(&self, claim: &Claim) -> Result<Attempt, StoreError> {
         let mut start = self.disputes.resume(claim)?;
         let mut rounds = RoundState {
             count: 0,
@@ -56,19 +51,17 @@ impl Majority {
         };
         let mut moves = 0;
         loop {
-            let step = match self.first_answer(claim, mode, start).await? {
-                (first, SharedAttempt::Admitted(grant)) => {
-                    self.confirm_grant(claim, mode, first, grant).await
-                }
+            let step = match self.first_answer(claim, start).await? {
+                (first, Attempt::Granted(grant)) => self.confirm_grant(claim, first, grant).await,
                 // The request is still queued at another store, where it could take that store's vote from the holder.
                 (first, _) if claim.queue && self.disputes.has_changed_queue(claim, first) => {
                     if start.is_some() {
                         self.disputes.redirect(claim, first);
                     }
-                    self.start_over(claim, mode, first).await
+                    self.start_over(claim, first).await
                 }
-                (first, SharedAttempt::Busy(busy)) => {
-                    let confirmed = self.confirm_busy(claim, mode, first, busy, &mut rounds);
+                (first, Attempt::Busy(busy)) => {
+                    let confirmed = self.confirm_busy(claim, first, busy, &mut rounds);
                     confirmed.await
                 }
             };
@@ -89,48 +82,37 @@ impl Majority {
     }
 
     /// Collects a majority for the grant that the store `first` has made, or returns the votes.
-    async fn confirm_grant(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        first: usize,
-        grant: Membership,
-    ) -> RoundOutcome {
+    async fn confirm_grant(&self, claim: &Claim, first: usize, grant: Grant) -> RoundOutcome {
         let majority = self.voters.majority();
-        let answers = self.replicate_grant(claim, mode, first, grant).await;
-        let grants: Vec<_> = answers.given().filter_map(admitted).cloned().collect();
+        let answers = self.replicate_grant(claim, first, grant).await;
+        let grants: Vec<_> = answers.given().filter_map(admitted).copied().collect();
         // Any later majority includes a store that knows this token, and so gets a larger one.
         if let Some(agreed) = agreed(&grants, majority) {
             self.disputes.forget(claim);
             self.tickets.confirm(claim, Some(ticket_of(claim, &agreed)));
             let lacks_vote =
-                |index: &usize| !matches!(answers.by_store[*index], Ok(SharedAttempt::Admitted(_)));
-            self.restore_soon(
-                claim,
-                mode,
-                (0..self.voters.len()).filter(lacks_vote).collect(),
-            );
-            if mode.is_exclusive() && agreed.holds > 1 {
+                |index: &usize| !matches!(answers.by_store[*index], Ok(Attempt::Granted(_)));
+            self.restore_soon(claim, (0..self.voters.len()).filter(lacks_vote).collect());
+            if claim.mode.is_exclusive() && agreed.holds > 1 {
                 // A store that had lost the owner's earlier hold has made a new grant, with a token of its own.
-                let has_own_token = |index: &usize| matches!(&answers.by_store[*index], Ok(SharedAttempt::Admitted(it)) if it.token > agreed.token);
+                let has_own_token = |index: &usize| matches!(&answers.by_store[*index], Ok(Attempt::Granted(it)) if it.token > agreed.token);
                 self.restore_now(
                     claim,
-                    mode,
                     (0..self.voters.len()).filter(has_own_token).collect(),
                 );
             }
-            return RoundOutcome::Done(Ok(SharedAttempt::Admitted(agreed)));
+            return RoundOutcome::Done(Ok(Attempt::Granted(agreed)));
         }
         let mut by_store = answers.by_store.iter().enumerate();
         let refusal = by_store.find_map(|(index, answer)| match answer {
-            Ok(SharedAttempt::Busy(busy)) => Some((index, busy.clone())),
+            Ok(Attempt::Busy(busy)) => Some((index, busy.clone())),
             _ => None,
         });
         let Some((refuser, busy)) = refusal else {
             let error = answers.failure();
             // After a transient error, the client retries or cancels the request.
             if !error.is_transient() {
-                self.release_everywhere(claim, mode, Some(first)).await;
+                self.release_everywhere(claim, Some(first)).await;
             }
             return RoundOutcome::Done(Err(error));
         };
@@ -139,12 +121,12 @@ impl Majority {
         // split vote. Waiting where it was refused leaves the first store free for a holder that lacks its vote.
         let yields = refuser < first && !self.is_known_stale(claim, &busy);
         if !claim.queue {
-            self.release_everywhere(claim, mode, Some(first)).await;
+            self.release_everywhere(claim, Some(first)).await;
         } else if yields || !self.disputes.may_keep_vote(claim) {
             self.disputes.redirect(claim, refuser);
-            return self.start_over(claim, mode, first).await;
+            return self.start_over(claim, first).await;
         }
-        RoundOutcome::Done(Ok(SharedAttempt::Busy(Busy {
+        RoundOutcome::Done(Ok(Attempt::Busy(Busy {
             remaining: busy.remaining.min(STRAGGLER_TIMEOUT),
             position: claim.queue.then_some(1),
             ..busy
@@ -161,7 +143,6 @@ impl Majority {
     async fn confirm_busy(
         &self,
         claim: &Claim,
-        mode: Mode,
         first: usize,
         busy: Busy,
         rounds: &mut RoundState,
@@ -181,7 +162,7 @@ impl Majority {
         };
         // Only one store knows of a handover until the waiter has claimed the lock.
         let Some(holder) = known.as_ref().filter(|_| busy.remaining > CLAIM_WINDOW) else {
-            return RoundOutcome::Done(Ok(SharedAttempt::Busy(busy)));
+            return RoundOutcome::Done(Ok(Attempt::Busy(busy)));
         };
         let is_past = |other: &Option<Holder>| {
             let is_later = |it: &Holder| it.owner != holder.owner && it.token > holder.token;
@@ -195,7 +176,7 @@ impl Majority {
         if holders.given().count() - past >= self.voters.majority()
             || minority_token != holder.token
         {
-            return RoundOutcome::Done(Ok(SharedAttempt::Busy(busy)));
+            return RoundOutcome::Done(Ok(Attempt::Busy(busy)));
         }
         if !self.disputes.is_stale(&claim.key, holder.token) {
             if since.elapsed() < SETTLING_TIME {
@@ -211,7 +192,7 @@ impl Majority {
         };
         if claim.queue {
             self.disputes.redirect(claim, next);
-            return self.start_over(claim, mode, first).await;
+            return self.start_over(claim, first).await;
         }
         rounds.minority_grant = None;
         RoundOutcome::MoveTo(next)
@@ -219,13 +200,7 @@ impl Majority {
 
     /// Asks the other stores for the grant that the store `first` has made, with the same token. If no
     /// majority then agrees on a token, the largest wins, and the stores are asked again for that one.
-    async fn replicate_grant(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        first: usize,
-        grant: Membership,
-    ) -> Answers<SharedAttempt> {
+    async fn replicate_grant(&self, claim: &Claim, first: usize, grant: Grant) -> Answers<Attempt> {
         let claim = Claim {
             queue: false,
             ..claim.clone()
@@ -237,18 +212,19 @@ impl Majority {
         loop {
             let answers = self
                 .voters
-                .ask(|index, store| adopt(store, &claim, mode, &ticket, known[index].clone()));
+                .ask(|index, store| adopt(store, &claim, &ticket, known[index]));
             let answers = answers.await;
             for (known, answer) in known.iter_mut().zip(&answers.by_store) {
-                *known = answer.as_ref().ok().and_then(admitted).cloned();
+                *known = answer.as_ref().ok().and_then(admitted).copied();
             }
             for (voter, answer) in self.voters.iter().zip(&answers.by_store) {
                 if answer.is_err() {
                     voter.missed_attempt();
                 }
             }
-            let grants: Vec<_> = known.iter().flatten().cloned().collect();
-            let Some(target) = grant_to_replicate(&grants, mode, self.voters.majority()) else {
+            let grants: Vec<_> = known.iter().flatten().copied().collect();
+            let Some(target) = grant_to_replicate(&grants, claim.mode, self.voters.majority())
+            else {
                 return answers;
             };
             // A store raises its token only for a hold that it already has, so that can take a second request.
@@ -261,9 +237,9 @@ impl Majority {
     }
 
     /// Returns the votes of a request that is to continue with a new hold.
-    async fn start_over(&self, claim: &Claim, mode: Mode, first: usize) -> RoundOutcome {
+    async fn start_over(&self, claim: &Claim, first: usize) -> RoundOutcome {
         self.disputes.begin_return(claim);
-        self.release_everywhere(claim, mode, Some(first)).await;
+        self.release_everywhere(claim, Some(first)).await;
         RoundOutcome::Done(Err(self.disputes.end_return(claim)))
     }
 }
@@ -272,28 +248,35 @@ impl Majority {
 async fn adopt(
     store: &dyn DistributedLock,
     claim: &Claim,
-    mode: Mode,
     ticket: &Ticket,
-    known: Option<Membership>,
-) -> Result<SharedAttempt, StoreError> {
+    known: Option<Grant>,
+) -> Result<Attempt, StoreError> {
     match known {
-        Some(grant) if grant.token >= ticket.token => return Ok(SharedAttempt::Admitted(grant)),
+        Some(grant) if grant.token >= ticket.token => return Ok(Attempt::Granted(grant)),
         // A raised token must come with its founder. Otherwise the ticket that a reader gets would depend on which
         // stores have been raised by then.
-        Some(grant) if !mode.is_exclusive() => store.replace_ticket(grant.token, ticket).await?,
+        Some(grant) if !claim.mode.is_exclusive() => {
+            store
+                .composition()
+                .replace_ticket(grant.token, ticket)
+                .await?
+        }
         _ => {}
     }
-    store.try_acquire_above(claim, mode, ticket.token).await
+    store
+        .composition()
+        .try_acquire_above(claim, ticket.token)
+        .await
 }
 
 /// Returns the grant whose token the other granting stores must adopt, if any.
-fn grant_to_replicate(grants: &[Membership], mode: Mode, majority: usize) -> Option<Membership> {
+fn grant_to_replicate(grants: &[Grant], mode: Mode, majority: usize) -> Option<Grant> {
     if grants.len() < majority {
         return None;
     }
     let Some(agreed) = agreed(grants, majority) else {
         let largest = grants.iter().map(|grant| grant.token).max()?;
-        return grants.iter().find(|it| it.token == largest).cloned();
+        return grants.iter().find(|it| it.token == largest).copied();
     };
     // A store's older group ends with its members. A writer's grant should survive the loss of any store.
     if mode.is_exclusive() && grants.iter().any(|it| it.token < agreed.token) {
@@ -302,10 +285,10 @@ fn grant_to_replicate(grants: &[Membership], mode: Mode, majority: usize) -> Opt
     None
 }
 
-fn admitted(attempt: &SharedAttempt) -> Option<&Membership> {
+fn admitted(attempt: &Attempt) -> Option<&Grant> {
     match attempt {
-        SharedAttempt::Admitted(grant) => Some(grant),
-        SharedAttempt::Busy(_) => None,
+        Attempt::Granted(grant) => Some(grant),
+        Attempt::Busy(_) => None,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Collects the replies of several stores to one request, and evaluates the quorum.
 
-use crate::{Membership, StoreError, StoreErrorKind};
+use crate::{Grant, StoreError, StoreErrorKind};
 
 /// The replies of the stores, in their order.
 pub(super) struct Answers<T> {
@@ -57,22 +57,21 @@ impl Answers<bool> {
     }
 }
 
-/// The membership that at least `majority` of the stores have with the same token.
+/// The grant that at least `majority` of the stores have with the same token.
 ///
 /// Concurrent readers reach the stores in different orders, so the stores may name different founders. The
 /// earliest store with the token decides, which gives all members one ticket.
-pub(super) fn agreed(grants: &[Membership], majority: usize) -> Option<Membership> {
+pub(super) fn agreed(grants: &[Grant], majority: usize) -> Option<Grant> {
     let with = |token| grants.iter().filter(move |grant| grant.token == token);
     let agreed = grants
         .iter()
         .find(|grant| with(grant.token).count() >= majority)?;
     let ttls = with(agreed.token).map(|grant| grant.ttl);
     let holds = with(agreed.token).map(|grant| grant.holds);
-    Some(Membership {
+    Some(Grant {
         ttl: ttls.min()?,
         holds: hold_count(holds, majority)?,
-        revocation: with(agreed.token).find_map(|grant| grant.revocation.clone()),
-        ..agreed.clone()
+        ..*agreed
     })
 }
 

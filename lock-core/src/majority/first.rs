@@ -6,10 +6,9 @@ use futures_util::{FutureExt, StreamExt, future::ready, stream::FuturesUnordered
 
 use super::{Majority, answers::no_answer, voters::STRAGGLER_TIMEOUT};
 use crate::{
-    Claim, LockKey, Mode, SharedAttempt, StoreError,
+    Attempt, Claim, LockKey, StoreError,
     backend::timeout,
     host::{Instant, sleep},
-    store::dispatch,
 };
 
 /// How long to wait for the store that keeps the queue before trying the next store.
@@ -23,19 +22,15 @@ impl Majority {
     pub(super) async fn first_answer(
         &self,
         claim: &Claim,
-        mode: Mode,
         start: Option<usize>,
-    ) -> Result<(usize, SharedAttempt), StoreError> {
+    ) -> Result<(usize, Attempt), StoreError> {
         let mut order: Vec<_> = (0..self.voters.len()).collect();
         order.sort_by_cached_key(|index| (start != Some(*index), self.voters[*index].is_suspect()));
         let (begin, mut failure) = (Instant::now(), no_answer());
         for index in order {
             let voter = &self.voters[index];
             let attempt = voter.begin_first_attempt();
-            let answer = timeout(
-                FIRST_ANSWER_TIMEOUT,
-                dispatch::acquire(&*voter.store, claim, mode),
-            );
+            let answer = timeout(FIRST_ANSWER_TIMEOUT, voter.store.try_acquire(claim));
             let outpaced = async {
                 sleep((2 * STRAGGLER_TIMEOUT).saturating_sub(begin.elapsed())).await;
                 self.outpaced(index, &claim.key).boxed().await;

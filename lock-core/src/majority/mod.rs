@@ -25,14 +25,11 @@ use tickets::Tickets;
 use voters::{Voter, Voters};
 
 use crate::{
-    Busy, Capabilities, Claim, DistributedLock, Durability, Error, FencingToken, Finding,
-    GroupInfo, LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, SharedAttempt, Sharing,
-    StoreError,
+    Attempt, Busy, Capabilities, Claim, DistributedLock, Durability, Error, FencingToken, Finding,
+    GroupInfo, LockInfo, LockKey, LockPage, OwnerId, Page, Release, Renewal, Sharing, StoreError,
+    backend::only,
     host::sleep,
-    store::{
-        cannot_share,
-        operations::{Holds, Operations, RenewalResult},
-    },
+    store::{Composition, cannot_share},
 };
 
 /// A store that holds a lock while a majority of independent stores grant it, as in the Redlock
@@ -44,7 +41,7 @@ use crate::{
 /// renewal restores the votes that its holder has lost. If no majority agrees on the token of a grant,
 /// the next request that joins it raises the token to the largest.
 ///
-/// The stores must implement [`DistributedLock::try_acquire_above`], as Redis and the memory store
+/// The stores must implement [`Composition::try_acquire_above`], as Redis and the memory store
 /// do. Without a majority of such stores, an acquisition fails with
 /// [`NotSupported`](crate::StoreErrorKind::NotSupported) and holds nothing.
 ///
@@ -118,29 +115,27 @@ impl Majority {
     }
 }
 
-impl Operations for Majority {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        if self.capabilities.sharing.allows(mode) {
-            self.attempt(claim, mode).await
+#[async_trait]
+impl DistributedLock for Majority {
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        if self.capabilities.sharing.allows(claim.mode) {
+            self.attempt(claim).await
         } else {
             Err(cannot_share())
         }
     }
 
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        self.renew_everywhere(holds).await
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        only(self.renew_all(std::slice::from_ref(claim)).await)
     }
 
-    async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
-        self.release_in(claim, mode).await
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        self.renew_everywhere(claims).await
     }
-}
 
-#[async_trait]
-impl DistributedLock for Majority {
-    // Generates `try_acquire`, `try_acquire_shared`, `renew`, `renew_all`, `renew_shared`, `release` and
-    // `release_shared` from the `Operations` implementation above.
-    crate::adapt_operations!();
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.release_in(claim).await
+    }
 
     fn capabilities(&self) -> Capabilities {
         self.capabilities.clone()
@@ -174,20 +169,6 @@ impl DistributedLock for Majority {
 
     async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {
         Ok(self.merge(&self.views(key).await?))
-    }
-
-    async fn has_voter_with(&self, key: &LockKey, token: FencingToken) -> Result<bool, StoreError> {
-        let views = self.views(key).await?;
-        let Some(holder) = self.merge(&views).and_then(|info| info.holder) else {
-            return Err(no_agreement());
-        };
-        let holders = views.given().flatten().flat_map(|info| &info.holder);
-        let with_token = holders
-            .filter(|it| it.owner == holder.owner && it.token == token)
-            .count();
-        // If a majority answers without the token, the grant has ended, and another may have followed. The holder's
-        // other votes then come from its former positions in their queues.
-        Ok(with_token > 0 && !views.leaves_no_majority(views.given().count() - with_token))
     }
 
     async fn list(&self, prefix: &str, page: Page) -> Result<LockPage, StoreError> {
@@ -256,6 +237,27 @@ impl DistributedLock for Majority {
     async fn close(&self) -> Result<(), StoreError> {
         let closed = join_all(self.voters.iter().map(|voter| voter.store.close())).await;
         closed.into_iter().collect()
+    }
+
+    fn composition(&self) -> &dyn Composition {
+        self
+    }
+}
+
+#[async_trait]
+impl Composition for Majority {
+    async fn has_voter_with(&self, key: &LockKey, token: FencingToken) -> Result<bool, StoreError> {
+        let views = self.views(key).await?;
+        let Some(holder) = self.merge(&views).and_then(|info| info.holder) else {
+            return Err(no_agreement());
+        };
+        let holders = views.given().flatten().flat_map(|info| &info.holder);
+        let with_token = holders
+            .filter(|it| it.owner == holder.owner && it.token == token)
+            .count();
+        // If a majority answers without the token, the grant has ended, and another may have followed. The holder's
+        // other votes then come from its former positions in their queues.
+        Ok(with_token > 0 && !views.leaves_no_majority(views.given().count() - with_token))
     }
 }
 

@@ -10,22 +10,17 @@ use super::{
     voters::{STRAGGLER_TIMEOUT, Voter},
 };
 use crate::{
-    Claim, Mode, Release, StoreError,
-    backend::{MAX_OUTAGE, backoff},
+    Claim, DistributedLock, Release, StoreError,
     host::{self, Instant, sleep},
-    store::dispatch,
+    timing::{MAX_OUTAGE, backoff},
 };
 
 impl Majority {
-    /// Releases a hold, or cancels a request, that was made in `mode`.
-    pub(super) async fn release_in(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<Release, StoreError> {
+    /// Releases a hold, or cancels a request.
+    pub(super) async fn release_in(&self, claim: &Claim) -> Result<Release, StoreError> {
         self.disputes.forget(claim);
         self.tickets.forget(claim);
-        let answers = self.release_everywhere(claim, mode, self.voters.first());
+        let answers = self.release_everywhere(claim, self.voters.first());
         let answers = answers.await.require_majority()?;
         let holds = answers.given().filter_map(|answer| match answer {
             Release::Released { holds } => Some(*holds),
@@ -38,7 +33,7 @@ impl Majority {
             let awaits_attempt =
                 holds.is_some() && voter.has_missed_attempt_within(claim.ttl.as_duration());
             if needs_repeat(answer, awaits_attempt) {
-                repeat_release(voter, claim.clone(), mode, awaits_attempt);
+                repeat_release(voter, claim.clone(), awaits_attempt);
             }
         }
         Ok(match holds {
@@ -57,17 +52,16 @@ impl Majority {
     pub(super) async fn release_everywhere(
         &self,
         claim: &Claim,
-        mode: Mode,
         first: Option<usize>,
     ) -> Answers<Release> {
-        let Some(first) = first.filter(|_| !mode.is_exclusive()) else {
-            let release = |_, store| dispatch::release(store, claim, mode);
+        let Some(first) = first.filter(|_| !claim.mode.is_exclusive()) else {
+            let release = |_, store| DistributedLock::release(store, claim);
             return self.voters.ask(release).await;
         };
-        let others = &self.release_except(claim, mode, first).await.by_store;
+        let others = &self.release_except(claim, first).await.by_store;
         let release = |index: usize, store| async move {
             if index == first {
-                dispatch::release(store, claim, mode).await
+                DistributedLock::release(store, claim).await
             } else {
                 others[index].clone()
             }
@@ -76,12 +70,12 @@ impl Majority {
     }
 
     /// Releases a hold in all stores but `skipped`, which counts as having answered.
-    async fn release_except(&self, claim: &Claim, mode: Mode, skipped: usize) -> Answers<Release> {
+    async fn release_except(&self, claim: &Claim, skipped: usize) -> Answers<Release> {
         let release = |index, store| async move {
             if index == skipped {
                 return Ok(Release::NotHeld);
             }
-            dispatch::release(store, claim, mode).await
+            DistributedLock::release(store, claim).await
         };
         self.voters.ask(release).await
     }
@@ -98,7 +92,7 @@ fn needs_repeat(answer: &Result<Release, StoreError>, awaits_attempt: bool) -> b
 
 /// Retries a release in the background while it [may be needed](needs_repeat), until the lease has expired in that
 /// store. A queued request has no lease, so it is retried longer. Hold IDs are not reused, so later holds are safe.
-fn repeat_release(voter: &Voter, claim: Claim, mode: Mode, awaits_attempt: bool) {
+fn repeat_release(voter: &Voter, claim: Claim, awaits_attempt: bool) {
     let Ok(permit) = voter.repeats.clone().try_acquire_owned() else {
         return;
     };
@@ -115,7 +109,7 @@ fn repeat_release(voter: &Voter, claim: Claim, mode: Mode, awaits_attempt: bool)
         while begin.elapsed() < limit {
             failures += 1;
             sleep(backoff(failures, STRAGGLER_TIMEOUT, FIRST_ANSWER_TIMEOUT)).await;
-            let answer = dispatch::release(&*store, &claim, mode).await;
+            let answer = store.release(&claim).await;
             if !needs_repeat(&answer, awaits_attempt && begin.elapsed() < ttl) {
                 return;
             }

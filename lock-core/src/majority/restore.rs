@@ -5,24 +5,21 @@ use std::{cmp::Reverse, sync::Arc};
 use super::{
     Majority,
     answers::Answers,
-    tickets::Tickets,
+    tickets::{Tickets, ticket_of},
     voters::{STRAGGLER_TIMEOUT, Voters},
 };
-use crate::{
-    Claim, DistributedLock, Mode, OwnerId, Renewal, SharedAttempt, StoreError, Ticket, host,
-    store::dispatch,
-};
+use crate::{Attempt, Claim, DistributedLock, OwnerId, Renewal, StoreError, Ticket, host};
 
 impl Majority {
-    pub(super) fn restore_now(&self, claim: &Claim, mode: Mode, missing: Vec<usize>) {
+    pub(super) fn restore_now(&self, claim: &Claim, missing: Vec<usize>) {
         if !missing.is_empty() {
             let (voters, known) = (self.voters.clone(), self.tickets.clone());
-            host::spawn(restore(voters, known, claim.clone(), mode, missing));
+            host::spawn(restore(voters, known, claim.clone(), missing));
         }
     }
 
     /// Restores the votes of a new grant after a delay, since the previous holder's release may still be in flight.
-    pub(super) fn restore_soon(&self, claim: &Claim, mode: Mode, missing: Vec<usize>) {
+    pub(super) fn restore_soon(&self, claim: &Claim, missing: Vec<usize>) {
         if missing.is_empty() {
             return;
         }
@@ -30,25 +27,19 @@ impl Majority {
         host::spawn(async move {
             host::sleep(STRAGGLER_TIMEOUT).await;
             if known.get(&claim).is_some() {
-                Box::pin(restore(voters, known, claim, mode, missing)).await;
+                Box::pin(restore(voters, known, claim, missing)).await;
             }
         });
     }
 }
 
 /// Restores the `missing` votes. If that does not finish, a later renewal repeats it.
-async fn restore(
-    voters: Voters,
-    known: Arc<Tickets>,
-    claim: Claim,
-    mode: Mode,
-    missing: Vec<usize>,
-) {
+async fn restore(voters: Voters, known: Arc<Tickets>, claim: Claim, missing: Vec<usize>) {
     let claim = Claim {
         queue: false,
         ..claim
     };
-    let finished = try_restore(&voters, &known, &claim, mode, &missing).await;
+    let finished = try_restore(&voters, &known, &claim, &missing).await;
     known.restoration_ended(&claim, &missing, finished == missing.len());
 }
 
@@ -60,14 +51,8 @@ async fn restore(
 ///
 /// A store may grant the hold with a larger token, which a second request replaces. One request would not do: if it
 /// arrived after a later grant, it would bring back a token below that grant's.
-async fn try_restore(
-    voters: &Voters,
-    known: &Tickets,
-    claim: &Claim,
-    mode: Mode,
-    missing: &[usize],
-) -> usize {
-    let read_tickets = || voters.ask_with_stragglers(|_, store| ticket_in(store, claim, mode));
+async fn try_restore(voters: &Voters, known: &Tickets, claim: &Claim, missing: &[usize]) -> usize {
+    let read_tickets = || voters.ask_with_stragglers(|_, store| ticket_in(store, claim));
     let tickets = read_tickets().await;
     let Some(ticket) = own_ticket(known, claim, &tickets, missing) else {
         return 0;
@@ -79,9 +64,9 @@ async fn try_restore(
     for &index in missing.iter().filter(|it| tickets.by_store[**it].is_ok()) {
         // A server that has just started reports an error, but keeps the hold.
         let store = &*voters[index].store;
-        let vote = store.restore_vote(claim, mode, ticket.token).await;
-        let is_reentrant = matches!(vote, Ok(SharedAttempt::Admitted(it)) if it.holds > 1);
-        if let Ok(Some(own)) = ticket_in(store, claim, mode).await {
+        let vote = store.composition().restore_vote(claim, ticket.token).await;
+        let is_reentrant = matches!(vote, Ok(Attempt::Granted(it)) if it.holds > 1);
+        if let Ok(Some(own)) = ticket_in(store, claim).await {
             let is_founder = own.owner == claim.owner && !is_reentrant;
             restored.push((store, own, is_founder));
         }
@@ -89,16 +74,17 @@ async fn try_restore(
     let (tickets, mut finished) = (read_tickets().await, 0);
     if tickets.leaves_no_majority(tickets.given().filter(|it| it.is_none()).count()) {
         // A concurrent downgrade also makes an exclusive renewal fail, but the holder may count the restored votes.
-        if mode.is_exclusive() && may_be_reader(voters, claim).await {
+        if claim.mode.is_exclusive() && may_be_reader(voters, claim).await {
             return 0;
         }
         for &index in missing {
-            let release = dispatch::release(&*voters[index].store, claim, mode);
+            let release = voters[index].store.release(claim);
             release.await.ok();
         }
     } else if let Some(ticket) = own_ticket(known, claim, &tickets, missing) {
         let kept = kept_tickets(&tickets, missing);
-        let is_disputed = !mode.is_exclusive() && agreed_ticket(&kept, tickets.majority).is_none();
+        let is_disputed =
+            !claim.mode.is_exclusive() && agreed_ticket(&kept, tickets.majority).is_none();
         for (store, own, is_founder) in restored {
             // Restoring a token below a reader's, or below that of the owner's upgrade, would give the next reader a smaller one.
             let granted = kept
@@ -110,7 +96,13 @@ async fn try_restore(
                 .filter(|it| it.token > ticket.token)
                 .unwrap_or(&ticket);
             // The grant has outlasted the restored votes' creation, so no other grant lies between the two tokens.
-            if own == *ticket || store.replace_ticket(own.token, ticket).await.is_ok() {
+            if own == *ticket
+                || store
+                    .composition()
+                    .replace_ticket(own.token, ticket)
+                    .await
+                    .is_ok()
+            {
                 finished += 1;
             }
         }
@@ -176,19 +168,14 @@ fn agreed_ticket<'a>(tickets: &[&'a Ticket], majority: usize) -> Option<&'a Tick
 async fn ticket_in(
     store: &dyn DistributedLock,
     claim: &Claim,
-    mode: Mode,
 ) -> Result<Option<Ticket>, StoreError> {
     let key = claim.key.clone();
-    let renewed = dispatch::renew_now(store, claim, mode).await?;
-    if let Renewal::Gone { .. } = renewed.renewal {
+    let renewal = store.renew(claim).await?;
+    if let Renewal::Gone { .. } = renewal {
         return Ok(None);
     }
-    if let Some(membership) = renewed.membership {
-        return Ok(Some(Ticket {
-            key,
-            token: membership.token,
-            owner: membership.founder,
-        }));
+    if let Some(grant) = renewal.grant() {
+        return Ok(Some(ticket_of(claim, &grant)));
     }
     // An exclusive renewal shows no token. An owner that also reads may be stored as a group.
     let holder = store.inspect(&key).await?.and_then(|info| info.holder);

@@ -5,7 +5,7 @@ use std::{collections::HashMap, time::Duration};
 use parking_lot::Mutex;
 
 use super::acquire::SETTLING_TIME;
-use crate::{Claim, HoldId, Membership, Ticket, host::Instant};
+use crate::{Claim, Grant, HoldId, Ticket, host::Instant};
 
 /// The tickets by hold. An entry expires with its lease, because a detached or lost hold is never released here.
 #[derive(Default)]
@@ -107,10 +107,10 @@ impl Tickets {
     }
 }
 
-pub(super) fn ticket_of(claim: &Claim, grant: &Membership) -> Ticket {
+pub(super) fn ticket_of(claim: &Claim, grant: &Grant) -> Ticket {
     Ticket {
         key: claim.key.clone(),
         token: grant.token,
-        owner: grant.founder,
+        owner: grant.founder.unwrap_or(claim.owner),
     }
 }

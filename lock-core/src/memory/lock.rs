@@ -6,8 +6,8 @@ use tokio::sync::Notify;
 
 use super::queue::{Queue, QueueEntry};
 use crate::{
-    Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey, Mode, Moment,
-    OwnerId, Release, SharedAttempt, SharedRenewal, Ticket, Ttl,
+    Attempt, Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey, Mode,
+    Moment, OwnerId, Release, Renewal, Ticket, Ttl,
     backend::{CLAIM_WINDOW, Group, fits, next},
 };
 
@@ -114,23 +114,22 @@ impl Lock {
     pub(super) fn attempt(
         &mut self,
         claim: &Claim,
-        mode: Mode,
         ttl: Ttl,
         token: FencingToken,
         now: Moment,
-    ) -> SharedAttempt {
-        if !self.admits((claim.owner, claim.hold, mode)) {
+    ) -> Attempt {
+        if !self.admits((claim.owner, claim.hold, claim.mode)) {
             if claim.queue {
-                self.queue.join(claim, mode, now);
+                self.queue.join(claim, now);
             }
-            return SharedAttempt::Busy(self.busy(claim, mode, now));
+            return Attempt::Busy(self.busy(claim, now));
         }
         let was_queued = self.queue.remove(claim).is_some();
         let group = self
             .group
             .get_or_insert_with(|| Group::new(token, claim.owner, now));
         let mode_before = group.mode_of(claim.owner);
-        let membership = group.enter(claim, mode, ttl, token, now);
+        let membership = group.enter(claim, ttl, token, now);
         if mode_before.is_some() && mode_before != group.mode_of(claim.owner) {
             self.notify_next();
         }
@@ -140,31 +139,25 @@ impl Lock {
                 queued.signal.notify_one();
             }
         }
-        SharedAttempt::Admitted(membership)
+        membership.granted(claim)
     }
 
     /// Extends the lease of a live hold.
-    pub(super) fn renew(
-        &mut self,
-        claim: &Claim,
-        mode: Mode,
-        ttl: Ttl,
-        now: Moment,
-    ) -> SharedRenewal {
-        let gone = |taken_over| SharedRenewal::Gone { taken_over };
+    pub(super) fn renew(&mut self, claim: &Claim, ttl: Ttl, now: Moment) -> Renewal {
+        let gone = |taken_over| Renewal::Gone { taken_over };
         let Some(group) = &mut self.group else {
             return gone(false);
         };
         let Some(mode_before) = group.mode_of(claim.owner) else {
             return gone(true);
         };
-        let Some(membership) = group.renew(claim, mode, ttl, now) else {
+        let Some(membership) = group.renew(claim, ttl, now) else {
             return gone(false);
         };
         if group.mode_of(claim.owner) != Some(mode_before) {
             self.notify_next();
         }
-        SharedRenewal::Renewed(membership)
+        membership.renewed(claim)
     }
 
     pub(super) fn release(&mut self, claim: &Claim, now: Moment) -> Release {
@@ -228,14 +221,14 @@ impl Lock {
         }
     }
 
-    fn busy(&self, claim: &Claim, mode: Mode, now: Moment) -> Busy {
+    fn busy(&self, claim: &Claim, now: Moment) -> Busy {
         let position = self.queue.index(claim.owner, claim.hold);
         let group = self.group.as_ref();
         Busy {
             holder: group.and_then(|group| group.holder(now)),
             remaining: group.map_or_else(
                 || self.reserved_until.since(now),
-                |group| group.remaining(mode, now),
+                |group| group.remaining(claim.mode, now),
             ),
             position: position.map(|index| index as u32 + 1),
             queued: self.queue.len() as u32,

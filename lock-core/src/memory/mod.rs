@@ -20,10 +20,9 @@ use parking_lot::Mutex;
 use lock::Lock;
 
 use crate::{
-    Busy, Capabilities, Claim, Clock, DistributedLock, Durability, FencingToken, Finding,
-    GroupInfo, LockInfo, LockKey, LockPage, Mode, Moment, OwnerId, Page, Release, SharedAttempt,
-    SharedRenewal, Sharing, StoreError, SystemClock, Ticket, TokenSource,
-    store::operations::{Holds, Operations, RenewalResult, Renewed},
+    Attempt, Busy, Capabilities, Claim, Clock, DistributedLock, Durability, FencingToken, Finding,
+    GroupInfo, LockInfo, LockKey, LockPage, Moment, OwnerId, Page, Release, Renewal, Sharing,
+    StoreError, SystemClock, Ticket, TokenSource, store::Composition,
 };
 
 /// An in-memory store, for tests and single-process programs.
@@ -142,9 +141,8 @@ impl MemoryLock {
     fn attempt(
         &self,
         claim: &Claim,
-        mode: Mode,
         proposed: Option<FencingToken>,
-    ) -> Result<SharedAttempt, StoreError> {
+    ) -> Result<Attempt, StoreError> {
         let ttl = claim.ttl.max(self.capabilities().min_ttl);
         let (mut state, now) = self.state()?;
         let token = state.next_token(proposed.map_or(now.as_nanos() / 1000, FencingToken::as_u64));
@@ -153,19 +151,11 @@ impl MemoryLock {
         if let Some(proposed) = proposed {
             lock.raise_token(claim.hold, proposed);
         }
-        let attempt = lock.attempt(claim, mode, ttl, token, now);
-        if let SharedAttempt::Admitted(membership) = &attempt {
+        let attempt = lock.attempt(claim, ttl, token, now);
+        if let Attempt::Granted(membership) = &attempt {
             state.record_token(membership.token);
         }
         Ok(attempt)
-    }
-
-    fn renewal(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, StoreError> {
-        let ttl = claim.ttl.max(self.capabilities().min_ttl);
-        self.with_lock(&claim.key, |lock, now| match lock {
-            Some(lock) => lock.renew(claim, mode, ttl, now),
-            None => SharedRenewal::Gone { taken_over: false },
-        })
     }
 
     /// Calls `job` with the current state of the lock, or with `None` if it is unused.
@@ -199,61 +189,32 @@ impl Drop for ListenGuard<'_> {
     }
 }
 
-impl Operations for MemoryLock {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        self.attempt(claim, mode, None)
+#[async_trait]
+impl DistributedLock for MemoryLock {
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        self.attempt(claim, None)
     }
 
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        Renewed::all(
-            holds
-                .iter()
-                .map(|(claim, mode)| self.renewal(claim, mode))
-                .collect(),
-        )
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        let ttl = claim.ttl.max(self.capabilities().min_ttl);
+        self.with_lock(&claim.key, |lock, now| match lock {
+            Some(lock) => lock.renew(claim, ttl, now),
+            None => Renewal::Gone { taken_over: false },
+        })
     }
 
-    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         self.with_lock(&claim.key, |lock, now| match lock {
             Some(lock) => lock.release(claim, now),
             None => Release::NotHeld,
         })
     }
-}
-
-#[async_trait]
-impl DistributedLock for MemoryLock {
-    // Generates `try_acquire`, `try_acquire_shared`, `renew`, `renew_all`, `renew_shared`, `release` and
-    // `release_shared` from the `Operations` implementation above.
-    crate::adapt_operations!();
 
     fn capabilities(&self) -> Capabilities {
         let (tokens, durability) = (TokenSource::ServerClock, Durability::Volatile);
         let mut capabilities = Capabilities::new("memory", tokens, durability);
         capabilities.sharing = Sharing::Full;
         capabilities
-    }
-
-    async fn try_acquire_above(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.attempt(claim, mode, Some(token))
-    }
-
-    async fn replace_ticket(
-        &self,
-        current: FencingToken,
-        ticket: &Ticket,
-    ) -> Result<(), StoreError> {
-        let (mut state, _) = self.state()?;
-        state.record_token(ticket.token);
-        if let Some(lock) = state.locks.get_mut(&ticket.key) {
-            lock.replace_ticket(current, ticket);
-        }
-        Ok(())
     }
 
     async fn wait(&self, claim: &Claim, _busy: &Busy) {
@@ -358,6 +319,34 @@ impl DistributedLock for MemoryLock {
         self.closed.store(true, Ordering::Release);
         Ok(())
     }
+
+    fn composition(&self) -> &dyn Composition {
+        self
+    }
+}
+
+#[async_trait]
+impl Composition for MemoryLock {
+    async fn try_acquire_above(
+        &self,
+        claim: &Claim,
+        token: FencingToken,
+    ) -> Result<Attempt, StoreError> {
+        self.attempt(claim, Some(token))
+    }
+
+    async fn replace_ticket(
+        &self,
+        current: FencingToken,
+        ticket: &Ticket,
+    ) -> Result<(), StoreError> {
+        let (mut state, _) = self.state()?;
+        state.record_token(ticket.token);
+        if let Some(lock) = state.locks.get_mut(&ticket.key) {
+            lock.replace_ticket(current, ticket);
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -373,6 +362,7 @@ mod tests {
             key: LockKey::new("k").unwrap(),
             owner: OwnerId::random(),
             hold: HoldId::random(),
+            mode: crate::Mode::Exclusive,
             ttl: Ttl::from_millis(1000).unwrap(),
             queue: true,
             asker: Arc::new(Asker::this_process(None).unwrap()),

@@ -74,7 +74,7 @@ impl Queue {
     }
 
     /// Appends a request, unless it is already queued.
-    pub(super) fn join(&mut self, claim: &Claim, mode: Mode, now: Moment) {
+    pub(super) fn join(&mut self, claim: &Claim, now: Moment) {
         if let Some(queued) = self.get_mut(claim) {
             queued.last_active = now;
             return;
@@ -85,7 +85,7 @@ impl Queue {
             number,
             owner: claim.owner,
             hold: claim.hold,
-            mode,
+            mode: claim.mode,
             asker: claim.asker.clone(),
             since: now,
             last_active: now,

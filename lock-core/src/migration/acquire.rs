@@ -10,10 +10,10 @@ use futures_util::future::join_all;
 
 use super::{Both, marker::Tokens, requests::Stage, side::Side, view};
 use crate::{
-    Busy, Claim, Membership, Mode, OwnerId, SharedAttempt, StoreError, Ttl,
+    Attempt, Busy, Claim, Grant, OwnerId, StoreError, Ttl,
     backend::{CLAIM_WINDOW, jitter},
     host::{Instant, sleep},
-    store::dispatch,
+    store,
 };
 
 const WAITING_TTL: Ttl = match Ttl::from_millis(CLAIM_WINDOW.as_millis() as _) {
@@ -34,11 +34,7 @@ const MAX_YIELD_PAUSE: Duration = Duration::from_millis(50);
 const EXPIRED: &str = "a partial grant has expired";
 
 impl Both {
-    pub(super) async fn attempt(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
+    pub(super) async fn attempt(&self, claim: &Claim) -> Result<Attempt, StoreError> {
         let (stage, started) = (self.requests.stage(claim), Instant::now());
         match stage {
             Some(Stage::Undoing) => {
@@ -47,66 +43,59 @@ impl Both {
                 ));
             }
             // While the old store fails, the grant in the new one must expire: other processes may need only that.
-            Some(Stage::AskingOld) => drop(self.acquire_old(claim, mode).await?),
+            Some(Stage::AskingOld) => drop(self.acquire_old(claim).await?),
             _ => {}
         }
-        let new = match self.new.acquire(&while_waiting(claim), mode).await? {
-            SharedAttempt::Admitted(new) => new,
-            SharedAttempt::Busy(_) if stage.is_some_and(|it| it != Stage::AwaitingNew) => {
-                return self.abandon(claim, mode, EXPIRED).await;
+        let new = match self.new.acquire(&while_waiting(claim)).await? {
+            Attempt::Granted(new) => new,
+            Attempt::Busy(_) if stage.is_some_and(|it| it != Stage::AwaitingNew) => {
+                return self.abandon(claim, EXPIRED).await;
             }
-            SharedAttempt::Busy(busy) => {
+            Attempt::Busy(busy) => {
                 if claim.queue {
                     self.requests.set_stage(claim, Stage::AwaitingNew);
                 }
-                return Ok(SharedAttempt::Busy(
-                    self.with_actual_holder(claim, busy).await,
-                ));
+                return Ok(Attempt::Busy(self.with_actual_holder(claim, busy).await));
             }
         };
         if claim.queue {
             self.requests.set_stage(claim, Stage::AskingOld);
         }
-        let old = self.acquire_old(claim, mode).await?;
+        let old = self.acquire_old(claim).await?;
         if claim.queue {
             let lease = new.ttl.as_duration();
             self.requests.set_stage(claim, Stage::AwaitingOld { lease });
         }
         match old {
-            SharedAttempt::Admitted(old) => self.complete(claim, mode, new, old, started).await,
-            SharedAttempt::Busy(busy) => self.refused_by_old(claim, mode, busy).await,
+            Attempt::Granted(old) => self.complete(claim, new, old, started).await,
+            Attempt::Busy(busy) => self.refused_by_old(claim, busy).await,
         }
     }
 
-    async fn acquire_old(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        let attempt = self.old.acquire(claim, mode).await;
+    async fn acquire_old(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        let attempt = self.old.acquire(claim).await;
         // After a transient error, the client retries or cancels the request.
         if attempt.as_ref().is_err_and(|error| !error.is_transient()) {
-            self.undo(claim, mode, &[&self.new]).await.ok();
+            self.undo(claim, &[&self.new]).await.ok();
         }
         attempt
     }
 
-    async fn refused_by_old(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        mut busy: Busy,
-    ) -> Result<SharedAttempt, StoreError> {
+    async fn refused_by_old(&self, claim: &Claim, mut busy: Busy) -> Result<Attempt, StoreError> {
         self.metrics.old_store_busy();
         if !claim.queue {
-            self.undo(claim, mode, &[&self.new]).await?;
-            return Ok(SharedAttempt::Busy(busy));
+            self.undo(claim, &[&self.new]).await?;
+            return Ok(Attempt::Busy(busy));
         }
         if self.must_yield(claim, &busy).await.unwrap_or(false) {
             let message = "the holder in the old store waits for the new one; its `url` and `also` may be swapped";
             tracing::warn!(key = %claim.key, "{message}");
-            return self.abandon(claim, mode, message).await;
+            return self.abandon(claim, message).await;
         }
         // An old store without a queue reports no position.
         busy.position = busy.position.or(Some(1));
         busy.queued = busy.queued.max(1);
-        Ok(SharedAttempt::Busy(busy))
+        Ok(Attempt::Busy(busy))
     }
 
     /// Both requests of a deadlock may find it at once, so a random pause decides which of them yields.
@@ -129,9 +118,7 @@ impl Both {
         let waiters = lock.map(|lock| lock.waiters).unwrap_or_default();
         let is_waiting = |owner: &OwnerId| waiters.iter().any(|waiter| waiter.owner == *owner);
         let mut holders = match owner {
-            OwnerId::GROUP if !waiters.is_empty() => {
-                dispatch::holders(&*self.old.store, key).await?
-            }
+            OwnerId::GROUP if !waiters.is_empty() => store::holders(&*self.old.store, key).await?,
             owner => vec![owner],
         };
         holders.retain(is_waiting);
@@ -139,7 +126,7 @@ impl Both {
             return Ok(false);
         }
         // A member that upgrades also holds and waits.
-        let in_new = dispatch::holders(&*self.new.store, key).await?;
+        let in_new = store::holders(&*self.new.store, key).await?;
         Ok(holders.iter().any(|owner| !in_new.contains(owner)))
     }
 
@@ -149,16 +136,15 @@ impl Both {
     async fn complete(
         &self,
         claim: &Claim,
-        mode: Mode,
-        mut new: Membership,
-        old: Membership,
+        mut new: Grant,
+        old: Grant,
         started: Instant,
-    ) -> Result<SharedAttempt, StoreError> {
+    ) -> Result<Attempt, StoreError> {
         if while_waiting(claim).ttl < claim.ttl {
             // Unlike a renewal, this also succeeds if the old store took longer than the short lease.
-            new = match self.new.acquire(claim, mode).await? {
-                SharedAttempt::Admitted(new) => new,
-                SharedAttempt::Busy(_) => return self.abandon(claim, mode, EXPIRED).await,
+            new = match self.new.acquire(claim).await? {
+                Attempt::Granted(new) => new,
+                Attempt::Busy(_) => return self.abandon(claim, EXPIRED).await,
             };
         }
         let mut tokens = self.tokens().await?;
@@ -167,21 +153,21 @@ impl Both {
             tokens = self.wait_for_switch().await?;
         }
         // Only one group per key can be left from before the seal, so the boundary can serve as its token.
-        let joins_old_group = !mode.is_exclusive() && tokens.is_sealed();
+        let joins_old_group = !claim.mode.is_exclusive() && tokens.is_sealed();
         if tokens.would_decrease(new.token, old.token) && !joins_old_group {
             let message = format!(
                 "the tokens of {} have not passed those of {} yet; check its clock and `token_offset`",
                 self.new, self.old
             );
-            return self.abandon(claim, mode, &message).await;
+            return self.abandon(claim, &message).await;
         }
         // After the seal, no grant may begin with the old store's token: that store may have lost its data.
         let is_old = tokens.is_sealed() && tokens.are_old(new.token, old.token);
-        if is_old && old.holds == 1 && old.founder == claim.owner {
-            let holders = dispatch::holders(&*self.old.store, &claim.key);
+        if is_old && old.holds == 1 && old.founder.is_none_or(|founder| founder == claim.owner) {
+            let holders = store::holders(&*self.old.store, &claim.key);
             if self.old.named(holders).await?.len() <= 1 {
                 let message = "the tokens were switched during the request";
-                return self.abandon(claim, mode, message).await;
+                return self.abandon(claim, message).await;
             }
         }
         let mut grant = combine(new, old, tokens);
@@ -195,24 +181,19 @@ impl Both {
         } else {
             self.requests.forget(claim);
         }
-        Ok(SharedAttempt::Admitted(grant))
+        Ok(Attempt::Granted(grant))
     }
 
     /// Cancels the request in both stores, and makes the client start over with a new one.
-    async fn abandon(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        reason: &str,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.undo(claim, mode, &[&self.old, &self.new]).await?;
+    async fn abandon(&self, claim: &Claim, reason: &str) -> Result<Attempt, StoreError> {
+        self.undo(claim, &[&self.old, &self.new]).await?;
         Err(start_over(reason))
     }
 
     /// Releases a partial grant. A copy of that release can arrive at any later time, so the hold is not used again.
-    async fn undo(&self, claim: &Claim, mode: Mode, sides: &[&Side]) -> Result<(), StoreError> {
+    async fn undo(&self, claim: &Claim, sides: &[&Side]) -> Result<(), StoreError> {
         self.requests.set_stage(claim, Stage::Undoing);
-        for released in join_all(sides.iter().map(|side| side.release(claim, mode))).await {
+        for released in join_all(sides.iter().map(|side| side.release(claim))).await {
             released?;
         }
         self.requests.forget(claim);
@@ -255,14 +236,12 @@ fn start_over(message: impl Into<String>) -> StoreError {
 }
 
 /// Combines two grants, taking the shorter lease and the ticket of the store whose tokens apply.
-pub(super) fn combine(new: Membership, old: Membership, tokens: Tokens) -> Membership {
+pub(super) fn combine(new: Grant, old: Grant, tokens: Tokens) -> Grant {
     let is_old = tokens.are_old(new.token, old.token);
-    let mut both = Membership::new(
-        new.ttl.min(old.ttl),
-        new.holds.max(old.holds),
-        tokens.of_grant(new.token, old.token),
-        if is_old { old.founder } else { new.founder },
-    );
-    both.revocation = new.revocation.or(old.revocation);
-    both
+    Grant {
+        token: tokens.of_grant(new.token, old.token),
+        ttl: new.ttl.min(old.ttl),
+        holds: new.holds.max(old.holds),
+        founder: if is_old { old.founder } else { new.founder },
+    }
 }

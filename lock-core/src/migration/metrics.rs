@@ -3,7 +3,7 @@
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 
 use super::side::Side;
-use crate::backend::instruments::register;
+use crate::instruments::register;
 
 #[derive(Clone, Debug)]
 pub(super) struct Metrics {

@@ -26,10 +26,11 @@ use futures_util::future::{join, try_join};
 
 use self::{admin::Change, marker::SwitchMarker, metrics::Metrics, requests::Requests, side::Side};
 use crate::{
-    Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, GroupInfo, LockInfo,
-    LockKey, LockPage, Mode, OwnerId, Page, Release, Result, SharedAttempt, Sharing, StoreError,
+    Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, GroupInfo,
+    LockInfo, LockKey, LockPage, OwnerId, Page, Release, Renewal, Result, Sharing, StoreError,
     TokenOffset, TokenSource,
-    store::operations::{Holds, Operations, RenewalResult},
+    backend::only,
+    store::{Composition, cannot_share},
 };
 
 /// A store that holds every lock in a new and an old store, for moving from one to the other.
@@ -192,25 +193,27 @@ fn invalid(what: &str) -> Error {
     Error::InvalidConfig { what: what.into() }
 }
 
-impl Operations for Both {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        self.attempt(claim, mode).await
-    }
-
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        self.renew_both(holds).await
-    }
-
-    async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
-        self.release_both(claim, mode).await
-    }
-}
-
 #[async_trait]
 impl DistributedLock for Both {
-    // Generates `try_acquire`, `try_acquire_shared`, `renew`, `renew_all`, `renew_shared`, `release` and
-    // `release_shared` from the `Operations` implementation above.
-    crate::adapt_operations!();
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        // Either store may ignore the mode.
+        if !claim.mode.is_exclusive() && !self.capabilities().sharing.allows(claim.mode) {
+            return Err(cannot_share());
+        }
+        self.attempt(claim).await
+    }
+
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        only(self.renew_all(std::slice::from_ref(claim)).await)
+    }
+
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        self.renew_both(claims).await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.release_both(claim).await
+    }
 
     fn capabilities(&self) -> Capabilities {
         self.weaker_capabilities()
@@ -278,18 +281,6 @@ impl DistributedLock for Both {
         self.new.named(self.new.store.set_limit(key, limit)).await
     }
 
-    async fn adopt(&self, claim: &Claim, mode: Mode) -> Result<bool, StoreError> {
-        self.extend_to_both(claim, mode).await
-    }
-
-    async fn has_voter_with(&self, key: &LockKey, token: FencingToken) -> Result<bool, StoreError> {
-        let (side, token) = match self.tokens().await?.in_new_store(token) {
-            Some(token) => (&self.new, token),
-            None => (&self.old, token),
-        };
-        side.named(side.store.has_voter_with(key, token)).await
-    }
-
     async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
         self.findings().await
     }
@@ -315,5 +306,25 @@ impl DistributedLock for Both {
         let new = self.new.named(self.new.store.close());
         let (new, old) = join(new, self.old.named(self.old.store.close())).await;
         new.and(old)
+    }
+
+    fn composition(&self) -> &dyn Composition {
+        self
+    }
+}
+
+#[async_trait]
+impl Composition for Both {
+    async fn adopt(&self, claim: &Claim) -> Result<bool, StoreError> {
+        self.extend_to_both(claim).await
+    }
+
+    async fn has_voter_with(&self, key: &LockKey, token: FencingToken) -> Result<bool, StoreError> {
+        let (side, token) = match self.tokens().await?.in_new_store(token) {
+            Some(token) => (&self.new, token),
+            None => (&self.old, token),
+        };
+        side.named(side.store.composition().has_voter_with(key, token))
+            .await
     }
 }

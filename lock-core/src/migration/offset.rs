@@ -1,15 +1,11 @@
-//! Adding a constant to a store's fencing tokens.
+//! The offset of a store's fencing tokens, from the settings or from the record of a move.
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
-
 use super::record::Record;
 use crate::{
-    Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Finding, Holder,
-    LockInfo, LockKey, LockPage, Mode, Page, Result, SharedAttempt, SharedRenewal, Sharing,
-    StoreError,
-    store::{Decorated, Decorator},
+    DistributedLock, Error, Result, Sharing,
+    store::offset::{OffsetDecorator, at_least},
 };
 
 /// A constant that is added to every fencing token of a store.
@@ -87,7 +83,7 @@ impl TokenOffset {
     }
 }
 
-/// Reads the offset that a move has recorded, for [`with_recorded_offset`]. A store calls this when it is opened.
+/// Reads the offset that a move has recorded, for [`with_recorded_offset`](crate::with_recorded_offset). A store calls this when it is opened.
 ///
 /// # Errors
 ///
@@ -99,17 +95,6 @@ pub async fn read_recorded_offset<S: DistributedLock>(store: S) -> Result<S> {
         .recorded_offset
         .get_or_init(|| recorded);
     Ok(store)
-}
-
-/// Returns `store` with the offset that it has read, unless it already has a larger one.
-pub fn with_recorded_offset(store: Arc<dyn DistributedLock>) -> Arc<dyn DistributedLock> {
-    let recorded = store.capabilities().recorded_offset.get().copied();
-    at_least(recorded.unwrap_or(0), store)
-}
-
-fn at_least(offset: u64, store: Arc<dyn DistributedLock>) -> Arc<dyn DistributedLock> {
-    let missing = offset.saturating_sub(store.capabilities().token_offset);
-    OffsetDecorator::apply(store, missing, 0)
 }
 
 async fn read_record(store: &dyn DistributedLock) -> Result<u64> {
@@ -129,178 +114,4 @@ async fn read_record(store: &dyn DistributedLock) -> Result<u64> {
         source,
     })?;
     Ok(recorded.unwrap_or(0))
-}
-
-#[derive(Debug)]
-struct OffsetDecorator {
-    offset: u64,
-    /// The offset that the settings ask for, including any part that the store adds already.
-    configured: u64,
-}
-
-impl OffsetDecorator {
-    fn apply(
-        store: Arc<dyn DistributedLock>,
-        offset: u64,
-        configured: u64,
-    ) -> Arc<dyn DistributedLock> {
-        match offset {
-            0 => store,
-            _ => Arc::new(Decorated::new(store, Self { offset, configured })),
-        }
-    }
-
-    fn add(&self, token: &mut FencingToken) {
-        *token = FencingToken::new(token.as_u64().saturating_add(self.offset)).unwrap_or(*token);
-    }
-
-    fn add_to_holder(&self, holder: &mut Option<Holder>) {
-        if let Some(holder) = holder {
-            self.add(&mut holder.token);
-        }
-    }
-
-    fn add_to_attempt(&self, mut attempt: SharedAttempt) -> SharedAttempt {
-        match &mut attempt {
-            SharedAttempt::Admitted(member) => self.add(&mut member.token),
-            SharedAttempt::Busy(busy) => self.add_to_holder(&mut busy.holder),
-        }
-        attempt
-    }
-
-    /// Returns the store's own token, or `None` if it cannot have issued this one.
-    fn subtract(&self, token: FencingToken) -> Option<FencingToken> {
-        FencingToken::new(token.as_u64().saturating_sub(self.offset))
-    }
-
-    /// Translates the token that selects a grant; `None` if no grant can match.
-    fn selector(&self, token: Option<FencingToken>) -> Option<Option<FencingToken>> {
-        token.map_or(Some(None), |token| self.subtract(token).map(Some))
-    }
-}
-
-#[async_trait]
-impl Decorator for OffsetDecorator {
-    fn capabilities(&self, store: &dyn DistributedLock) -> Capabilities {
-        let mut capabilities = store.capabilities();
-        capabilities.token_offset += self.offset;
-        capabilities.configured_offset += self.configured;
-        capabilities
-    }
-
-    async fn try_acquire(
-        &self,
-        store: &dyn DistributedLock,
-        claim: &Claim,
-    ) -> Result<Attempt, StoreError> {
-        let attempt = store.try_acquire(claim).await?.into_shared(claim.owner);
-        Ok(self.add_to_attempt(attempt).into())
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        store: &dyn DistributedLock,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        Ok(self.add_to_attempt(store.try_acquire_shared(claim, mode).await?))
-    }
-
-    async fn try_acquire_above(
-        &self,
-        store: &dyn DistributedLock,
-        claim: &Claim,
-        mode: Mode,
-        token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        let token = self
-            .subtract(token)
-            .or(FencingToken::new(1))
-            .unwrap_or(token);
-        Ok(self.add_to_attempt(store.try_acquire_above(claim, mode, token).await?))
-    }
-
-    async fn renew_shared(
-        &self,
-        store: &dyn DistributedLock,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let mut renewals = store.renew_shared(claims).await;
-        for renewal in &mut renewals {
-            if let Ok(SharedRenewal::Renewed(member)) = renewal {
-                self.add(&mut member.token);
-            }
-        }
-        renewals
-    }
-
-    async fn wait(&self, store: &dyn DistributedLock, claim: &Claim, busy: &Busy) {
-        let mut busy = busy.clone();
-        if let Some(holder) = &mut busy.holder {
-            holder.token = self.subtract(holder.token).unwrap_or(holder.token);
-        }
-        store.wait(claim, &busy).await;
-    }
-
-    async fn inspect(
-        &self,
-        store: &dyn DistributedLock,
-        key: &LockKey,
-    ) -> Result<Option<LockInfo>, StoreError> {
-        let mut lock = store.inspect(key).await?;
-        if let Some(lock) = &mut lock {
-            self.add_to_holder(&mut lock.holder);
-        }
-        Ok(lock)
-    }
-
-    async fn list(
-        &self,
-        store: &dyn DistributedLock,
-        prefix: &str,
-        page: Page,
-    ) -> Result<LockPage, StoreError> {
-        let mut page = store.list(prefix, page).await?;
-        for lock in &mut page.locks {
-            self.add_to_holder(&mut lock.holder);
-        }
-        Ok(page)
-    }
-
-    async fn force_release(
-        &self,
-        store: &dyn DistributedLock,
-        key: &LockKey,
-        token: Option<FencingToken>,
-    ) -> Result<bool, StoreError> {
-        match self.selector(token) {
-            Some(token) => store.force_release(key, token).await,
-            None => Ok(false),
-        }
-    }
-
-    async fn request_release(
-        &self,
-        store: &dyn DistributedLock,
-        key: &LockKey,
-        token: Option<FencingToken>,
-        reason: &str,
-    ) -> Result<bool, StoreError> {
-        match self.selector(token) {
-            Some(token) => store.request_release(key, token, reason).await,
-            None => Ok(false),
-        }
-    }
-
-    async fn examine(&self, store: &dyn DistributedLock) -> Result<Vec<Finding>, StoreError> {
-        let mut findings = store.examine().await?;
-        findings.retain(|finding| finding.subject != "token offset");
-        let offset = self.capabilities(store).token_offset;
-        findings.push(Finding::note(
-            "token offset",
-            format!("{offset} is added to every token"),
-            "every client of this store must use the same offset",
-        ));
-        Ok(findings)
-    }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::side::Side;
 use crate::{
-    Asker, Claim, FencingToken, HoldId, LockKey, Mode, OwnerId, SharedAttempt, StoreError,
+    Asker, Attempt, Claim, FencingToken, HoldId, LockKey, Mode, OwnerId, StoreError,
     StoreErrorKind, Ttl, types::key::MOVE_RECORDS,
 };
 
@@ -20,7 +20,7 @@ pub(super) async fn is_same_store(new: &Side, old: &Side) -> Result<bool, StoreE
     let compared = async {
         let (claim, _) = acquire_random(new).await?;
         let seen = old.inspect(&claim.key).await;
-        new.release(&claim, Mode::Exclusive).await?;
+        new.release(&claim).await?;
         Ok::<_, StoreError>(seen?.is_some())
     };
     match compared.await {
@@ -33,7 +33,7 @@ pub(super) async fn is_same_store(new: &Side, old: &Side) -> Result<bool, StoreE
 /// Returns the token of a new grant.
 pub(super) async fn token(side: &Side) -> Result<FencingToken, StoreError> {
     let (claim, token) = acquire_random(side).await?;
-    side.release(&claim, Mode::Exclusive).await?;
+    side.release(&claim).await?;
     Ok(token)
 }
 
@@ -48,11 +48,9 @@ async fn acquire_random(side: &Side) -> Result<(Claim, FencingToken), StoreError
         side,
         key.unwrap_or_else(|_| unreachable!("the key is short and printable")),
     );
-    match side.acquire(&claim, Mode::Exclusive).await? {
-        SharedAttempt::Admitted(grant) => Ok((claim, grant.token)),
-        SharedAttempt::Busy(_) => {
-            Err(side.name_error(StoreError::transient("an unused key is busy")))
-        }
+    match side.acquire(&claim).await? {
+        Attempt::Granted(grant) => Ok((claim, grant.token)),
+        Attempt::Busy(_) => Err(side.name_error(StoreError::transient("an unused key is busy"))),
     }
 }
 
@@ -63,6 +61,7 @@ pub(super) fn claim(side: &Side, key: LockKey) -> Claim {
         key,
         owner: OwnerId::random(),
         hold: HoldId::random(),
+        mode: Mode::Exclusive,
         ttl: TTL.min(side.store.capabilities().max_ttl),
         queue: false,
         asker: Arc::new(asker.unwrap_or_else(|_| unreachable!("the label is valid"))),

@@ -5,24 +5,20 @@ use std::{pin::pin, time::Duration};
 use futures_util::future::join;
 
 use super::Both;
-use crate::{Claim, Mode, Release, StoreError, host::timeout};
+use crate::{Claim, Release, StoreError, host::timeout};
 
 /// How long the release in the new store waits for that in the old one. Releasing the old store first lets the
 /// next waiter find it free, but an unresponsive old store must not keep the new one locked.
 const HEAD_START: Duration = Duration::from_millis(100);
 
 impl Both {
-    pub(super) async fn release_both(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<Release, StoreError> {
+    pub(super) async fn release_both(&self, claim: &Claim) -> Result<Release, StoreError> {
         let _releasing = self.requests.releasing(claim);
         let was_waiting = self.requests.forget(claim).is_some();
-        let mut old = pin!(self.old.release(claim, mode));
+        let mut old = pin!(self.old.release(claim));
         let (old, new) = match timeout(HEAD_START, &mut old).await {
-            Ok(old) => (old, self.new.release(claim, mode).await),
-            Err(_) => join(old, self.new.release(claim, mode)).await,
+            Ok(old) => (old, self.new.release(claim).await),
+            Err(_) => join(old, self.new.release(claim)).await,
         };
         match (new, old) {
             (Ok(Release::Released { holds: new }), Ok(Release::Released { holds: old })) => {

@@ -2,13 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use crate::{
-    Claim, DistributedLock, LockInfo, LockKey, Mode, Release, Renewal, SharedAttempt, StoreError,
-    store::{
-        dispatch,
-        operations::{Holds, RenewalResult},
-    },
-};
+use crate::{Attempt, Claim, DistributedLock, LockInfo, LockKey, Release, Renewal, StoreError};
 
 /// A store whose errors say which of the two it is.
 #[derive(Clone, Debug)]
@@ -31,31 +25,25 @@ impl Side {
         Ok(Self { store, ..*self })
     }
 
-    pub(super) async fn acquire(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.named(dispatch::acquire(&*self.store, claim, mode))
-            .await
+    pub(super) async fn acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        self.named(self.store.try_acquire(claim)).await
     }
 
-    pub(super) async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        let results = dispatch::renew(&*self.store, holds).await.into_iter();
+    pub(super) async fn renew(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        let results = self.store.renew_all(claims).await.into_iter();
         results
             .map(|result| result.map_err(|error| self.name_error(error)))
             .collect()
     }
 
     /// Renews a hold, and returns whether the store has it.
-    pub(super) async fn has_hold(&self, claim: &Claim, mode: Mode) -> Result<bool, StoreError> {
-        let renewed = self.named(dispatch::renew_now(&*self.store, claim, mode));
-        Ok(matches!(renewed.await?.renewal, Renewal::Renewed { .. }))
+    pub(super) async fn has_hold(&self, claim: &Claim) -> Result<bool, StoreError> {
+        let renewed = self.named(self.store.renew(claim));
+        Ok(matches!(renewed.await?, Renewal::Renewed { .. }))
     }
 
-    pub(super) async fn release(&self, claim: &Claim, mode: Mode) -> Result<Release, StoreError> {
-        self.named(dispatch::release(&*self.store, claim, mode))
-            .await
+    pub(super) async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.named(self.store.release(claim)).await
     }
 
     pub(super) async fn inspect(&self, key: &LockKey) -> Result<Option<LockInfo>, StoreError> {

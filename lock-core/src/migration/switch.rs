@@ -9,8 +9,8 @@ use super::{
     record::Record,
 };
 use crate::{
-    Asker, Claim, Holder, LockKey, Mode, Renewal, SharedAttempt, StoreError, StoreErrorKind,
-    TokenSource, host::sleep,
+    Asker, Attempt, Claim, Holder, LockKey, Renewal, StoreError, StoreErrorKind, TokenSource,
+    host::sleep,
 };
 
 /// One second in clock-based tokens.
@@ -307,12 +307,12 @@ impl Both {
     /// Writes the offset and the boundary while holding the boundary's lock.
     async fn record_switch(&self, marker: &SwitchMarker) -> Result<(), SwitchError> {
         let claim = probe::claim(&self.new, marker.boundary.key.clone());
-        if let SharedAttempt::Busy(_) = self.new.acquire(&claim, Mode::Exclusive).await? {
+        if let Attempt::Busy(_) = self.new.acquire(&claim).await? {
             return Err(StoreError::transient("another process is switching the tokens").into());
         }
         // After an error the lease is left to expire, because the commit may still be in flight.
         self.write_marker(marker, &claim).await?;
-        self.new.release(&claim, Mode::Exclusive).await?;
+        self.new.release(&claim).await?;
         Ok(())
     }
 

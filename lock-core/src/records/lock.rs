@@ -10,12 +10,10 @@ use super::{
     rows::{Records, with_timeout},
 };
 use crate::{
-    Busy, Capabilities, Claim, DistributedLock, Fairness, FencingToken, GroupInfo, LockInfo,
-    LockKey, LockPage, Mode, OwnerId, Page, Release, SharedAttempt, Sharing, StoreError,
-    TokenSource, Ttl,
-    backend::{
-        CLAIM_WINDOW, Change, Holds, Operations, Outcome, RenewalResult, Renewed, RowEngine,
-    },
+    Attempt, Busy, Capabilities, Claim, DistributedLock, Fairness, FencingToken, GroupInfo,
+    LockInfo, LockKey, LockPage, OwnerId, Page, Release, Renewal, Sharing, StoreError, TokenSource,
+    Ttl,
+    backend::{CLAIM_WINDOW, Change, Outcome, RowEngine},
 };
 
 /// The most records that one page of a list reads.
@@ -59,11 +57,12 @@ impl<S> fmt::Debug for RecordLock<S> {
     }
 }
 
-impl<S: RecordStore> Operations for RecordLock<S> {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
+#[async_trait]
+impl<S: RecordStore> DistributedLock for RecordLock<S> {
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        let enter = Change::Enter(claim.clone(), self.ttl(claim));
         let mut busy = match self.engine.change(&claim.key, enter).await? {
-            Outcome::Member(membership) => return Ok(SharedAttempt::Admitted(membership)),
+            Outcome::Member(membership) => return Ok(membership.granted(claim)),
             Outcome::Busy { busy, .. } => busy,
             other => unreachable!("unexpected reply to an acquire request: {other:?}"),
         };
@@ -73,25 +72,20 @@ impl<S: RecordStore> Operations for RecordLock<S> {
             remaining if busy.holder.is_none() => remaining.min(CLAIM_WINDOW),
             remaining => remaining,
         };
-        Ok(SharedAttempt::Busy(busy))
+        Ok(Attempt::Busy(busy))
     }
 
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        let renew = |(claim, mode)| self.engine.renew(claim, mode, self.ttl(claim));
-        let renewals = Vec::from_iter(holds.iter().map(renew));
-        Renewed::all(join_all(renewals).await)
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        self.engine.renew(claim, self.ttl(claim)).await
     }
 
-    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        join_all(Vec::from_iter(claims.iter().map(|claim| self.renew(claim)))).await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         self.engine.leave(claim).await
     }
-}
-
-#[async_trait]
-impl<S: RecordStore> DistributedLock for RecordLock<S> {
-    // Generates `try_acquire`, `try_acquire_shared`, `renew`, `renew_all`, `renew_shared`, `release` and
-    // `release_shared` from the `Operations` implementation above.
-    crate::adapt_operations!();
 
     fn capabilities(&self) -> Capabilities {
         self.capabilities.clone()

@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Asker, FencingToken, OwnerId, Ttl, types::millis};
 
-/// The result of one attempt to acquire a lock exclusively.
+/// The result of one attempt to acquire a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the lock may be busy"]
 pub enum Attempt {
-    /// The owner holds the lock.
+    /// The owner holds the lock, in a shared mode possibly beside other members.
     Granted(Grant),
-    /// Another owner holds the lock, or is ahead in the queue.
+    /// The request does not fit beside the holders, or another one is ahead in the queue.
     Busy(Busy),
 }
 
@@ -29,6 +29,10 @@ pub struct Grant {
     pub ttl: Ttl,
     /// The owner's hold count, including this hold.
     pub holds: u32,
+    /// For a shared request, the group's first member. With `token`, it forms the ticket of every member.
+    ///
+    /// `None` for an exclusive request, whose ticket names its own owner.
+    pub founder: Option<OwnerId>,
 }
 
 /// The state of a lock that could not be granted.
@@ -78,12 +82,25 @@ pub enum Renewal {
         ttl: Ttl,
         /// The reason for a release request, if there is one.
         revocation: Option<Arc<str>>,
+        /// For a shared request, the grant as a repeated attempt would return it, because the ticket of a group can
+        /// change. `None` for an exclusive request, so that a store need not read it.
+        grant: Option<Grant>,
     },
     /// The owner definitely no longer holds the lock.
     Gone {
         /// Whether another owner holds it now.
         taken_over: bool,
     },
+}
+
+impl Renewal {
+    /// Returns the grant of a shared hold that was renewed.
+    pub(crate) fn grant(&self) -> Option<Grant> {
+        match self {
+            Self::Renewed { grant, .. } => *grant,
+            Self::Gone { .. } => None,
+        }
+    }
 }
 
 /// The result of a release.
@@ -98,102 +115,4 @@ pub enum Release {
     Withdrawn,
     /// There was neither a live hold nor a queued request.
     NotHeld,
-}
-
-/// A member's share of a lock, returned on admission and with each renewal.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Membership {
-    /// The TTL of the member's own lease; see [`Grant::ttl`].
-    pub ttl: Ttl,
-    /// The owner's hold count, including this hold.
-    pub holds: u32,
-    /// The group's fencing token. With `founder`, it forms the ticket of every member.
-    pub token: FencingToken,
-    /// The group's first member.
-    pub founder: OwnerId,
-    /// The reason for a release request to this member, if there is one.
-    pub revocation: Option<Arc<str>>,
-}
-
-impl Membership {
-    /// Creates a membership without a release request.
-    pub fn new(ttl: Ttl, holds: u32, token: FencingToken, founder: OwnerId) -> Self {
-        Self {
-            ttl,
-            holds,
-            token,
-            founder,
-            revocation: None,
-        }
-    }
-}
-
-/// The result of one attempt to acquire a lock in a shared mode.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-#[must_use = "the lock may be busy"]
-pub enum SharedAttempt {
-    /// The owner holds the lock, possibly with other members.
-    Admitted(Membership),
-    /// The request does not fit, or another one is ahead in the queue.
-    Busy(Busy),
-}
-
-impl From<Result<Membership, Busy>> for SharedAttempt {
-    fn from(answer: Result<Membership, Busy>) -> Self {
-        answer.map_or_else(Self::Busy, Self::Admitted)
-    }
-}
-
-impl From<SharedAttempt> for Attempt {
-    /// Converts the result of an exclusive request.
-    fn from(attempt: SharedAttempt) -> Self {
-        match attempt {
-            SharedAttempt::Admitted(grant) => Self::Granted(Grant {
-                token: grant.token,
-                ttl: grant.ttl,
-                holds: grant.holds,
-            }),
-            SharedAttempt::Busy(busy) => Self::Busy(busy),
-        }
-    }
-}
-
-impl Attempt {
-    /// Converts the result of `owner`'s exclusive request, whose grant is a group of one.
-    pub fn into_shared(self, owner: OwnerId) -> SharedAttempt {
-        match self {
-            Self::Granted(Grant { token, ttl, holds }) => {
-                SharedAttempt::Admitted(Membership::new(ttl, holds, token, owner))
-            }
-            Self::Busy(busy) => SharedAttempt::Busy(busy),
-        }
-    }
-}
-
-/// The result of a renewal in a shared mode.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-#[must_use = "the lock may be lost"]
-pub enum SharedRenewal {
-    /// The lease of this owner now runs for at least [`Membership::ttl`].
-    Renewed(Membership),
-    /// The owner definitely no longer holds the lock.
-    Gone {
-        /// Whether other owners hold it now.
-        taken_over: bool,
-    },
-}
-
-impl From<SharedRenewal> for Renewal {
-    /// Converts the result for an exclusive hold.
-    fn from(renewal: SharedRenewal) -> Self {
-        match renewal {
-            SharedRenewal::Renewed(Membership {
-                ttl, revocation, ..
-            }) => Self::Renewed { ttl, revocation },
-            SharedRenewal::Gone { taken_over } => Self::Gone { taken_over },
-        }
-    }
 }

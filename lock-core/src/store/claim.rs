@@ -1,12 +1,12 @@
 //! The lock request that a store's operations receive.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, HoldId, LockKey, OwnerId, Ttl, types::key::check_text};
+use crate::{Error, HoldId, LockKey, Mode, OwnerId, Ttl, types::key::check_text};
 
-/// A lock request: the key, owner and TTL of one acquisition.
+/// A lock request: the key, owner, mode and TTL of one acquisition.
 ///
 /// The client creates it before the first attempt and reuses its IDs, which makes retries
 /// idempotent. Deserialization validates its fields.
@@ -18,6 +18,9 @@ pub struct Claim {
     pub owner: OwnerId,
     /// The ID of this acquisition.
     pub hold: HoldId,
+    /// Exclusive or shared. After a downgrade, renewals and the release have the weaker mode.
+    #[serde(default, skip_serializing_if = "is_exclusive")]
+    pub mode: Mode,
     /// The TTL of the lease, serialized in milliseconds.
     pub ttl: Ttl,
     /// Whether the request joins the queue if the lock is busy.
@@ -27,7 +30,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Creates a request of this process for a new hold, which does not join the queue.
+    /// Creates an exclusive request of this process for a new hold, which does not join the queue.
     ///
     /// Another request with the same key and owner is reentrant. See
     /// [`DistributedLock`](crate::DistributedLock#examples) for an example.
@@ -41,9 +44,27 @@ impl Claim {
             key,
             owner,
             hold: HoldId::random(),
+            mode: Mode::Exclusive,
             ttl,
             queue: false,
             asker: Arc::new(asker),
+        }
+    }
+
+    /// Returns this request in another mode, for the same hold.
+    #[must_use]
+    pub fn with_mode(&self, mode: Mode) -> Self {
+        Self {
+            mode,
+            ..self.clone()
+        }
+    }
+
+    /// Returns this request with a TTL of `left`, rounded up.
+    pub(crate) fn ending_after(&self, left: Duration) -> Self {
+        Self {
+            ttl: Ttl::from_millis(left.as_millis() as u64 + 1).unwrap_or(Ttl::MAX),
+            ..self.clone()
         }
     }
 
@@ -72,6 +93,11 @@ impl Claim {
         }
         next
     }
+}
+
+/// For `skip_serializing_if`, which passes a reference.
+pub(crate) fn is_exclusive(mode: &Mode) -> bool {
+    mode.is_exclusive()
 }
 
 /// The label, host and process ID behind a lock request.
@@ -140,15 +166,8 @@ impl std::fmt::Display for Asker {
 }
 
 fn host_name() -> String {
-    #[cfg(unix)]
-    let system = rustix::system::uname();
-    #[cfg(unix)]
-    let name = system.nodename().to_string_lossy();
-    #[cfg(not(unix))]
     let name = gethostname::gethostname();
-    #[cfg(not(unix))]
-    let name = name.to_string_lossy();
-    let mut name = name.replace(char::is_control, "");
+    let mut name = name.to_string_lossy().replace(char::is_control, "");
     while name.len() > LockKey::MAX_LEN {
         name.pop();
     }

@@ -4,17 +4,17 @@ use std::{fmt, num::NonZeroU32, slice, sync::Arc};
 
 use async_trait::async_trait;
 
+use super::Composition;
 use crate::{
     Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, Finding, GroupInfo,
-    LockInfo, LockKey, LockPage, Mode, OwnerId, Page, Release, Renewal, SharedAttempt,
-    SharedRenewal, StoreError, Ticket,
+    LockInfo, LockKey, LockPage, OwnerId, Page, Release, Renewal, StoreError, Ticket,
 };
 
 /// Behavior added around a store, such as auditing or fault injection.
 ///
 /// Each method receives the wrapped store and by default forwards to it, so you override only what
 /// you need. Prefer this to implementing [`DistributedLock`] on a wrapper: that trait's defaults do
-/// not forward, so such a wrapper silently loses shared locks, batching and failover detection.
+/// not forward, so such a wrapper silently loses groups, batching and failover detection.
 ///
 /// # Examples
 ///
@@ -23,7 +23,7 @@ use crate::{
 /// use std::sync::Arc;
 /// use distlock::{LockClient, MemoryLock, StoreError, store::*};
 ///
-/// /// Logs every exclusive grant.
+/// /// Logs every grant.
 /// #[derive(Debug)]
 /// struct Audit;
 ///
@@ -61,43 +61,23 @@ pub trait Decorator: fmt::Debug + Send + Sync + 'static {
         store.try_acquire(claim).await
     }
 
-    /// Wraps [`DistributedLock::try_acquire_shared`].
-    async fn try_acquire_shared(
-        &self,
-        store: &dyn DistributedLock,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        store.try_acquire_shared(claim, mode).await
-    }
-
-    /// Wraps [`DistributedLock::try_acquire_above`].
+    /// Wraps [`Composition::try_acquire_above`].
     async fn try_acquire_above(
         &self,
         store: &dyn DistributedLock,
         claim: &Claim,
-        mode: Mode,
         token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        store.try_acquire_above(claim, mode, token).await
+    ) -> Result<Attempt, StoreError> {
+        store.composition().try_acquire_above(claim, token).await
     }
 
-    /// Wraps [`DistributedLock::renew_all`]. Every exclusive renewal comes here, also a single one.
+    /// Wraps [`DistributedLock::renew_all`]. Every renewal comes here, also a single one.
     async fn renew_all(
         &self,
         store: &dyn DistributedLock,
         claims: &[Claim],
     ) -> Vec<Result<Renewal, StoreError>> {
         store.renew_all(claims).await
-    }
-
-    /// Wraps [`DistributedLock::renew_shared`].
-    async fn renew_shared(
-        &self,
-        store: &dyn DistributedLock,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        store.renew_shared(claims).await
     }
 
     /// Wraps [`DistributedLock::release`].
@@ -107,15 +87,6 @@ pub trait Decorator: fmt::Debug + Send + Sync + 'static {
         claim: &Claim,
     ) -> Result<Release, StoreError> {
         store.release(claim).await
-    }
-
-    /// Wraps [`DistributedLock::release_shared`].
-    async fn release_shared(
-        &self,
-        store: &dyn DistributedLock,
-        claim: &Claim,
-    ) -> Result<Release, StoreError> {
-        store.release_shared(claim).await
     }
 
     /// Wraps [`DistributedLock::wait`].
@@ -258,51 +229,19 @@ impl<D: Decorator> DistributedLock for Decorated<D> {
     }
 
     async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
-        super::operations::only(self.renew_all(slice::from_ref(claim)).await)
+        super::renewals::only(self.renew_all(slice::from_ref(claim)).await)
     }
 
     async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
         self.decorator.try_acquire(&*self.store, claim).await
     }
 
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.decorator
-            .try_acquire_shared(&*self.store, claim, mode)
-            .await
-    }
-
-    async fn try_acquire_above(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.decorator
-            .try_acquire_above(&*self.store, claim, mode, token)
-            .await
-    }
-
     async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
         self.decorator.renew_all(&*self.store, claims).await
     }
 
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        self.decorator.renew_shared(&*self.store, claims).await
-    }
-
     async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         self.decorator.release(&*self.store, claim).await
-    }
-
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.decorator.release_shared(&*self.store, claim).await
     }
 
     async fn wait(&self, claim: &Claim, busy: &Busy) {
@@ -352,8 +291,34 @@ impl<D: Decorator> DistributedLock for Decorated<D> {
         self.decorator.set_limit(&*self.store, key, limit).await
     }
 
-    async fn adopt(&self, claim: &Claim, mode: Mode) -> Result<bool, StoreError> {
-        self.store.adopt(claim, mode).await
+    async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
+        self.decorator.examine(&*self.store).await
+    }
+
+    async fn server_changed(&self) {
+        self.decorator.server_changed(&*self.store).await
+    }
+
+    async fn close(&self) -> Result<(), StoreError> {
+        self.decorator.close(&*self.store).await
+    }
+
+    fn composition(&self) -> &dyn Composition {
+        self
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl<D: Decorator> Composition for Decorated<D> {
+    async fn try_acquire_above(
+        &self,
+        claim: &Claim,
+        token: FencingToken,
+    ) -> Result<Attempt, StoreError> {
+        self.decorator
+            .try_acquire_above(&*self.store, claim, token)
+            .await
     }
 
     /// The decorator must see every attempt, and may change its token. `replace_ticket` then corrects a token that a
@@ -361,10 +326,9 @@ impl<D: Decorator> DistributedLock for Decorated<D> {
     async fn restore_vote(
         &self,
         claim: &Claim,
-        mode: Mode,
         token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.try_acquire_above(claim, mode, token).await
+    ) -> Result<Attempt, StoreError> {
+        self.try_acquire_above(claim, token).await
     }
 
     async fn replace_ticket(
@@ -380,25 +344,20 @@ impl<D: Decorator> DistributedLock for Decorated<D> {
             token,
             ..ticket.clone()
         };
-        self.store.replace_ticket(current, &ticket).await
+        self.store
+            .composition()
+            .replace_ticket(current, &ticket)
+            .await
     }
 
     async fn has_voter_with(&self, key: &LockKey, token: FencingToken) -> Result<bool, StoreError> {
         match self.without_offset(token) {
-            Some(token) => self.store.has_voter_with(key, token).await,
+            Some(token) => self.store.composition().has_voter_with(key, token).await,
             None => Ok(false),
         }
     }
 
-    async fn examine(&self) -> Result<Vec<Finding>, StoreError> {
-        self.decorator.examine(&*self.store).await
-    }
-
-    async fn server_changed(&self) {
-        self.decorator.server_changed(&*self.store).await
-    }
-
-    async fn close(&self) -> Result<(), StoreError> {
-        self.decorator.close(&*self.store).await
+    async fn adopt(&self, claim: &Claim) -> Result<bool, StoreError> {
+        self.store.composition().adopt(claim).await
     }
 }

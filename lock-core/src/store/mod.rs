@@ -17,10 +17,12 @@
 pub(crate) mod answer;
 pub(crate) mod capabilities;
 pub(crate) mod claim;
+mod composition;
 pub(crate) mod decorator;
-pub(crate) mod dispatch;
+pub(crate) mod exemption;
 pub(crate) mod finding;
-pub(crate) mod operations;
+pub(crate) mod offset;
+pub(crate) mod renewals;
 
 use std::{fmt, num::NonZeroU32, sync::Arc};
 
@@ -28,14 +30,15 @@ use std::{fmt, num::NonZeroU32, sync::Arc};
 pub use async_trait::async_trait;
 
 use crate::{
-    Busy, Capabilities, FencingToken, Finding, GroupInfo, LockInfo, LockKey, LockPage, Mode,
-    OwnerId, Page, StoreError, StoreErrorKind, Ticket,
+    Busy, Capabilities, FencingToken, Finding, GroupInfo, LockInfo, LockKey, LockPage, OwnerId,
+    Page, Sharing, StoreError, StoreErrorKind,
 };
 
 pub use crate::{
     store::{
-        answer::{Attempt, Grant, Membership, Release, Renewal, SharedAttempt, SharedRenewal},
+        answer::{Attempt, Grant, Release, Renewal},
         claim::Claim,
+        composition::Composition,
         decorator::{Decorated, Decorator},
     },
     types::{id::HoldId, mode::admitted},
@@ -80,10 +83,7 @@ pub use crate::{
 /// manual's page "Writing a store" compares the two, and lists further rules for this trait. To wrap
 /// an existing store, implement [`Decorator`] instead.
 ///
-/// The built-in stores implement this trait in `src/store.rs` of their crates, but you will find no
-/// `fn try_acquire` there. They implement `acquire`, `renew` and `release` once for all modes, in the
-/// internal trait `Operations`. The macro `adapt_operations!` generates this trait's exclusive and
-/// shared methods from those.
+/// The built-in stores implement this trait in `src/store.rs` of their crates.
 ///
 /// # Examples
 ///
@@ -140,21 +140,28 @@ pub use crate::{
 ///
 /// # Shared locks
 ///
-/// Requests in a [shared mode](Mode::Shared) wait in the same queue as exclusive ones, but use
-/// separate operations. A store without shared locks keeps their default implementations and
-/// reports that in [`Capabilities::sharing`]. Where a single holder is reported, a group appears as
+/// Requests in a [shared mode](crate::Mode::Shared) wait in the same queue as exclusive ones, and use the same
+/// operations. A store declares its modes in [`Capabilities::sharing`], and the client sends it no others, so a store
+/// without shared locks can ignore [`Claim::mode`]. Where a single holder is reported, a group appears as
 /// [`OwnerId::GROUP`].
 #[async_trait]
 pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
-    /// Makes one atomic attempt to acquire the lock exclusively, without waiting.
+    /// Makes one atomic attempt to acquire the lock, without waiting.
     ///
     /// Repeating a hold returns the same grant and hold count. A new hold by the current owner
     /// increments the count and keeps the token. In both cases, the lease runs for at least
     /// [`Grant::ttl`](crate::Grant::ttl) from now and is never shortened. If the lock is busy and
     /// [`Claim::queue`] is set, the request joins the queue or keeps its position there.
+    ///
+    /// A shared request is granted if it fits beside the holders and all waiters ahead of it; see
+    /// [`admitted`]. A current holder reacquires the lock immediately if it requests no more than
+    /// it has. If a hold is repeated, a weaker mode replaces its mode, but a stronger shared one does not.
     async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError>;
 
     /// Extends the lease of a live hold. Never recreates or shortens a lease.
+    ///
+    /// Each member of a group has its own lease. A hold in a stronger mode than the request's is
+    /// atomically downgraded.
     ///
     /// [`Renewal::Gone`] is definitive, whereas an error means that the outcome is unknown.
     async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError>;
@@ -172,7 +179,7 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
     /// notification does no harm. A store without a queue can sleep for its polling interval.
     async fn wait(&self, claim: &Claim, busy: &Busy);
 
-    /// Renews many locks, and returns the results in the order of `claims`.
+    /// Renews many locks in any modes, and returns the results in the order of `claims`.
     ///
     /// The default implementation renews them one at a time. Override it if the store can batch
     /// requests.
@@ -262,36 +269,6 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         Ok(Finding::of_capabilities(&self.capabilities()))
     }
 
-    /// Makes one atomic attempt to acquire the lock in a shared mode, without waiting.
-    ///
-    /// The request is admitted if it fits alongside the holders and all waiters ahead of it; see
-    /// [`admitted`]. A current holder reacquires the lock immediately if it requests no more than
-    /// it has. Repeating a hold returns the same result; a weaker mode replaces the hold's mode,
-    /// but a stronger one does not.
-    async fn try_acquire_shared(
-        &self,
-        _claim: &Claim,
-        _mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        Err(cannot_share())
-    }
-
-    /// Extends each member's own lease, and returns the results in the order of `claims`.
-    ///
-    /// A hold in a stronger mode, including an exclusive one, is atomically downgraded to the given
-    /// mode.
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        claims.iter().map(|_| Err(cannot_share())).collect()
-    }
-
-    /// Like [`release`](Self::release), for a hold or request that has ever used a shared mode.
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.release(claim).await
-    }
-
     /// Returns all holders and waiters with their modes, and the limit override. Does not modify
     /// the lock.
     async fn inspect_group(&self, _key: &LockKey) -> Result<GroupInfo, StoreError> {
@@ -316,71 +293,24 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         Err(cannot_share())
     }
 
-    /// Makes one attempt in any mode, without queueing, for a lock that other stores have granted
-    /// with `token`.
-    ///
-    /// A new grant gets this token, or a larger one if this store has issued a larger one or may have
-    /// forgotten one. A new hold in an existing grant keeps that grant's token. If the hold is already
-    /// granted, the grant's token is raised to `token`, whatever other holds it has.
-    ///
-    /// Only [`Majority`](crate::Majority) needs this. The default implementation fails with
-    /// [`StoreErrorKind::NotSupported`].
-    async fn try_acquire_above(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        let _ = (claim, mode, token);
-        Err(StoreError::new(
-            StoreErrorKind::NotSupported,
-            "this store cannot be part of a majority lock",
-        ))
+    /// Returns the operations that [`Majority`](crate::Majority) and [`Both`](crate::Both) need beyond this trait.
+    fn composition(&self) -> &dyn Composition {
+        &composition::Standalone
     }
+}
 
-    /// Prepares a [pair](crate::Both) to renew a hold that a client of one store may have acquired.
-    ///
-    /// Returns `false` if the pair cannot continue the hold, which then stays as it is.
-    #[doc(hidden)]
-    async fn adopt(&self, _claim: &Claim, _mode: Mode) -> Result<bool, StoreError> {
-        Ok(true)
+/// The owners that hold a lock, in any mode.
+pub(crate) async fn holders(
+    store: &dyn DistributedLock,
+    key: &LockKey,
+) -> Result<Vec<OwnerId>, StoreError> {
+    let holder = store.inspect(key).await?.and_then(|info| info.holder);
+    let owner = holder.map(|holder| holder.owner);
+    if owner != Some(OwnerId::GROUP) || store.capabilities().sharing == Sharing::None {
+        return Ok(owner.into_iter().collect());
     }
-
-    /// Like [`try_acquire_above`](Self::try_acquire_above), for a hold that a [majority](crate::Majority) has just
-    /// renewed. Its token is therefore current, even if this store has restarted since it was granted.
-    #[doc(hidden)]
-    async fn restore_vote(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.try_acquire_above(claim, mode, token).await
-    }
-
-    /// Replaces the ticket of the grant whose token is `current` with the one that [other stores](crate::Majority) have
-    /// for it. Later grants still get larger tokens than both.
-    ///
-    /// By default, the grant keeps its token, which is safe.
-    #[doc(hidden)]
-    async fn replace_ticket(
-        &self,
-        _current: FencingToken,
-        _ticket: &Ticket,
-    ) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    /// Returns whether a store of a [majority](crate::Majority) has this token for the lock's holder,
-    /// and a majority may have it, although [`inspect`](Self::inspect) shows another one.
-    #[doc(hidden)]
-    async fn has_voter_with(
-        &self,
-        _key: &LockKey,
-        _token: FencingToken,
-    ) -> Result<bool, StoreError> {
-        Ok(false)
-    }
+    let members = store.inspect_group(key).await?.members;
+    Ok(members.iter().map(|member| member.owner).collect())
 }
 
 pub(crate) fn cannot_share() -> StoreError {

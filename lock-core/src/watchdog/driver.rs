@@ -16,7 +16,7 @@ use super::{Shared, Withdrawal, handles::Handles, regrant, tries::Renewer};
 use crate::{
     DistributedLock, LockKey,
     host::{self, contain},
-    store::dispatch,
+    store,
 };
 
 /// How many waiters are withdrawn at once. Releases must not queue behind thousands of them.
@@ -118,7 +118,7 @@ fn server_changed(shared: &Shared) -> BoxFuture<'_, ()> {
 async fn look_up(shared: &Shared, handles: &Handles<'_>, key: LockKey) {
     let key = &key;
     let lookup =
-        |store: Arc<dyn DistributedLock>| async move { dispatch::holders(&*store, key).await };
+        |store: Arc<dyn DistributedLock>| async move { store::holders(&*store, key).await };
     let found = handles.request(lookup).await;
     contain(|| shared.admission.looked_up(key, found.ok()));
 }
@@ -145,7 +145,8 @@ async fn withdraw(
     if let Some(end) = withdrawal.shortens_to() {
         let claim = withdrawal.claim();
         let shorten = |store: Arc<dyn DistributedLock>| async move {
-            dispatch::shorten(&*store, claim, end.since(shared.clock.now())).await
+            let claim = claim.ending_after(end.since(shared.clock.now()));
+            store.shorten(&claim).await
         };
         let may_retry = handles
             .request(shorten)
@@ -165,10 +166,8 @@ async fn withdraw(
     } else {
         None
     };
-    let (claim, mode) = (withdrawal.claim(), withdrawal.mode());
-    let release = |store: Arc<dyn DistributedLock>| async move {
-        dispatch::release(&*store, claim, mode).await
-    };
+    let claim = withdrawal.claim();
+    let release = |store: Arc<dyn DistributedLock>| async move { store.release(claim).await };
     let answer = handles.request(release).await;
     let key = claim.key.clone();
     if withdrawal.is_first_for_guard() {

@@ -13,8 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    Claim, Clock, FencingToken, LostReason, Membership, Mode, Moment, OwnerId, Renewal, StoreError,
-    Ttl,
+    Claim, Clock, FencingToken, Grant, LostReason, Mode, Moment, OwnerId, Renewal, StoreError, Ttl,
     host::{self, contain},
     metrics::HoldMetrics,
     watchdog::{lease::Lease, set_deadline::LOSSES},
@@ -27,6 +26,7 @@ const ROUNDING: Duration = Duration::from_millis(1);
 pub(crate) struct Held {
     /// The lock's ID in the watchdog.
     pub(crate) id: u64,
+    /// The request as it was granted. A downgrade changes only the mode in `grant_info`.
     pub(crate) claim: Claim,
     grant_info: Mutex<GrantInfo>,
     /// Other holds of the same owner at the time of the grant.
@@ -48,8 +48,6 @@ pub(crate) struct Held {
     /// Notified when the lease is about to end or has ended, when the holder is asked to release, and when the last
     /// guard is gone.
     pub(crate) changed: Notify,
-    /// The reason of a release request.
-    pub(crate) release_request: OnceLock<Arc<str>>,
     /// When `max_hold` elapses and the lock is lost.
     pub(crate) max_hold_end: Moment,
     /// When `min_hold` elapses. The lock is not released earlier.
@@ -67,10 +65,17 @@ pub(crate) struct Held {
     next_ttl: AtomicU64,
     /// The TTL that the store last granted, in milliseconds.
     granted_ttl: AtomicU64,
-    /// The error of the last automatic renewal, unless one has succeeded since.
-    /// Boxed because few locks ever have one.
-    pub(crate) renewal_error: Mutex<Option<Box<StoreError>>>,
+    rare: OnceLock<Box<RareState>>,
     pub(crate) holding: HoldMetrics,
+}
+
+/// The state that few locks ever have, and that the others need no memory for.
+#[derive(Debug, Default)]
+struct RareState {
+    /// The reason of a release request.
+    release_request: OnceLock<Arc<str>>,
+    /// The error of the last automatic renewal, unless one has succeeded since.
+    renewal_error: Mutex<Option<StoreError>>,
 }
 
 /// How a lock is held, and its ticket. All members of a group have the same ticket.
@@ -85,10 +90,11 @@ pub(crate) struct GrantInfo {
 impl GrantInfo {
     /// Takes the ticket of a renewal, unless it is older: the reply to an earlier renewal can arrive after that to a
     /// later one, and a voter of a majority may still have an earlier group.
-    pub(crate) fn update_ticket(&mut self, membership: &Membership) {
-        if membership.token >= self.token {
-            self.token = membership.token;
-            self.founder = membership.founder;
+    pub(crate) fn update_ticket(&mut self, grant: &Grant) {
+        if let Some(founder) = grant.founder
+            && grant.token >= self.token
+        {
+            (self.token, self.founder) = (grant.token, founder);
         }
     }
 }
@@ -146,7 +152,6 @@ impl Held {
             awaits_guards: AtomicBool::new(false),
             release_taken: AtomicBool::new(false),
             changed: Notify::new(),
-            release_request: OnceLock::new(),
             max_hold_end,
             min_hold_end: options.min_hold_end,
             max_hold: max_hold_end.since(granted.sent),
@@ -156,15 +161,38 @@ impl Held {
             attempt_in_flight: options.attempt_in_flight,
             next_ttl: AtomicU64::new(options.ttl.as_millis()),
             granted_ttl: AtomicU64::new(granted.ttl.as_millis()),
-            renewal_error: Mutex::new(None),
+            rare: OnceLock::new(),
             holding: options.holding,
             claim,
         }
     }
 
-    /// Returns the lock request with the TTL for the next renewal.
+    fn rare(&self) -> &RareState {
+        self.rare.get_or_init(Box::default)
+    }
+
+    pub(crate) fn release_request(&self) -> Option<&str> {
+        self.rare.get()?.release_request.get().map(AsRef::as_ref)
+    }
+
+    pub(crate) fn renewal_error(&self) -> Option<StoreError> {
+        self.rare.get()?.renewal_error.lock().clone()
+    }
+
+    pub(super) fn clear_renewal_error(&self) {
+        if let Some(rare) = self.rare.get() {
+            *rare.renewal_error.lock() = None;
+        }
+    }
+
+    /// Returns the lock request in the current mode.
+    pub(crate) fn claim_to_release(&self) -> Claim {
+        self.claim.with_mode(self.mode())
+    }
+
+    /// Returns the lock request with the current mode, and the TTL for the next renewal.
     pub(crate) fn claim(&self) -> Claim {
-        let mut claim = self.claim.clone();
+        let mut claim = self.claim_to_release();
         if let Ok(ttl) = Ttl::from_millis(self.next_ttl.load(Ordering::Relaxed)) {
             claim.ttl = ttl;
         }
@@ -206,8 +234,8 @@ impl Held {
     }
 
     /// Takes the ticket from the reply to a shared renewal: an upgrade by the same owner changes it.
-    pub(crate) fn update_ticket(&self, membership: &Membership) {
-        self.grant_info.lock().update_ticket(membership);
+    pub(crate) fn update_ticket(&self, grant: &Grant) {
+        self.grant_info.lock().update_ticket(grant);
     }
 
     /// The TTL that the store granted last.
@@ -232,9 +260,9 @@ impl Held {
 
     /// Records why a renewal has failed.
     pub(crate) fn renewal_failed(&self, error: &StoreError) {
-        let mut last = self.renewal_error.lock();
+        let mut last = self.rare().renewal_error.lock();
         if last.as_ref().is_none_or(|last| error.replaces(last)) {
-            *last = Some(Box::new(error.clone()));
+            *last = Some(error.clone());
         }
     }
 
@@ -248,7 +276,9 @@ impl Held {
         let metrics = self.holding.metrics();
         contain(|| metrics.renewed(Ok(&renewal), now.since(sent)));
         match renewal {
-            Renewal::Renewed { ttl, revocation } => {
+            Renewal::Renewed {
+                ttl, revocation, ..
+            } => {
                 let granted = LeaseStart { sent, ttl };
                 let is_in_time = self.renewed(now, granted);
                 self.set_release_request(revocation);
@@ -269,7 +299,7 @@ impl Held {
         if in_time {
             self.granted_ttl
                 .store(granted.ttl.as_millis(), Ordering::Relaxed);
-            *self.renewal_error.lock() = None;
+            self.clear_renewal_error();
         }
         in_time
     }
@@ -277,7 +307,7 @@ impl Held {
     /// Keeps the reason of the first release request, and notifies the holder.
     pub(crate) fn set_release_request(&self, reason: Option<Arc<str>>) {
         if let Some(reason) = reason
-            && self.release_request.set(reason.clone()).is_ok()
+            && self.rare().release_request.set(reason.clone()).is_ok()
         {
             self.notify();
             let (key, token) = (&self.claim.key, self.token());
@@ -357,7 +387,7 @@ impl Held {
     pub(crate) fn expiry_reason(&self, now: Moment) -> LostReason {
         if now >= self.max_hold_end {
             LostReason::MaxHold
-        } else if self.renewal_error.lock().is_some() {
+        } else if self.renewal_error().is_some() {
             LostReason::Unreachable
         } else {
             LostReason::Expired
@@ -392,7 +422,7 @@ impl Held {
         contain(|| self.holding.lost(reason, now));
         self.notify();
         let (key, token, owner) = (&self.claim.key, self.token(), self.claim.owner);
-        let error = self.renewal_error.lock().clone();
+        let error = self.renewal_error();
         contain(|| {
             if reason == LostReason::Closed {
                 tracing::debug!(%key, %token, "released by the client's shutdown");

@@ -173,6 +173,7 @@ impl Fixture {
             key: LockKey::new("k").expect("a key"),
             owner: OwnerId::random(),
             hold: HoldId::random(),
+            mode: Mode::Exclusive,
             ttl: TTL,
             queue: false,
             asker: Arc::new(Asker::new(None, "host".into(), 1).expect("an asker")),
@@ -322,6 +323,7 @@ impl DistributedLock for MockStore {
             Renewal::Renewed {
                 ttl: TTL,
                 revocation: None,
+                grant: None,
             }
         })
     }

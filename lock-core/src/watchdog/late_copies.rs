@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use super::Withdrawal;
-use crate::{Claim, Mode, Moment, backend::MAX_OUTAGE};
+use crate::{Claim, Moment, timing::MAX_OUTAGE};
 
 /// Bounds the memory in an overload, where most attempts go unanswered. The newest holds are kept.
 const MAX_HOLDS: usize = 1000;
@@ -18,20 +18,18 @@ pub(super) struct LateCopies(VecDeque<ReleasedHold>);
 #[derive(Debug)]
 struct ReleasedHold {
     claim: Claim,
-    mode: Mode,
     /// The owner's further holds may be legitimate, so the release is repeated twice per TTL at most.
     not_before: Moment,
     forget_at: Moment,
 }
 
 impl LateCopies {
-    pub(super) fn add(&mut self, claim: Claim, mode: Mode, now: Moment) {
+    pub(super) fn add(&mut self, claim: Claim, now: Moment) {
         if self.0.len() == MAX_HOLDS {
             self.0.pop_front();
         }
         self.0.push_back(ReleasedHold {
             claim,
-            mode,
             not_before: now,
             forget_at: now + MAX_OUTAGE,
         });
@@ -45,7 +43,7 @@ impl LateCopies {
             let claim = &hold.claim;
             if claim.owner == granted.owner && claim.key == granted.key && hold.not_before <= now {
                 hold.not_before = now + claim.ttl.as_duration() / 2;
-                due.push(Withdrawal::certain(claim.clone(), now, now).in_mode(hold.mode));
+                due.push(Withdrawal::certain(claim.clone(), now, now));
             }
         }
         due

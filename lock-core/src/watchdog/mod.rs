@@ -40,7 +40,7 @@ use scheduler::RenewalScheduler;
 pub(crate) use scheduler::Withdrawal;
 
 use crate::{
-    Claim, Clock, DistributedLock, LockKey, Mode, Moment, OwnerId, StoreError,
+    Claim, Clock, DistributedLock, LockKey, Moment, OwnerId, StoreError,
     admission::Admission,
     host::{self, Instant},
     metrics::Metrics,
@@ -213,8 +213,8 @@ impl Watchdog {
     }
 
     /// Returns the unconfirmed releases of dropped guards that an attempt must wait for, if any.
-    pub(crate) fn releases_before(&self, claim: &Claim, mode: Mode) -> Option<PriorReleases> {
-        self.shared.scheduler.lock().releasing.before(claim, mode)
+    pub(crate) fn releases_before(&self, claim: &Claim) -> Option<PriorReleases> {
+        self.shared.scheduler.lock().releasing.before(claim)
     }
 
     /// Waits until the store has confirmed these releases. If one has failed, it is tried once more.

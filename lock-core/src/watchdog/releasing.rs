@@ -47,14 +47,14 @@ impl UnconfirmedReleases {
 
     /// Returns the releases that an attempt must wait for, if any.
     #[expect(clippy::disallowed_methods, reason = "the request has not been sent")]
-    pub(super) fn before(&self, claim: &Claim, mode: Mode) -> Option<PriorReleases> {
+    pub(super) fn before(&self, claim: &Claim) -> Option<PriorReleases> {
         if self.releases.is_empty() {
             return None;
         }
         let prior = PriorReleases {
             key: claim.key.clone(),
             // A read lock does not block another owner's read.
-            includes_reads: mode != Mode::READ || !claim.is_only_hold(),
+            includes_reads: claim.mode != Mode::READ || !claim.is_only_hold(),
             last_number: self.last_number,
         };
         self.oldest(&prior).is_some().then_some(prior)

@@ -2,14 +2,8 @@
 
 use std::sync::Arc;
 
-use futures_util::future::join;
-
 use crate::{
-    Claim, DistributedLock, Mode, Moment, Renewal, StoreError,
-    store::{
-        dispatch,
-        operations::{Holds, RenewalResult, no_result},
-    },
+    Claim, DistributedLock, Moment, Renewal, StoreError, store::renewals::no_result,
     watchdog::held::Held,
 };
 
@@ -19,8 +13,7 @@ pub(crate) async fn renew(
     held: &Held,
     claim: Claim,
 ) -> Result<Renewal, StoreError> {
-    let mode = held.mode();
-    record(held, mode, dispatch::renew_now(store, &claim, mode).await)
+    record(held, &claim, store.renew(&claim).await)
 }
 
 /// Renews many locks in as few requests as the store can; the replies are in their order.
@@ -29,46 +22,28 @@ pub(crate) async fn renew_all(
     locks: &[Arc<Held>],
     now: Moment,
 ) -> Vec<Result<Renewal, StoreError>> {
-    let modes: Vec<Mode> = locks.iter().map(|held| held.mode()).collect();
-    let (mut exclusive, mut shared) = (Vec::with_capacity(locks.len()), Vec::new());
-    for (held, mode) in locks.iter().zip(&modes) {
-        if mode.is_exclusive() {
-            exclusive.push(held.claim_to_renew(now));
-        } else {
-            shared.push((held.claim_to_renew(now), *mode));
-        }
-    }
-    let renew = |holds| dispatch::renew(store, holds);
-    let (exclusive, shared) = join(
-        renew(Holds::Exclusive(&exclusive)),
-        renew(Holds::Shared(&shared)),
-    )
-    .await;
-    let (mut exclusive, mut shared) = (exclusive.into_iter(), shared.into_iter());
-    let answers = locks.iter().zip(modes).map(|(held, mode)| {
-        let results = if mode.is_exclusive() {
-            &mut exclusive
-        } else {
-            &mut shared
-        };
-        record(
-            held,
-            mode,
-            results.next().unwrap_or_else(|| Err(no_result())),
-        )
+    let claims = Vec::from_iter(locks.iter().map(|held| held.claim_to_renew(now)));
+    let mut results = store.renew_all(&claims).await.into_iter();
+    let answers = locks.iter().zip(&claims).map(|(held, claim)| {
+        let result = results.next().unwrap_or_else(|| Err(no_result()));
+        record(held, claim, result)
     });
     answers.collect()
 }
 
-/// Records the ticket of a renewal that was sent in `mode`.
-fn record(held: &Held, mode: Mode, result: RenewalResult) -> Result<Renewal, StoreError> {
-    let renewed = result?;
-    if let Some(membership) = &renewed.membership {
-        held.update_ticket(membership);
+/// Records the ticket from the renewal of `claim`.
+fn record(
+    held: &Held,
+    claim: &Claim,
+    result: Result<Renewal, StoreError>,
+) -> Result<Renewal, StoreError> {
+    let renewal = result?;
+    if let Some(grant) = renewal.grant() {
+        held.update_ticket(&grant);
     }
-    match renewed.renewal {
+    match renewal {
         // The renewal used the mode from before the downgrade, so the lock is not really gone.
-        Renewal::Gone { .. } if held.mode() != mode => Err(StoreError::transient(
+        Renewal::Gone { .. } if held.mode() != claim.mode => Err(StoreError::transient(
             "the lock was downgraded during its renewal",
         )),
         renewal => Ok(renewal),

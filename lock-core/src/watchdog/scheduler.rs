@@ -8,9 +8,8 @@ use std::{
 };
 
 use crate::{
-    Claim, LockKey, LostReason, Mode, Moment, Release, StoreError, StoreErrorKind,
-    backend::{MAX_OUTAGE, backoff},
-    host,
+    Claim, LockKey, LostReason, Moment, Release, StoreError, StoreErrorKind, host,
+    timing::{MAX_OUTAGE, backoff},
     watchdog::{
         held::{Held, LeaseStart},
         late_copies::LateCopies,
@@ -67,7 +66,6 @@ struct WatchedLock {
 #[derive(Debug)]
 pub(crate) struct Withdrawal {
     claim: Claim,
-    mode: Mode,
     /// Whether this is the release of a dropped guard.
     of_guard: bool,
     /// The release's number in [`UnconfirmedReleases`], while new attempts must wait for it.
@@ -95,7 +93,6 @@ impl Withdrawal {
     pub(crate) fn certain(claim: Claim, now: Moment, give_up: Moment) -> Self {
         Self {
             claim,
-            mode: Mode::Exclusive,
             of_guard: false,
             release: None,
             uncertain: false,
@@ -124,7 +121,6 @@ impl Withdrawal {
         Self {
             give_up: now + claim.ttl.as_duration() + operation_timeout,
             claim,
-            mode: Mode::Exclusive,
             of_guard: false,
             release: None,
             uncertain: true,
@@ -173,17 +169,8 @@ impl Withdrawal {
         }
     }
 
-    /// Sets the mode in which the lock was requested.
-    pub(crate) fn in_mode(self, mode: Mode) -> Self {
-        Self { mode, ..self }
-    }
-
     pub(crate) fn claim(&self) -> &Claim {
         &self.claim
-    }
-
-    pub(crate) fn mode(&self) -> Mode {
-        self.mode
     }
 
     /// Whether this is the release of a guard that was dropped, before any repetition.
@@ -387,7 +374,9 @@ impl RenewalScheduler {
 
     pub(crate) fn withdraw(&mut self, mut withdrawal: Withdrawal) {
         if withdrawal.of_guard && !withdrawal.delayed {
-            let number = self.releasing.add(&withdrawal.claim.key, withdrawal.mode);
+            let number = self
+                .releasing
+                .add(&withdrawal.claim.key, withdrawal.claim.mode);
             withdrawal.release = Some(number);
         }
         self.plan_withdrawal(withdrawal);
@@ -618,10 +607,11 @@ impl RenewalScheduler {
         if let Some(number) = withdrawal.release {
             match &answer {
                 Err(error) if is_repeated => {
-                    self.releasing.failed(&key, withdrawal.mode, number, error);
+                    self.releasing
+                        .failed(&key, withdrawal.claim.mode, number, error);
                 }
                 _ => {
-                    self.releasing.remove(&key, withdrawal.mode, number);
+                    self.releasing.remove(&key, withdrawal.claim.mode, number);
                     withdrawal.release = None;
                 }
             }
@@ -631,7 +621,7 @@ impl RenewalScheduler {
             return None;
         }
         if withdrawal.uncertain {
-            (self.late_copies).add(withdrawal.claim.clone(), withdrawal.mode, now);
+            (self.late_copies).add(withdrawal.claim.clone(), now);
         }
         // A store that cannot release such a lock has not granted it either.
         let matters =

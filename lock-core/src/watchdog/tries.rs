@@ -2,7 +2,7 @@
 //!
 //! A late reply may mean a dead connection or a slow store, and only time tells which. So a try is never given up for
 //! being late. Another one starts beside it, on another handle, and the first reply counts. The stores follow the same
-//! rule; see `backend/connection/renewals.rs`.
+//! rule; see `store/exemption.rs`.
 
 use std::{
     collections::BTreeSet,
@@ -27,8 +27,9 @@ use super::{
 };
 use crate::{
     DistributedLock, Moment, Renewal, StoreError,
-    backend::connection::{SUSPECT_AFTER, as_renewal},
     host::{Instant, contain, timeout},
+    store::exemption::as_renewal,
+    timing::SUSPECT_AFTER,
 };
 
 /// How many locks begin their renewal at once. With more than a store can answer in time, all would be repeated.
@@ -216,7 +217,7 @@ impl<'a> Renewer<'a> {
                     pending.remove(&held.id);
                     let granted = match renewal {
                         Renewal::Renewed { ttl, .. } if held.manual => {
-                            *held.renewal_error.lock() = None;
+                            held.clear_renewal_error();
                             Some(LeaseStart { sent, ttl })
                         }
                         renewal => held.apply_renewal(renewal, sent, now),

@@ -54,7 +54,7 @@ prop_compose! {
             key: LockKey::new(key).unwrap(),
             owner: OwnerId::from_u128(owner),
             hold: HoldId::from_u128(hold),
-            ttl: Ttl::from_millis(ttl).unwrap(),
+            mode: Mode::Exclusive, ttl: Ttl::from_millis(ttl).unwrap(),
             queue,
             asker,
         }

@@ -2,7 +2,7 @@
 use std::{sync::Arc, time::Duration};
 
 use lock_core::{
-    Asker, Claim, FencingToken, HoldId, Holder, LockInfo, LockKey, OwnerId, Ttl, Waiter,
+    Asker, Claim, FencingToken, HoldId, Holder, LockInfo, LockKey, Mode, OwnerId, Ttl, Waiter,
 };
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -45,6 +45,7 @@ fn claim() -> impl Strategy<Value = Claim> {
             key: LockKey::new(key).unwrap(),
             owner: OwnerId::from_u128(owner),
             hold: HoldId::from_u128(hold),
+            mode: Mode::Exclusive,
             ttl: Ttl::from_millis(ttl).unwrap(),
             queue,
             asker,

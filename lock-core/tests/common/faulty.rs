@@ -11,9 +11,9 @@ use std::{
 
 use async_trait::async_trait;
 use lock_core::{
-    Busy, Capabilities, Claim, DistributedLock, FencingToken, GroupInfo, LockInfo, LockKey,
-    LockPage, MemoryLock, Mode, OwnerId, Page, Release, SharedAttempt, StoreError, Ttl,
-    backend::{Holds, Operations, RenewalResult},
+    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, GroupInfo, LockInfo,
+    LockKey, LockPage, MemoryLock, OwnerId, Page, Release, Renewal, StoreError, Ttl,
+    store::Composition,
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -149,15 +149,15 @@ impl Faulty {
         Arc::new(self.clone())
     }
 
-    async fn renew_one(&self, claim: &Claim, mode: Mode) -> RenewalResult {
+    async fn renew_one(&self, claim: &Claim) -> Result<Renewal, StoreError> {
         assert_ne!(
             self.faults.poisoned.lock().as_ref(),
             Some(&claim.key),
             "poisoned"
         );
-        let (store, claims) = (self.store.clone(), [(claim.clone(), mode)]);
-        let renewal = async move { store.renew_shared(&claims).await.remove(0) };
-        Ok(self.faults.renew.forward(renewal).await?.into())
+        let (store, claim) = (self.store.clone(), claim.clone());
+        let renewal = async move { store.renew(&claim).await };
+        self.faults.renew.forward(renewal).await
     }
 }
 
@@ -170,30 +170,35 @@ impl Drop for InFlight<'_> {
     }
 }
 
-impl Operations for Faulty {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+#[async_trait]
+impl DistributedLock for Faulty {
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
         let (store, mut claim) = (self.store.clone(), claim.clone());
         let decrement = |left: usize| left.checked_sub(1);
         let short = &self.faults.short_grants;
-        if mode.is_exclusive()
+        if claim.mode.is_exclusive()
             && short
                 .try_update(Ordering::SeqCst, Ordering::SeqCst, decrement)
                 .is_ok()
         {
             claim.ttl = Ttl::from_millis(1000).unwrap();
         }
-        let attempt = async move { store.try_acquire_shared(&claim, mode).await };
+        let attempt = async move { store.try_acquire(&claim).await };
         self.faults.acquire.forward(attempt).await
     }
 
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        self.renew_one(claim).await
+    }
+
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
         let Faults {
             batches,
             renewing,
             most_renewing,
             ..
         } = &*self.faults;
-        let count = holds.iter().count();
+        let count = claims.len();
         batches.fetch_add(1, Ordering::SeqCst);
         let now = renewing.fetch_add(count, Ordering::SeqCst) + count;
         most_renewing.fetch_max(now, Ordering::SeqCst);
@@ -201,44 +206,22 @@ impl Operations for Faulty {
         // Lets concurrent batches overlap, so that `most_renewing` counts all of them.
         sleep(MS).await;
         let mut replies = Vec::new();
-        for (claim, mode) in Vec::from_iter(holds.iter()) {
-            replies.push(self.renew_one(claim, mode).await);
+        for claim in claims {
+            replies.push(self.renew_one(claim).await);
         }
         replies
     }
 
-    async fn renew_now(&self, claim: &Claim) -> RenewalResult {
-        self.renew_one(claim, Mode::Exclusive).await
-    }
-
-    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         let (store, claim) = (self.store.clone(), claim.clone());
-        let release = async move { DistributedLock::release(&*store, &claim).await };
+        let release = async move { store.release(&claim).await };
         self.faults.release.forward(release).await
     }
-}
-
-#[async_trait]
-impl DistributedLock for Faulty {
-    lock_core::adapt_operations!();
 
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.store.capabilities();
         capabilities.in_order = self.faults.in_order.load(Ordering::SeqCst);
         capabilities
-    }
-
-    async fn try_acquire_above(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        above: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        let (store, claim) = (self.store.clone(), claim.clone());
-        self.faults
-            .acquire
-            .forward(async move { store.try_acquire_above(&claim, mode, above).await })
-            .await
     }
 
     async fn wait(&self, claim: &Claim, busy: &Busy) {
@@ -300,6 +283,25 @@ impl DistributedLock for Faulty {
 
     async fn close(&self) -> Result<(), StoreError> {
         Ok(())
+    }
+
+    fn composition(&self) -> &dyn Composition {
+        self
+    }
+}
+
+#[async_trait]
+impl Composition for Faulty {
+    async fn try_acquire_above(
+        &self,
+        claim: &Claim,
+        above: FencingToken,
+    ) -> Result<Attempt, StoreError> {
+        let (store, claim) = (self.store.clone(), claim.clone());
+        self.faults
+            .acquire
+            .forward(async move { store.composition().try_acquire_above(&claim, above).await })
+            .await
     }
 }
 

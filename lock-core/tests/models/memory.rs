@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use lock_core::{
     Asker, Attempt, Claim, DistributedLock, FencingToken, HoldId, LockKey, ManualClock, MemoryLock,
-    OwnerId, Page, Release, Renewal, Ttl,
+    Mode, OwnerId, Page, Release, Renewal, Ttl,
 };
 use proptest::prelude::*;
 
@@ -111,6 +111,7 @@ impl Fixture {
             key: self.keys[key].clone(),
             owner: self.owners[owner],
             hold: self.holds[owner][hold],
+            mode: Mode::Exclusive,
             ttl: Ttl::from_millis(ttl).unwrap(),
             queue: false,
             asker: self.asker.clone(),
@@ -205,6 +206,7 @@ impl Fixture {
                 Renewal::Renewed {
                     ttl: Ttl::from_millis(ttl.max(10)).unwrap(),
                     revocation: alive.asked.clone(),
+                    grant: None,
                 }
             }
             _ => Renewal::Gone { taken_over: false },

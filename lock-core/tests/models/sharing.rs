@@ -5,7 +5,7 @@ use std::{num::NonZeroU32, sync::Arc};
 use futures_util::FutureExt;
 use lock_core::{
     Asker, Attempt, Claim, DistributedLock, HoldId, LockKey, ManualClock, MemoryLock, Mode,
-    OwnerId, Release, Renewal, SharedAttempt, SharedRenewal, Ttl,
+    OwnerId, Release, Renewal, Ttl,
 };
 use proptest::prelude::*;
 
@@ -141,6 +141,7 @@ impl Fixture {
             key: LockKey::new("k").unwrap(),
             owner: owners[hold % OWNERS],
             hold: HoldId::random(),
+            mode: Mode::Exclusive,
             ttl: Ttl::from_millis(1000).unwrap(),
             queue: true,
             asker: Arc::new(Asker::this_process(None).unwrap()),
@@ -183,8 +184,11 @@ impl Fixture {
                         Attempt::Granted(_)
                     )
                 } else {
-                    let attempt = self.store.try_acquire_shared(&claim, mode(request.wants));
-                    matches!(now(attempt).unwrap(), SharedAttempt::Admitted(_))
+                    let claim = claim.with_mode(mode(request.wants));
+                    matches!(
+                        now(self.store.try_acquire(&claim)).unwrap(),
+                        Attempt::Granted(_)
+                    )
                 };
                 prop_assert_eq!(is_granted, expected, "{:?}", model);
                 if is_granted {
@@ -197,7 +201,8 @@ impl Fixture {
                 }
             }
             Step::Release(hold) => {
-                let reply = now(self.store.release_shared(&self.claims[hold])).unwrap();
+                let reply =
+                    now(self.store.release(&self.claims[hold].with_mode(Mode::READ))).unwrap();
                 let count = (model.granted.len(), model.waiting.len());
                 model.granted.retain(|request| request.hold != hold);
                 let holds = model
@@ -236,8 +241,9 @@ impl Fixture {
                     if let Some(request) = held {
                         (request.wants, self.wants[hold]) = (wants, wants);
                     }
-                    let reply = now(self.store.renew_shared(&[(claim, mode(wants))])).remove(0);
-                    matches!(reply.unwrap(), SharedRenewal::Renewed(_))
+                    let reply =
+                        now(self.store.renew_all(&[claim.with_mode(mode(wants))])).remove(0);
+                    matches!(reply.unwrap(), Renewal::Renewed { grant: Some(_), .. })
                 };
                 prop_assert_eq!(renewed, expected);
             }

@@ -44,11 +44,12 @@ fn group() -> Group {
             key: LockKey::new("k").unwrap(),
             owner: OwnerId::from_u128(owner),
             hold: HoldId::from_u128(u128::from(second) + 1),
+            mode,
             ttl,
             queue: false,
             asker: Arc::new(asker.unwrap()),
         };
-        group.enter(&claim, mode, ttl, token(), at(second));
+        group.enter(&claim, ttl, token(), at(second));
     }
     group
 }

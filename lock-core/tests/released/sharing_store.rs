@@ -5,9 +5,9 @@ use std::{num::NonZeroU32, sync::Arc};
 use async_trait::async_trait;
 use lock_core::{
     Busy, Capabilities, FencingToken, GroupInfo, LockClient, LockInfo, LockKey, LockPage, Majority,
-    MemoryLock, Mode, OwnerId, Page, StoreError,
+    MemoryLock, OwnerId, Page, StoreError,
     conformance::{Subject, limits, run, several, sharing, upgrade},
-    store::{Attempt, Claim, DistributedLock, Release, Renewal, SharedAttempt, SharedRenewal},
+    store::{Attempt, Claim, Composition, DistributedLock, Release, Renewal},
 };
 
 #[derive(Debug)]
@@ -23,40 +23,16 @@ impl DistributedLock for SharingStore {
         self.0.try_acquire(claim).await
     }
 
-    async fn try_acquire_above(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.0.try_acquire_above(claim, mode, token).await
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        self.0.try_acquire_shared(claim, mode).await
+    fn composition(&self) -> &dyn Composition {
+        self.0.composition()
     }
 
     async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
         self.0.renew(claim).await
     }
 
-    async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        self.0.renew_shared(claims).await
-    }
-
     async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         self.0.release(claim).await
-    }
-
-    async fn release_shared(&self, claim: &Claim) -> Result<Release, StoreError> {
-        self.0.release_shared(claim).await
     }
 
     async fn wait(&self, claim: &Claim, busy: &Busy) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use etcd_client::TxnOpResponse;
 use futures_util::future::join;
-use lock_core::{Attempt, Busy, Claim, Clock, Grant, Mode, Moment, StoreError, SystemClock, Ttl};
+use lock_core::{Attempt, Busy, Claim, Clock, Grant, Moment, StoreError, SystemClock, Ttl};
 
 use crate::{
     error::{Failure, Recovery, contended, unexpected_reply},
@@ -71,8 +71,7 @@ impl Handle {
             if view.first.as_ref().is_some_and(needs_group) {
                 // The lock may be shared, or the owner's hold or token may be in another key.
                 // Boxed, so that the future of every attempt stays small.
-                let attempt = Box::pin(self.attempt_in_group(claim, Mode::Exclusive)).await?;
-                return Ok(attempt.into());
+                return Box::pin(self.attempt_in_group(claim)).await;
             }
             let Some(first) = view.first.take_if(|first| first.has(claim)) else {
                 if self.record_waiting(claim, &name, &view) {
@@ -96,6 +95,7 @@ impl Handle {
                 token: token(entry.created)?,
                 ttl,
                 holds: entry.value.holds.len() as u32,
+                founder: None,
             };
             claims.set(&name.id, State::Held, entry);
             return Ok(Attempt::Granted(grant));

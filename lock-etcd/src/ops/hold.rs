@@ -186,7 +186,7 @@ struct Replacement {
 mod tests {
     use std::sync::Arc;
 
-    use lock_core::{Asker, HoldId, LockKey, OwnerId};
+    use lock_core::{Asker, HoldId, LockKey, Mode, OwnerId};
 
     use super::*;
     use crate::record::Value;
@@ -196,6 +196,7 @@ mod tests {
             key: LockKey::new("l").unwrap(),
             owner,
             hold: HoldId::random(),
+            mode: Mode::Exclusive,
             ttl: Ttl::MAX,
             queue: true,
             asker: Arc::new(Asker::this_process(None).unwrap()),

@@ -6,8 +6,8 @@ use std::{
 };
 
 use lock_core::{
-    Claim, LockKey, Membership, Mode, Moment, StoreError, Ttl,
-    backend::{Group, Outcome, Tried, moment},
+    Claim, LockKey, Moment, StoreError, Ttl,
+    backend::{Group, Membership, Outcome, Tried, moment},
 };
 use tokio::sync::oneshot;
 
@@ -23,7 +23,7 @@ use crate::{
 const MAX_EXTENDED_HOLDS: usize = 128;
 
 pub(super) type Reply<T> = oneshot::Sender<Result<T, StoreError>>;
-type ShortcutRequest = (Claim, Mode, Reply<Tried>);
+type ShortcutRequest = (Claim, Reply<Tried>);
 type LoadRequest = (Vec<LockKey>, Reply<Arc<Snapshot>>);
 
 #[derive(Debug)]
@@ -83,7 +83,7 @@ pub(super) fn merge(
     let mut queues = Vec::new();
     for request in requests {
         match request {
-            Request::Shortcut(_, (claim, _, reply)) if is_locked(&claim.key) => {
+            Request::Shortcut(_, (claim, reply)) if is_locked(&claim.key) => {
                 let _ = reply.send(Ok(Tried::Missed));
             }
             Request::Shortcut(shortcut, request) => add(&mut shortcuts, shortcut, request),
@@ -323,7 +323,7 @@ fn shortcut_statements(
     shortcut: Shortcut,
     requests: &[ShortcutRequest],
 ) -> Vec<String> {
-    let claims = Vec::from_iter(requests.iter().map(|(claim, mode, _)| (claim, *mode)));
+    let claims = Vec::from_iter(requests.iter().map(|(claim, _)| claim));
     let version = new_version();
     match shortcut {
         Shortcut::Grant(ttl) => vec![
@@ -352,7 +352,7 @@ fn shortcut_statements(
 fn answer_leases(requests: Vec<ShortcutRequest>, ttl: Ttl, outputs: &[Output], is_repeated: bool) {
     let written = outputs.iter().flat_map(|output| &output.rows);
     let written: HashMap<_, _> = written.map(|row| (row.bytes(0), row)).collect();
-    for (claim, _, reply) in requests {
+    for (claim, reply) in requests {
         let member = |token| Outcome::Member(Membership::new(ttl, 1, token, claim.owner));
         let _ = reply.send(match written.get(claim.key.as_str().as_bytes()) {
             Some(row) => row.token(1).map(member).map(Tried::Done),
@@ -376,26 +376,20 @@ fn answer_extensions(requests: Vec<ShortcutRequest>, ttl: Ttl, outputs: &[Output
             groups.extend(group.map(|group| (row.bytes(0), group)));
         }
     }
-    for (claim, mode, reply) in requests {
+    for (claim, reply) in requests {
         let group = groups.get(claim.key.as_str().as_bytes());
-        let outcome = group.and_then(|group| extension_outcome(group, &claim, mode, ttl, start));
+        let outcome = group.and_then(|group| extension_outcome(group, &claim, ttl, start));
         let _ = reply.send(Ok(outcome.map_or(Tried::Missed, Tried::Done)));
     }
 }
 
 /// Reports `Gone` only if the member is no longer in the row, because a delayed renewal could revive an expired one.
-fn extension_outcome(
-    group: &Group,
-    claim: &Claim,
-    mode: Mode,
-    ttl: Ttl,
-    start: Moment,
-) -> Option<Outcome> {
+fn extension_outcome(group: &Group, claim: &Claim, ttl: Ttl, start: Moment) -> Option<Outcome> {
     if group.mode_of(claim.owner).is_none() {
         let taken_over = group.expires() > start;
         return Some(Outcome::Gone { taken_over });
     }
-    group.confirm(claim, mode, ttl, start).map(Outcome::Member)
+    group.confirm(claim, ttl, start).map(Outcome::Member)
 }
 
 /// Confirms releases by comparing the holds before and after the write, because the next holder may overwrite the
@@ -410,7 +404,7 @@ fn answer_releases(requests: Vec<ShortcutRequest>, outputs: &[Output], is_repeat
         _ => HashSet::new(),
     };
     let (has_ended_all, is_exact) = (count == requests.len(), count == vanished.len());
-    for (claim, _, reply) in requests {
+    for (claim, reply) in requests {
         let has_vanished = vanished.contains(claim.key.as_str().as_bytes());
         let _ = reply.send(Ok(if has_ended_all || is_exact && has_vanished {
             Tried::Done(Outcome::Left(0))

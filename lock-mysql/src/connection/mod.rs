@@ -7,7 +7,7 @@ mod task;
 use std::{collections::HashMap, sync::Arc, time::Instant};
 
 use lock_core::{
-    Claim, LockKey, Mode, StoreError, Ttl,
+    Claim, LockKey, StoreError, Ttl,
     backend::{
         Tried,
         connection::{PendingRenewals, SocketWatch},
@@ -103,9 +103,8 @@ impl Connection {
         &self,
         shortcut: Shortcut,
         claim: &Claim,
-        mode: Mode,
     ) -> Result<Tried, StoreError> {
-        self.send(|reply| Request::Shortcut(shortcut, (claim.clone(), mode, reply)))
+        self.send(|reply| Request::Shortcut(shortcut, (claim.clone(), reply)))
             .await
     }
 

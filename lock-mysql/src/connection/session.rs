@@ -147,7 +147,7 @@ impl Connector {
              SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED;\
              {SERVER_NAME};\
              SHOW VARIABLES WHERE Variable_name IN ({READ_ONLY_FLAGS})",
-            self.options.operation_timeout.as_secs() + 1,
+            self.options.settings.operation_timeout.as_secs() + 1,
             MAX_VALUE_LEN,
         );
         let mut outputs = Vec::new();
@@ -210,7 +210,7 @@ impl Connector {
     }
 
     pub(crate) fn timeout_error(&self) -> StoreError {
-        let limit = self.options.operation_timeout;
+        let limit = self.options.settings.operation_timeout;
         timed_out(format!("the server did not answer within {limit:?}"))
     }
 }

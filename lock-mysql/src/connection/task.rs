@@ -56,7 +56,7 @@ impl Task {
     }
 
     pub(super) async fn run(mut self, mut queue: UnboundedReceiver<QueuedRequest>) {
-        let limit = self.connector.options.operation_timeout;
+        let limit = self.connector.options.settings.operation_timeout;
         while let Some(first) = self.receive(&mut queue).await {
             let (mut requests, requested_at, renewals) = collect(first, &mut queue).await;
             requests.retain(|request| !request.is_canceled());
@@ -84,7 +84,7 @@ impl Task {
         &mut self,
         queue: &mut UnboundedReceiver<QueuedRequest>,
     ) -> Option<QueuedRequest> {
-        let limit = self.connector.options.operation_timeout;
+        let limit = self.connector.options.settings.operation_timeout;
         while let Some(session) = &mut self.session {
             tokio::select! {
                 biased;
@@ -107,7 +107,7 @@ impl Task {
         next: NextRequest,
         requested_at: Instant,
     ) -> Result<(), StoreError> {
-        let limit = self.connector.options.operation_timeout;
+        let limit = self.connector.options.settings.operation_timeout;
         // Reconnect at most once, because the callers retry with backoff.
         let mut may_reconnect = false;
         if let Some(mut session) = self.session.take() {

@@ -7,7 +7,7 @@ use std::{
 
 use async_trait::async_trait;
 use lock_core::{
-    Claim, FencingToken, LockKey, Mode, StoreError, Ttl,
+    Claim, FencingToken, LockKey, StoreError, Ttl,
     backend::{
         Change, Focus, GroupMember, LockState, Outcome, Queue, Rows, Sent, Tried, Update, Written,
         millis, request_id,
@@ -48,31 +48,26 @@ impl Rows for Tables {
     const MAY_READ_STALE: bool = true;
 
     async fn try_at_once(&self, key: &LockKey, change: &Change) -> Result<Tried, StoreError> {
-        let (shortcut, claim, mode) = match change {
-            Change::Renew(claim, Mode::Exclusive, ttl) => {
-                (Shortcut::Renew(*ttl), claim, Mode::Exclusive)
+        let (shortcut, claim) = match change {
+            Change::Renew(claim, ttl) if claim.mode.is_exclusive() => {
+                (Shortcut::Renew(*ttl), claim)
             }
             Change::Leave(claim) if self.waiters.is_next_elsewhere(key, request_id(claim)) => {
-                (Shortcut::Release, claim, Mode::Exclusive)
+                (Shortcut::Release, claim)
             }
             // With local waiters, a direct grant cannot succeed, and a release must find the next waiter.
             _ if self.waiters.has_key(key) => return Ok(Tried::Missed),
-            Change::Enter(claim, mode, ttl) => (Shortcut::Grant(*ttl), claim, *mode),
-            Change::Leave(claim) => (Shortcut::Release, claim, Mode::Exclusive),
+            Change::Enter(claim, ttl) => (Shortcut::Grant(*ttl), claim),
+            Change::Leave(claim) => (Shortcut::Release, claim),
             _ => return Ok(Tried::Missed),
         };
-        self.connection.try_shortcut(shortcut, claim, mode).await
+        self.connection.try_shortcut(shortcut, claim).await
     }
 
-    async fn extend(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        ttl: Ttl,
-    ) -> Result<Option<Outcome>, StoreError> {
+    async fn extend(&self, claim: &Claim, ttl: Ttl) -> Result<Option<Outcome>, StoreError> {
         match self
             .connection
-            .try_shortcut(Shortcut::Extend(ttl), claim, mode)
+            .try_shortcut(Shortcut::Extend(ttl), claim)
             .await?
         {
             Tried::Done(outcome) => Ok(Some(outcome)),
@@ -182,7 +177,7 @@ impl Rows for Tables {
     }
 
     fn timeout(&self) -> Duration {
-        self.connection.connector.options.operation_timeout
+        self.connection.connector.options.settings.operation_timeout
     }
 }
 

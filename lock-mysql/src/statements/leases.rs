@@ -8,7 +8,7 @@
 
 use std::{collections::HashMap, str};
 
-use lock_core::{Claim, Mode, backend::permits};
+use lock_core::{Claim, backend::permits};
 
 use super::{Hex, NOW, join};
 use crate::record::{LockRecord, json};
@@ -32,11 +32,11 @@ pub(super) struct HoldInGroup {
 }
 
 impl HoldInGroup {
-    pub(super) fn new(claim: &Claim, mode: Mode) -> Self {
+    pub(super) fn new(claim: &Claim) -> Self {
         let member = Hex([MEMBER.as_bytes(), &json(&claim.owner)].concat());
         let member = format!("LOCATE({member},state)");
         let position = format!("LOCATE({},state,{member})+{}", Hex(LEASE), LEASE.len());
-        let hold = Hex(json(&(claim.hold, permits(mode))));
+        let hold = Hex(json(&(claim.hold, permits(claim.mode))));
         Self {
             // A search from position 0 finds nothing.
             exists: format!("LOCATE({hold},state,{member}) BETWEEN 1 AND {position}"),

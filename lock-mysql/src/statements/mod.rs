@@ -8,7 +8,7 @@ mod leases;
 use std::{fmt, time::Duration};
 
 use lock_core::{
-    Claim, HoldId, LockKey, Mode, Ttl,
+    Claim, HoldId, LockKey, Ttl,
     backend::{Queued, end_of_prefix},
 };
 
@@ -112,10 +112,10 @@ impl Statements {
     ///
     /// No assignment reads a column that an earlier one has set, so MariaDB's `SIMULTANEOUS_ASSIGNMENT` changes
     /// nothing.
-    pub(crate) fn grant(&self, claims: &[(&Claim, Mode)], ttl: Ttl, version: i64) -> String {
+    pub(crate) fn grant(&self, claims: &[&Claim], ttl: Ttl, version: i64) -> String {
         let Self { locks, waiters } = self;
-        let values = |(claim, mode): &(&Claim, Mode)| {
-            let (holder, asker) = (holder(id(claim), *mode), json(&claim.asker));
+        let values = |claim: &&Claim| {
+            let (holder, asker) = (holder(id(claim), claim.mode), json(&claim.asker));
             [
                 name(&claim.key).to_string(),
                 Hex(holder).to_string(),
@@ -155,7 +155,7 @@ impl Statements {
     }
 
     /// Extends the leases of those locks whose only hold is the given one, in the same mode.
-    pub(crate) fn renew(&self, claims: &[(&Claim, Mode)], ttl: Ttl, version: i64) -> String {
+    pub(crate) fn renew(&self, claims: &[&Claim], ttl: Ttl, version: i64) -> String {
         let change = format!("expires=GREATEST(expires,{})", lease_end(ttl));
         self.update_held(&change, only_holds(claims), version)
     }
@@ -164,16 +164,16 @@ impl Statements {
     ///
     /// The statement writes a row even if the holds are gone, which proves that the server has the current row. No
     /// assignment reads a column that an earlier one has set.
-    pub(crate) fn extend(&self, claims: &[(&Claim, Mode)], ttl: Ttl) -> String {
+    pub(crate) fn extend(&self, claims: &[&Claim], ttl: Ttl) -> String {
         let end = lease_end(ttl);
         let (mut names, mut is_live, mut states) = (Vec::new(), Vec::new(), Vec::new());
-        for claims in claims.chunk_by(|(a, _), (b, _)| a.key == b.key) {
-            let name = name(&claims[0].0.key);
+        for claims in claims.chunk_by(|a, b| a.key == b.key) {
+            let name = name(&claims[0].key);
             let (mut state, mut holds) = ("state".to_owned(), Vec::new());
-            for (claim, mode) in claims {
-                let hold = HoldInGroup::new(claim, *mode);
+            for claim in claims {
+                let hold = HoldInGroup::new(claim);
                 state = hold.extend(&state, &end);
-                let alone = Hex(holder(id(claim), *mode));
+                let alone = Hex(holder(id(claim), claim.mode));
                 holds.push(format!("holder={alone} OR {}", hold.is_live()));
             }
             is_live.push(format!("WHEN {name} THEN ({})", holds.join(" OR ")));
@@ -192,8 +192,8 @@ impl Statements {
     }
 
     /// Returns the [`COLUMNS`] of these locks.
-    pub(crate) fn rows(&self, claims: &[(&Claim, Mode)]) -> String {
-        let names = join(claims.iter().map(|(claim, _)| name(&claim.key)), ",");
+    pub(crate) fn rows(&self, claims: &[&Claim]) -> String {
+        let names = join(claims.iter().map(|claim| name(&claim.key)), ",");
         format!(
             "SELECT {COLUMNS} FROM {} WHERE name IN ({names})",
             self.locks
@@ -201,8 +201,8 @@ impl Statements {
     }
 
     /// Releases those locks whose only hold is the given one.
-    pub(crate) fn release(&self, claims: &[(&Claim, Mode)], version: i64) -> String {
-        let rows = claims.iter().map(|(claim, _)| {
+    pub(crate) fn release(&self, claims: &[&Claim], version: i64) -> String {
+        let rows = claims.iter().map(|claim| {
             let id = Hex(id_bytes(id(claim)));
             format!("name={} AND LEFT(holder,32)={id}", name(&claim.key))
         });
@@ -230,21 +230,21 @@ impl Statements {
     }
 
     /// Returns name and token of the rows that a statement has written, unless they have changed again.
-    pub(crate) fn written(&self, claims: &[(&Claim, Mode)], version: i64) -> String {
-        let names = join(claims.iter().map(|(claim, _)| name(&claim.key)), ",");
+    pub(crate) fn written(&self, claims: &[&Claim], version: i64) -> String {
+        let names = join(claims.iter().map(|claim| name(&claim.key)), ",");
         let locks = &self.locks;
         format!("SELECT name,token FROM {locks} WHERE name IN ({names}) AND version={version}")
     }
 
     /// Returns name and token of the rows whose only hold is the given one, and whether they have `version`.
-    pub(crate) fn renewed(&self, claims: &[(&Claim, Mode)], version: i64) -> String {
+    pub(crate) fn renewed(&self, claims: &[&Claim], version: i64) -> String {
         let (locks, rows) = (&self.locks, join(only_holds(claims), " OR "));
         format!("SELECT name,token,version={version} FROM {locks} WHERE {rows}")
     }
 
     /// Returns the names of the locks whose rows have these holds, alone or among others.
-    pub(crate) fn holding(&self, claims: &[(&Claim, Mode)]) -> String {
-        let rows = claims.iter().map(|(claim, _)| {
+    pub(crate) fn holding(&self, claims: &[&Claim]) -> String {
+        let rows = claims.iter().map(|claim| {
             let (id, hold) = (Hex(id_bytes(id(claim))), Hex(json(&claim.hold)));
             format!(
                 "name={} AND (LEFT(holder,32)={id} OR LOCATE({hold},state)>0)",
@@ -445,9 +445,9 @@ impl Statements {
 }
 
 /// For each hold, the condition that it is the only one of its lock, in this mode.
-fn only_holds(claims: &[(&Claim, Mode)]) -> impl Iterator<Item = String> {
-    claims.iter().map(|(claim, mode)| {
-        let holder = Hex(holder(id(claim), *mode));
+fn only_holds(claims: &[&Claim]) -> impl Iterator<Item = String> {
+    claims.iter().map(|claim| {
+        let holder = Hex(holder(id(claim), claim.mode));
         format!("name={} AND holder={holder}", name(&claim.key))
     })
 }

@@ -185,7 +185,7 @@ impl Waiters {
     }
 
     fn poll_interval(&self) -> Duration {
-        self.connection.connector.options.poll_interval
+        self.connection.connector.options.settings.poll_interval
     }
 }
 

@@ -184,11 +184,13 @@ impl Reply {
                 token: token(row.try_get("r_token")?)?,
                 ttl,
                 holds: holds()?,
+                founder: None,
             })),
             "busy" => Answer::Attempt(Attempt::Busy(busy(row)?)),
             "renewed" => Answer::Renewal(Renewal::Renewed {
                 ttl,
                 revocation: revocation(row)?,
+                grant: None,
             }),
             "gone" => Answer::Renewal(Renewal::Gone { taken_over: false }),
             "taken over" => Answer::Renewal(Renewal::Gone { taken_over: true }),

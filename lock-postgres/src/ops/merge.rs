@@ -32,7 +32,7 @@ pub(super) const WRITE: &str = r#"
         COMMIT_COLUMNS
     FROM (
         SELECT w.n, new.is_merged AND new.token IS DISTINCT FROM w.old_token AS is_other_group,
-            SHARE(w.process, $2, w.key, new.was, new.token, new.owner, new.holds, new.members, new.label, new.host,
+            public.distlock_share_v4(w.process, $2, w.key, new.was, new.token, new.owner, new.holds, new.members, new.label, new.host,
                 new.pid, new.since, new.expires, new.revocation, w.entered,
                 w.notified || CASE WHEN l.waiters > 0 AND (w.is_next_unknown OR new.was IS DISTINCT FROM w.was) THEN
                     FIRST_WAITER || ARRAY(SELECT q.hold FROM WAITERS q

@@ -19,7 +19,7 @@ pub(super) const WRITE: &str = "
     WHEN s.members IS NOT NULL THEN
         CASE WHEN (loaded.owner IS NULL OR loaded.expires <= loaded.now) AND loaded.permit_limit IS NULL
             AND loaded.last_token < 9223372036854775807
-        THEN (SHARE(LATCHED, false, loaded.key, loaded.version,
+        THEN (public.distlock_share_v4(LATCHED, false, loaded.key, loaded.version,
             greatest(loaded.last_token + 1, loaded.now), s.owner, s.holds,
             jsonb_set(jsonb_set(s.members::jsonb,
                 '{members,0,since}', to_jsonb((loaded.now + s.since) / 1000)),
@@ -32,7 +32,7 @@ pub(super) const WRITE: &str = "
                 AND members#>'{0,owner}' = s.leaving->0 AND members#>'{0,holds,0,0}' = s.leaving->1
                 AND (members#>>'{0,expires}')::bigint > loaded.now / 1000
             FROM (SELECT loaded.members::jsonb->'members' AS members OFFSET 0) record)
-        THEN (SHARE(LATCHED, false, loaded.key, loaded.version,
+        THEN (public.distlock_share_v4(LATCHED, false, loaded.key, loaded.version,
             NULL, NULL, '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}')).answer = 'done'
         END
     END";
@@ -49,7 +49,7 @@ pub(super) fn shortcut(key: &LockKey, changes: &[Change]) -> Option<Value> {
             "owner": uuid::Uuid::max(),
             "leaving": (claim.owner, claim.hold),
         })),
-        [enter @ Change::Enter(_, mode, _)] if !mode.is_exclusive() => {
+        [enter @ Change::Enter(claim, _)] if !claim.mode.is_exclusive() => {
             // Times are relative to zero. The statement adds the server's time and chooses the token.
             let (now, token) = (Moment::default(), FencingToken::new(1)?);
             let mut free = LockState::new(now, token, None, Vec::new(), 0, None);

@@ -1,6 +1,6 @@
 //! Exclusive holds; each operation runs one script.
 
-use lock_core::{Attempt, Claim, Mode, Release, Renewal, SharedAttempt, Ttl};
+use lock_core::{Attempt, Claim, Release, Renewal, Ttl};
 use redis::Value;
 
 use crate::{
@@ -22,12 +22,11 @@ impl Node {
     async fn attempt(
         &self,
         claim: &Claim,
-        mode: Mode,
         channel: Option<&str>,
         place: Option<Place>,
-    ) -> Result<(SharedAttempt, Value), Failure> {
-        if !mode.is_exclusive() {
-            return Box::pin(self.attempt_shared(claim, mode, channel, place)).await;
+    ) -> Result<(Attempt, Value), Failure> {
+        if !claim.mode.is_exclusive() {
+            return Box::pin(self.attempt_shared(claim, channel, place)).await;
         }
         let ttl = self.granted_ttl(claim.ttl);
         let batcher = &self.batcher;
@@ -49,8 +48,7 @@ impl Node {
             })
         };
         let reply = batcher.send(&request, unbatched).await?;
-        let (attempt, reply) = self.read_attempt(reply, ttl)?;
-        Ok((attempt.into_shared(claim.owner), reply))
+        self.read_attempt(reply, ttl)
     }
 
     fn read_attempt(&self, reply: Reply, ttl: Ttl) -> Result<(Attempt, Value), Failure> {
@@ -65,14 +63,10 @@ impl Node {
         }
     }
 
-    pub(crate) async fn attempt_or_queue(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, Failure> {
+    pub(crate) async fn attempt_or_queue(&self, claim: &Claim) -> Result<Attempt, Failure> {
         self.check_vote().await?;
         if !claim.queue {
-            return Ok(self.attempt(claim, mode, None, None).await?.0);
+            return Ok(self.attempt(claim, None, None).await?.0);
         }
         let place = self.waiters.begin(claim.hold);
         if place.is_some() {
@@ -85,8 +79,7 @@ impl Node {
             // The store has no subscription yet. Most locks are free, so a new request tries first without
             // queueing, and subscribes only if the lock is busy.
             if place.is_none()
-                && let (granted @ SharedAttempt::Admitted(_), _) =
-                    self.attempt(claim, mode, None, None).await?
+                && let (granted @ Attempt::Granted(_), _) = self.attempt(claim, None, None).await?
             {
                 self.waiters.forget(claim.hold);
                 return Ok(granted);
@@ -96,12 +89,12 @@ impl Node {
         let channel = open.map(|_| self.wakeup.channel());
         let channel = channel.as_deref().unwrap_or("-");
         self.waiters.register(claim);
-        let (answer, reply) = self.attempt(claim, mode, Some(channel), place).await?;
+        let (answer, reply) = self.attempt(claim, Some(channel), place).await?;
         match &answer {
-            SharedAttempt::Busy(busy) => {
+            Attempt::Busy(busy) => {
                 let (now, will_be_notified) = record::queued(&reply);
                 let place = now.map(|now| Place::after(place, busy, now, claim.ttl));
-                self.waiters.queued(claim, mode, place, will_be_notified);
+                self.waiters.queued(claim, place, will_be_notified);
                 self.wakeup.queued(claim.hold, open);
             }
             _ => self.waiters.forget(claim.hold),

@@ -4,7 +4,7 @@
 //! scripts name keys that need not exist. So these operations name as few as possible. They return `None` if they
 //! do not apply, and the caller keeps retrying the regular script.
 
-use lock_core::{Claim, LockKey, Membership, Mode, Release, SharedRenewal};
+use lock_core::{Claim, LockKey, Release, Renewal, backend::Membership};
 use redis::Value;
 
 use crate::{
@@ -15,8 +15,8 @@ use crate::{
 impl Node {
     /// Renews a shared hold one key at a time, because the keys may be on two nodes. The claim comes last: if it
     /// still has the group's token, the member's lease was extended in time.
-    pub(crate) async fn renew_migrating(&self, claim: &Claim, mode: Mode) -> Option<SharedRenewal> {
-        let (permits, _) = permits_and_limit(mode);
+    pub(crate) async fn renew_migrating(&self, claim: &Claim) -> Option<Renewal> {
+        let (permits, _) = permits_and_limit(claim.mode);
         let member = self
             .step("member", claim, &[Part::Members], permits)
             .await?;
@@ -39,7 +39,7 @@ impl Node {
         let reason = text(reason).filter(|it| !it.is_empty());
         let reason = reason.map(|reason| text(request).unwrap_or(reason));
         membership.revocation = reason.filter(|it| !it.is_empty()).map(Into::into);
-        Some(SharedRenewal::Renewed(membership))
+        Some(membership.renewed(claim))
     }
 
     /// Releases an owner's only hold. Waiters are not notified; they cannot acquire the lock yet.

@@ -3,9 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use lock_core::{
-    Attempt, Busy, Grant, GroupInfo, GroupWaiter, Member, Membership, OwnerId, Release, Renewal,
-    SharedRenewal, StoreError, Ttl,
-    backend::{larger, sole_member},
+    Attempt, Busy, Grant, GroupInfo, GroupWaiter, Member, OwnerId, Release, Renewal, StoreError,
+    Ttl,
+    backend::{Membership, larger, sole_member},
 };
 use redis::Value;
 
@@ -31,6 +31,7 @@ pub(crate) fn attempt(reply: &Value, ttl: Ttl) -> Option<Attempt> {
                 token: text(token)?.parse().ok()?,
                 ttl,
                 holds: 1,
+                founder: None,
             }));
         }
     };
@@ -39,6 +40,7 @@ pub(crate) fn attempt(reply: &Value, ttl: Ttl) -> Option<Attempt> {
             token: text(token)?.parse().ok()?,
             ttl,
             holds: u32::try_from(int(holds)?).ok()?,
+            founder: None,
         })),
         _ => busy(reply).map(Attempt::Busy),
     }
@@ -50,11 +52,13 @@ pub(crate) fn renewal(answer: &Value, ttl: Ttl) -> Result<Renewal, StoreError> {
         Value::Int(GRANTED) => Ok(Renewal::Renewed {
             ttl,
             revocation: None,
+            grant: None,
         }),
         Value::Array(parts) => match parts.as_slice() {
             [Value::BulkString(reason)] => Ok(Renewal::Renewed {
                 ttl,
                 revocation: Some(String::from_utf8_lossy(reason).into()),
+                grant: None,
             }),
             _ => Err(unexpected_reply(answer)),
         },
@@ -67,11 +71,17 @@ pub(crate) fn renewal(answer: &Value, ttl: Ttl) -> Result<Renewal, StoreError> {
     }
 }
 
+/// The reply of acquire_shared.lua.
+pub(crate) enum MemberReply {
+    Granted(Membership),
+    Refused { taken_over: bool },
+}
+
 /// Parses the reply of acquire_shared.lua, for an attempt or a renewal.
-pub(crate) fn membership(reply: &Value, ttl: Ttl) -> Option<SharedRenewal> {
+pub(crate) fn membership(reply: &Value, ttl: Ttl) -> Option<MemberReply> {
     let Value::Array(parts) = reply else {
         let taken_over = int(reply)? == TAKEN_OVER;
-        return Some(SharedRenewal::Gone { taken_over });
+        return Some(MemberReply::Refused { taken_over });
     };
     let [Value::Int(GRANTED), token, founder, holds, reason @ ..] = parts.as_slice() else {
         return None;
@@ -80,7 +90,7 @@ pub(crate) fn membership(reply: &Value, ttl: Ttl) -> Option<SharedRenewal> {
     let founder = text(founder)?.parse().ok()?;
     let mut member = Membership::new(ttl, holds, text(token)?.parse().ok()?, founder);
     member.revocation = reason.first().and_then(text).map(Arc::from);
-    Some(SharedRenewal::Renewed(member))
+    Some(MemberReply::Granted(member))
 }
 
 /// Parses a busy reply to an attempt in any mode.

@@ -4,9 +4,9 @@ use std::{num::NonZeroU32, sync::atomic::Ordering};
 
 use futures_util::future::{BoxFuture, join_all};
 use lock_core::{
-    Attempt, Busy, Claim, FencingToken, GroupInfo, HoldId, LockKey, Membership, Mode, OwnerId,
-    Release, Renewal, SharedAttempt, SharedRenewal, Ticket,
-    backend::{Modes, may_be_upgrade},
+    Attempt, Busy, Claim, FencingToken, GroupInfo, HoldId, LockKey, Mode, OwnerId, Release,
+    Renewal, Ticket,
+    backend::{Membership, Modes, may_be_upgrade},
 };
 use redis::Value;
 
@@ -17,7 +17,7 @@ use crate::{
     ops::{
         batch::{Operation, Request},
         proposed_token::{Backing, ProposedToken},
-        reply,
+        reply::{self, MemberReply},
     },
     record::{self, Part, permits_and_limit},
     wait::place::Place,
@@ -51,7 +51,7 @@ impl Modes for Node {
     type Error = Failure;
 
     async fn acquire_exclusive(&self, claim: &Claim) -> Result<Attempt, Failure> {
-        Ok(self.attempt_or_queue(claim, Mode::Exclusive).await?.into())
+        self.attempt_or_queue(claim).await
     }
 
     /// A canceled request may have blocked others, which are then notified.
@@ -76,22 +76,25 @@ impl Modes for Node {
         Ok(Some(answer))
     }
 
-    async fn acquire_member(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, Failure> {
-        self.attempt_or_queue(claim, mode).await
+    async fn acquire_member(&self, claim: &Claim) -> Result<Attempt, Failure> {
+        self.attempt_or_queue(claim).await
     }
 
-    async fn upgrade_member(&self, claim: &Claim, busy: Busy) -> Result<SharedAttempt, Failure> {
-        let joined = self.join_group(claim, Mode::Exclusive, None);
+    async fn upgrade_member(&self, claim: &Claim, busy: Busy) -> Result<Attempt, Failure> {
+        let joined = self.join_group(claim, None);
         let Some(member) = joined.await? else {
-            return Ok(SharedAttempt::Busy(busy));
+            return Ok(Attempt::Busy(busy));
         };
         self.waiters.forget(claim.hold);
-        Ok(SharedAttempt::Admitted(member))
+        Ok(member.granted(claim))
     }
 
-    async fn renew_member(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, Failure> {
-        let reply = self.run_acquire_shared(claim, mode, Action::Renew).await?;
-        self.read_membership(claim, &reply)
+    async fn renew_member(&self, claim: &Claim) -> Result<Renewal, Failure> {
+        let reply = self.run_acquire_shared(claim, Action::Renew).await?;
+        Ok(match self.read_membership(claim, &reply)? {
+            MemberReply::Granted(member) => member.renewed(claim),
+            MemberReply::Refused { taken_over } => Renewal::Gone { taken_over },
+        })
     }
 
     async fn release_member(&self, claim: &Claim) -> Result<Release, Failure> {
@@ -126,15 +129,16 @@ impl Node {
     pub(super) async fn attempt_shared(
         &self,
         claim: &Claim,
-        mode: Mode,
         channel: Option<&str>,
         place: Option<Place>,
-    ) -> Result<(SharedAttempt, Value), Failure> {
+    ) -> Result<(Attempt, Value), Failure> {
         let action = Action::Attempt { channel, place };
-        let reply = self.run_acquire_shared(claim, mode, action).await?;
+        let reply = self.run_acquire_shared(claim, action).await?;
         let attempt = match reply::busy(&reply.value) {
-            Some(busy) => Some(SharedAttempt::Busy(busy)),
-            None => self.read_join(claim, &reply)?.map(SharedAttempt::Admitted),
+            Some(busy) => Some(Attempt::Busy(busy)),
+            None => self
+                .read_join(claim, &reply)?
+                .map(|member| member.granted(claim)),
         };
         let attempt = attempt.ok_or_else(|| unexpected_reply(&reply.value))?;
         Ok((attempt, reply.value))
@@ -144,25 +148,24 @@ impl Node {
     async fn join_group(
         &self,
         claim: &Claim,
-        mode: Mode,
         proposed: Option<ProposedToken>,
     ) -> Result<Option<Membership>, Failure> {
-        let reply = self.run_acquire_shared(claim, mode, Action::Join(proposed));
+        let reply = self.run_acquire_shared(claim, Action::Join(proposed));
         self.read_join(claim, &reply.await?)
     }
 
     fn read_join(&self, claim: &Claim, reply: &Reply) -> Result<Option<Membership>, Failure> {
-        let SharedRenewal::Renewed(member) = self.read_membership(claim, reply)? else {
+        let MemberReply::Granted(member) = self.read_membership(claim, reply)? else {
             return Ok(None);
         };
         self.server().check_uptime()?;
         Ok(Some(member))
     }
 
-    fn read_membership(&self, claim: &Claim, reply: &Reply) -> Result<SharedRenewal, Failure> {
+    fn read_membership(&self, claim: &Claim, reply: &Reply) -> Result<MemberReply, Failure> {
         let outcome = reply::membership(&reply.value, self.granted_ttl(claim.ttl));
         match (outcome, &reply.missing) {
-            (Some(SharedRenewal::Renewed(_)), Some(missing)) => Err(missing.clone().into()),
+            (Some(MemberReply::Granted(_)), Some(missing)) => Err(missing.clone().into()),
             (Some(outcome), _) => Ok(outcome),
             (None, _) => Err(unexpected_reply(&reply.value).into()),
         }
@@ -171,12 +174,11 @@ impl Node {
     async fn run_acquire_shared(
         &self,
         claim: &Claim,
-        mode: Mode,
         action: Action<'_>,
     ) -> Result<Reply, Failure> {
         self.shares.store(true, Ordering::Relaxed);
         let ttl = self.granted_ttl(claim.ttl);
-        let (permits, limit) = permits_and_limit(mode);
+        let (permits, limit) = permits_and_limit(claim.mode);
         let batcher = &self.batcher;
         let unbatched = || {
             let script = match action {
@@ -206,7 +208,7 @@ impl Node {
                 };
             })
         };
-        match (mode, action) {
+        match (claim.mode, action) {
             // The batch script only handles locks without waiters.
             (Mode::Shared { permits, limit, .. }, Action::Attempt { place: None, .. }) => {
                 let operation = Operation::Join {
@@ -225,34 +227,31 @@ impl Node {
     pub(crate) async fn try_acquire_above(
         &self,
         claim: &Claim,
-        mode: Mode,
         token: FencingToken,
         backing: Backing,
-    ) -> Result<SharedAttempt, Failure> {
+    ) -> Result<Attempt, Failure> {
         // Connect first, because the proposed token depends on the server's vote eligibility.
         let ready = Box::pin(self.batcher.connection.ready());
         ready.await.map_err(Failure::broken)?;
         // A server that cannot vote yet still records the hold, so that the holder regains that vote later.
         self.recheck_uptime().await.ok();
         let proposed = ProposedToken::new(token, backing, self.server());
-        let join = || self.join_group(claim, mode, Some(proposed));
-        if !mode.is_exclusive()
+        let join = || self.join_group(claim, Some(proposed));
+        if !claim.mode.is_exclusive()
             && let Some(member) = join().await?
         {
-            return Ok(SharedAttempt::Admitted(member));
+            return Ok(member.granted(claim));
         }
         match self.attempt_above(claim, proposed).await? {
-            granted @ Attempt::Granted(_) if mode.is_exclusive() => {
-                Ok(granted.into_shared(claim.owner))
-            }
-            Attempt::Busy(busy) if !mode.is_exclusive() || !may_be_upgrade(claim, &busy) => {
-                Ok(SharedAttempt::Busy(busy))
+            granted @ Attempt::Granted(_) if claim.mode.is_exclusive() => Ok(granted),
+            Attempt::Busy(busy) if !claim.mode.is_exclusive() || !may_be_upgrade(claim, &busy) => {
+                Ok(Attempt::Busy(busy))
             }
             // Downgrade a new exclusive grant, or upgrade a member.
             attempt => Ok(match (join().await?, attempt) {
-                (Some(member), _) => SharedAttempt::Admitted(member),
-                (None, Attempt::Busy(busy)) => SharedAttempt::Busy(busy),
-                (None, Attempt::Granted(_)) => SharedAttempt::Busy(Busy::default()),
+                (Some(member), _) => member.granted(claim),
+                (None, Attempt::Busy(busy)) => Attempt::Busy(busy),
+                (None, Attempt::Granted(_)) => Attempt::Busy(Busy::default()),
             }),
         }
     }

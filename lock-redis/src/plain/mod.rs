@@ -152,6 +152,7 @@ impl DistributedLock for PlainLock {
                     token: holder.token,
                     ttl,
                     holds: holder.holds,
+                    founder: None,
                 };
                 reply.missing.map_or(Ok(Attempt::Granted(grant)), Err)
             }
@@ -185,6 +186,7 @@ impl DistributedLock for PlainLock {
                 Ok(Renewal::Renewed {
                     ttl,
                     revocation: None,
+                    grant: None,
                 }),
                 Err,
             ),

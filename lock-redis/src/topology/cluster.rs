@@ -15,8 +15,8 @@ use futures_util::{
     stream::FuturesUnordered,
 };
 use lock_core::{
-    Busy, Capabilities, Claim, Durability, Finding, LockKey, LockPage, Mode, Page, Release,
-    Renewal, SharedRenewal, StoreError, Ttl,
+    Busy, Capabilities, Claim, Durability, Finding, LockKey, LockPage, Page, Release, Renewal,
+    StoreError, Ttl,
     backend::{Modes, connection::warn_of_failover, timeout},
 };
 use parking_lot::Mutex;
@@ -227,7 +227,7 @@ impl Cluster {
                 (_, now) => now.is_ok(),
             };
             let repeats = was_not_applied || is_elsewhere && repeat == RetryPolicy::Always;
-            if !repeats || begin.elapsed() >= self.options().operation_timeout {
+            if !repeats || begin.elapsed() >= self.options().settings.operation_timeout {
                 return Err(match error.refusal {
                     Some(Refusal::Moved) => StoreError::transient(
                         "the nodes of the cluster do not agree on which one has the lock",
@@ -253,14 +253,10 @@ impl Cluster {
         without_stragglers(renewed.collect()).await
     }
 
-    pub(crate) async fn renew_shared(
-        &self,
-        claims: &[(Claim, Mode)],
-    ) -> Vec<Result<SharedRenewal, StoreError>> {
-        let renewed = claims.iter().map(|(claim, mode)| {
-            let renew = move |node: Arc<Node>| async move { node.renew_member(claim, *mode).await };
-            let migrating =
-                move |node: Arc<Node>| async move { node.renew_migrating(claim, *mode).await };
+    pub(crate) async fn renew_shared(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        let renewed = claims.iter().map(|claim| {
+            let renew = move |node: Arc<Node>| async move { node.renew_member(claim).await };
+            let migrating = move |node: Arc<Node>| async move { node.renew_migrating(claim).await };
             (
                 claim.ttl,
                 self.with_node_or(&claim.key, RetryPolicy::Always, renew, migrating),

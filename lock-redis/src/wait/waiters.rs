@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use lock_core::{Claim, HoldId, LockKey, Mode};
+use lock_core::{Claim, HoldId, LockKey};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -67,17 +67,11 @@ impl Waiters {
     }
 
     /// Records that a hold is queued.
-    pub(crate) fn queued(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        place: Option<Place>,
-        will_be_notified: bool,
-    ) {
+    pub(crate) fn queued(&self, claim: &Claim, place: Option<Place>, will_be_notified: bool) {
         self.update(claim, |waiter| {
             waiter.place = place.or(waiter.place);
             waiter.will_be_notified = will_be_notified;
-            waiter.is_shared = !mode.is_exclusive();
+            waiter.is_shared = !claim.mode.is_exclusive();
         });
     }
 

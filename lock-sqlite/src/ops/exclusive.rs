@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use lock_core::{
-    Attempt, Busy, Claim, Grant, Mode, Release, Renewal, StoreError,
+    Attempt, Busy, Claim, Grant, Release, Renewal, StoreError,
     backend::{Modes, permits},
 };
 use sqlx::{
@@ -37,7 +37,7 @@ impl SqliteLock {
                 return Ok(Attempt::Granted(grant));
             }
             busy = if claim.queue {
-                self.enqueue(claim, Mode::Exclusive).await?
+                self.enqueue(claim).await?
             } else {
                 self.why_busy(claim).await?
             };
@@ -62,28 +62,25 @@ impl SqliteLock {
             token: record::token(&row).map_err(|error| self.invalid_value(error))?,
             ttl,
             holds: get(&row, "holds").map_err(|error| self.invalid_value(error))?,
+            founder: None,
         }))
     }
 
     /// Queues a lock request, and returns why an exclusive request must wait. Returns `None` if the request is shared,
     /// need not wait, or could not be queued.
-    pub(crate) async fn enqueue(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<Option<Busy>, StoreError> {
+    pub(crate) async fn enqueue(&self, claim: &Claim) -> Result<Option<Busy>, StoreError> {
         let window = self.claim_window();
-        let statement = match permits(mode) {
+        let statement = match permits(claim.mode) {
             Some((permits, limit)) => bind_request(ENQUEUE_SHARED, claim, window)
                 .bind(permits.get())
                 .bind(limit.get()),
             None => bind_request(ENQUEUE, claim, window),
         };
-        self.waiters.register(self.handle, claim, mode);
+        self.waiters.register(self.handle, claim);
         let rows = self.writer.rows(statement).await?;
         let (queued, busy) = match rows.as_slice() {
             [queued, busy] => (queued, Some(busy)),
-            [queued] if !mode.is_exclusive() => (queued, None),
+            [queued] if !claim.mode.is_exclusive() => (queued, None),
             _ => return Ok(None),
         };
         let seq = get(queued, "seq").map_err(|error| self.invalid_value(error))?;
@@ -194,6 +191,7 @@ impl SqliteLock {
                 Some(revocation) => Renewal::Renewed {
                     ttl: self.ttl(claim),
                     revocation,
+                    grant: None,
                 },
                 None => Renewal::Gone { taken_over },
             };

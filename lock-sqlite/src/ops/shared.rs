@@ -1,6 +1,6 @@
 //! Shared locks.
 //!
-//! A group is stored in its lock's row under a reserved owner, so version 0.1.0, which has no groups, sees an ordinary
+//! A group is stored in its lock's row under a reserved owner, so the statements for exclusive locks see an ordinary
 //! holder. The row is updated by compare-and-swap.
 
 use std::{
@@ -13,7 +13,7 @@ use std::{
 use async_trait::async_trait;
 use lock_core::{
     Asker, Attempt, Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey,
-    Mode, OwnerId, Release, SharedAttempt, SharedRenewal, StoreError,
+    Mode, OwnerId, Release, Renewal, StoreError,
     backend::{
         Change, FRONT, Focus, Group, GroupMember, GroupRecord, LockState, Modes, Outcome, Rows,
         Sent, Update, Written, millis, moment, shared_asker, sole_member,
@@ -100,7 +100,7 @@ fn read_group(row: &SqliteRow, owner: &str, holds: &str) -> Result<Group, Invali
     Ok(group)
 }
 
-/// Encodes a group's owner, holds and requester. An exclusive lock keeps the format of version 0.1.0.
+/// Encodes a group's owner, holds and requester. A sole exclusive member is stored as an ordinary holder.
 fn columns(group: &Group) -> Result<(OwnerId, String, Arc<Asker>), InvalidValue> {
     let first = group.members.first();
     let first = first.ok_or_else(|| InvalidValue("a group without members".to_owned()))?;
@@ -244,35 +244,35 @@ impl Modes for SqliteLock {
         Ok((release != Release::NotHeld).then_some(release))
     }
 
-    async fn acquire_member(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
+    async fn acquire_member(&self, claim: &Claim) -> Result<Attempt, StoreError> {
         let mut queues = claim.queue && self.waiters.has_waiters_ahead(claim);
         loop {
             if queues {
-                self.enqueue(claim, mode).await?;
+                self.enqueue(claim).await?;
             }
-            let enter = Change::Enter(claim.clone(), mode, self.ttl(claim));
+            let enter = Change::Enter(claim.clone(), self.ttl(claim));
             let busy = match self.groups.change(&claim.key, enter).await? {
                 Outcome::Member(membership) => {
                     self.waiters.unregister(claim);
-                    return Ok(SharedAttempt::Admitted(membership));
+                    return Ok(membership.granted(claim));
                 }
                 Outcome::Busy { busy, .. } => busy,
                 _ => Busy::default(),
             };
             // Queue the request and retry before reporting `Busy`, or a release in between would be missed.
             if queues || !claim.queue {
-                return Ok(SharedAttempt::Busy(busy));
+                return Ok(Attempt::Busy(busy));
             }
             queues = true;
         }
     }
 
-    async fn upgrade_member(&self, claim: &Claim, _: Busy) -> Result<SharedAttempt, StoreError> {
-        self.acquire_member(claim, Mode::Exclusive).await
+    async fn upgrade_member(&self, claim: &Claim, _: Busy) -> Result<Attempt, StoreError> {
+        self.acquire_member(claim).await
     }
 
-    async fn renew_member(&self, claim: &Claim, mode: Mode) -> Result<SharedRenewal, StoreError> {
-        self.groups.renew(claim, mode, self.ttl(claim)).await
+    async fn renew_member(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        self.groups.renew(claim, self.ttl(claim)).await
     }
 
     async fn release_member(&self, claim: &Claim) -> Result<Release, StoreError> {

@@ -65,14 +65,14 @@ struct LockClaims {
 
 impl Claims {
     /// Registers a request that is about to be queued, unless it is already registered.
-    pub(crate) fn insert(&mut self, handle: HandleId, claim: &Claim, mode: Mode) {
+    pub(crate) fn insert(&mut self, handle: HandleId, claim: &Claim) {
         let LockClaims { claims, shared } = self.locks.entry(claim.key.clone()).or_default();
         claims.entry((claim.owner, claim.hold)).or_insert_with(|| {
-            *shared += usize::from(!mode.is_exclusive());
+            *shared += usize::from(!claim.mode.is_exclusive());
             QueuedClaim {
                 seq: 0,
                 handle,
-                mode,
+                mode: claim.mode,
                 turn: Arc::default(),
                 notified_at: Some(Instant::now()),
                 is_waiting: false,

@@ -1,6 +1,6 @@
 //! Cross-process notifications through [inotify(7)].
 //!
-//! The kernel reports every write to the WAL, including those of version 0.1.0, but too early: a commit becomes visible
+//! The kernel reports every write to the WAL, but too early: a commit becomes visible
 //! through the WAL index, which changes later, in shared memory and without an event. A release therefore also writes
 //! the next waiter's `seq` to an extended attribute of the file. That event follows the commit, and only that waiter's
 //! process has to act on it.

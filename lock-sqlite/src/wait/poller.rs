@@ -1,7 +1,7 @@
 //! The wait loop. One waiter per process, the leader, polls the file for all of them.
 //!
 //! A release notifies the next waiter directly, or through the kernel if it is in another process. Polling covers
-//! expired leases, releases by version 0.1.0, and systems without file events. The leader reads `data_version`, which
+//! expired leases and systems without file events. The leader reads `data_version`, which
 //! touches no table. Only after a change does it look up the next waiter and notify it. While the file keeps changing,
 //! the leader polls every few milliseconds, and less often behind a long hold. Otherwise it waits for the kernel to
 //! report a write. Polling runs in the waiting futures; only [`inotify`](crate::wait::inotify) needs threads.

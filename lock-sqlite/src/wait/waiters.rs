@@ -97,11 +97,11 @@ impl Waiters {
     }
 
     /// Registers a request before it is queued, because an insert that reports an error may still take effect.
-    pub(crate) fn register(&self, handle: HandleId, claim: &Claim, mode: Mode) {
+    pub(crate) fn register(&self, handle: HandleId, claim: &Claim) {
         let mut state = self.state.lock();
         let due = Instant::now() + self.heartbeat_interval();
         state.heartbeat_due = Some(state.heartbeat_due.map_or(due, |other| other.min(due)));
-        state.claims.insert(handle, claim, mode);
+        state.claims.insert(handle, claim);
     }
 
     /// Records that the request was queued as `seq`.

@@ -95,7 +95,7 @@ impl Ensemble {
 
     /// How long to wait for an unresponsive member before continuing without it.
     pub(super) fn hedge_delay(&self) -> Duration {
-        self.options.operation_timeout / 10
+        self.options.settings.operation_timeout / 10
     }
 
     /// Asks all members for their limits. Members that answer much later than the first are left out.
@@ -253,7 +253,7 @@ impl Ensemble {
             }
         };
         // A little less than the operation timeout, so that the caller gets the reason.
-        let limit = self.options.operation_timeout - self.hedge_delay() / 2;
+        let limit = self.options.settings.operation_timeout - self.hedge_delay() / 2;
         let connected = timeout(limit, connecting).await;
         self.rotation.login(connected.unwrap_or(Err(error)))
     }
@@ -263,7 +263,7 @@ impl Ensemble {
     /// A longer timeout would leave too little of the lease to recover from a hung leader, which its followers notice only
     /// after `syncLimit`, usually 10 s. The upper bound limits how long calls fail on a dead connection.
     pub(super) fn connection_timeout(&self, session: Duration) -> Duration {
-        let half = self.options.operation_timeout / 2;
+        let half = self.options.settings.operation_timeout / 2;
         (session / 5).clamp(half, 5 * half)
     }
 
@@ -304,7 +304,7 @@ impl Ensemble {
                 sleep(backoff(failures, PAUSES[0], PAUSES[1])).await;
             }
         };
-        let connected = timeout(self.options.operation_timeout, connecting).await;
+        let connected = timeout(self.options.settings.operation_timeout, connecting).await;
         self.rotation.login(connected.unwrap_or(Err(error)))
     }
 
@@ -328,7 +328,7 @@ impl Ensemble {
 
     /// Returns a connector with the current credentials.
     async fn connector(&self) -> Result<Connector, StoreError> {
-        let limit = self.options.operation_timeout;
+        let limit = self.options.settings.operation_timeout;
         #[allow(unused_mut, reason = "only TLS changes it")]
         let mut connector = Client::connector()
             // Otherwise the client leaves a silent member only after two fifths of the session.
@@ -405,7 +405,7 @@ impl Ensemble {
     }
 
     fn no_answer(&self, members: &str) -> StoreError {
-        let limit = self.options.operation_timeout;
+        let limit = self.options.settings.operation_timeout;
         StoreError::transient(format!(
             "ZooKeeper at {members} did not answer within {limit:?}"
         ))

@@ -139,7 +139,7 @@ impl Sessions {
     }
 
     pub(crate) fn operation_timeout(&self) -> Duration {
-        self.ensemble.options.operation_timeout
+        self.ensemble.options.settings.operation_timeout
     }
 
     /// The ACL of new nodes: for the user, or for everybody if there is no login.

@@ -25,7 +25,9 @@ impl Version {
             }
             Self::ask(TcpStream::connect(member).await.ok()?).await
         };
-        timeout(options.operation_timeout, asked).await.ok()?
+        timeout(options.settings.operation_timeout, asked)
+            .await
+            .ok()?
     }
 
     async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> Option<Self> {

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use futures_util::future::join;
 use lock_core::{
-    Busy, Claim, Membership, Mode, Result, SharedAttempt, StoreError, backend::permits,
+    Attempt, Busy, Claim, Mode, Result, StoreError,
+    backend::{Membership, permits},
 };
 use zookeeper_client::{Client, Error};
 
@@ -27,12 +28,8 @@ const MEMBERS_READ: usize = 8;
 
 impl StoreState {
     /// Makes one attempt in any mode.
-    pub(crate) async fn attempt(
-        self: &Arc<Self>,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        let outcome = retry_on_disconnect(|| self.attempt_once(claim, mode)).await;
+    pub(crate) async fn attempt(self: &Arc<Self>, claim: &Claim) -> Result<Attempt, StoreError> {
+        let outcome = retry_on_disconnect(|| self.attempt_once(claim)).await;
         if outcome.as_ref().is_err_and(|error| !error.is_transient()) {
             // The caller will not retry, so the request must not stay in the queue.
             let id = claim_path(&lock_path(&self.root, &claim.key), claim);
@@ -43,20 +40,16 @@ impl StoreState {
         outcome
     }
 
-    async fn attempt_once(
-        self: &Arc<Self>,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
+    async fn attempt_once(self: &Arc<Self>, claim: &Claim) -> Result<Attempt, StoreError> {
         let lock = lock_path(&self.root, &claim.key);
         let id = claim_path(&lock, claim);
         loop {
             let (claim_node, is_written, queue) =
-                match self.own_node(claim, mode, Purpose::Attempt).await? {
+                match self.own_node(claim, Purpose::Attempt).await? {
                     OwnNode::Created(claim_node, Some(queue)) => (claim_node, true, queue),
                     // The session has just written, so this read is up to date.
                     OwnNode::Created(claim_node, None) => {
-                        let kind = if mode.is_exclusive() {
+                        let kind = if claim.mode.is_exclusive() {
                             ReadKind::Plain
                         } else {
                             ReadKind::Group
@@ -80,9 +73,9 @@ impl StoreState {
                             && let Some(busy) = claim_node.busy.clone()
                             && self.claims.update(&id, |_| ())
                         {
-                            return Ok(SharedAttempt::Busy(busy));
+                            return Ok(Attempt::Busy(busy));
                         }
-                        let queue = self.current_queue(&claim_node, &lock, mode).await?;
+                        let queue = self.current_queue(&claim_node, &lock, claim.mode).await?;
                         (claim_node, false, queue)
                     }
                 };
@@ -92,25 +85,25 @@ impl StoreState {
             let is_queued = queue.has(claim_node.name());
             if queue.is_held_by(claim_node.name()) && !self.outlasts_lease(&claim_node, claim) {
                 // The next iteration finds out whether the node still holds the lock.
-                let _ = self.move_to_session(claim, mode, &id, &lock).await?;
+                let _ = self.move_to_session(claim, &id, &lock).await?;
                 continue;
             }
             let granted = if queue.is_held_by(claim_node.name()) {
-                if !downgrade(&claim_node.session, &lock, &queue, claim, mode).await? {
+                if !downgrade(&claim_node.session, &lock, &queue, claim).await? {
                     continue;
                 }
                 self.confirm(claim, &claim_node, &queue, is_written).await?
-            } else if is_queued && queue.admits(claim, mode) {
+            } else if is_queued && queue.admits(claim) {
                 self.claims.notify_next(&lock, &queue);
-                let joining = self.joining(claim, mode, claim_node.clone(), queue);
+                let joining = self.joining(claim, claim_node.clone(), queue);
                 self.join_holders(&lock, joining).await?
             } else if let Some(busy) = self.busy(claim, &claim_node, &lock, &queue).await? {
-                return Ok(SharedAttempt::Busy(busy));
+                return Ok(Attempt::Busy(busy));
             } else {
                 None
             };
             match granted.map(|granted| self.record_grant(claim, &claim_node, granted)) {
-                Some(Some(membership)) => return Ok(SharedAttempt::Admitted(membership)),
+                Some(Some(membership)) => return Ok(membership.granted(claim)),
                 None if !is_queued => self.claims.forget(&claim_node),
                 // The queue has changed, or the lease has expired meanwhile.
                 _ => {}
@@ -188,16 +181,9 @@ impl StoreState {
         self.read_queue(&claim_node.session, lock).await
     }
 
-    pub(crate) fn joining(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        node: ClaimNode,
-        queue: Arc<Queue>,
-    ) -> JoinRequest {
+    pub(crate) fn joining(&self, claim: &Claim, node: ClaimNode, queue: Arc<Queue>) -> JoinRequest {
         JoinRequest {
             claim: claim.clone(),
-            mode,
             data: self.renewal_data(claim, &node),
             node,
             queue,
@@ -306,11 +292,10 @@ pub(crate) async fn downgrade(
     lock: &str,
     queue: &Queue,
     claim: &Claim,
-    mode: Mode,
 ) -> Result<bool, StoreError> {
     let holders = queue.holders();
     let own = holders.iter().find(|node| node.is_of(claim));
-    let Some(own) = own.filter(|own| own.mode != mode && own.mode.covers(mode)) else {
+    let Some(own) = own.filter(|own| own.mode != claim.mode && own.mode.covers(claim.mode)) else {
         return Ok(true);
     };
     let Some((_, stat)) = read_data(session, &format!("{lock}/{}", holders[0].name)).await? else {
@@ -319,7 +304,7 @@ pub(crate) async fn downgrade(
     queue.check_writable(lock)?;
     let mut modes = queue.modes.clone();
     modes.retain(|name, _| holders.iter().any(|node| node.name == *name));
-    modes.extend(permits(mode).map(|permits| (own.name.clone(), permits)));
+    modes.extend(permits(claim.mode).map(|permits| (own.name.clone(), permits)));
     let entries = Entries {
         token: queue.token.unwrap_or(stat.czxid),
         founder: queue.founder(),

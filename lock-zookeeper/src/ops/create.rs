@@ -46,7 +46,6 @@ impl StoreState {
     pub(crate) async fn own_node(
         self: &Arc<Self>,
         claim: &Claim,
-        mode: Mode,
         purpose: Purpose,
     ) -> Result<OwnNode, StoreError> {
         let id = claim_path(&lock_path(&self.root, &claim.key), claim);
@@ -57,7 +56,10 @@ impl StoreState {
                 return Ok(OwnNode::Existing(claim_node));
             }
             let lease = self.granted_ttl(claim).as_duration();
-            let slot = self.sessions.reserve(lease, &node_path(&id, mode)).await?;
+            let slot = self
+                .sessions
+                .reserve(lease, &node_path(&id, claim.mode))
+                .await?;
             let permit = slot.creations.clone().acquire_owned().await;
             let Some(request) = self.claims.begin_creation(&id, &slot) else {
                 continue; // a concurrent call was faster
@@ -65,7 +67,7 @@ impl StoreState {
             let (store, claim) = (self.clone(), claim.clone());
             let creation = self.sessions.runtime().spawn(async move {
                 let _in_flight = permit;
-                store.create(slot, &request, &claim, mode, purpose).await
+                store.create(slot, &request, &claim, purpose).await
             });
             return creation.await.unwrap_or_else(|_| Err(StoreError::closed()));
         }
@@ -77,7 +79,6 @@ impl StoreState {
         slot: Arc<Slot>,
         creation: &CreationGuard,
         claim: &Claim,
-        mode: Mode,
         purpose: Purpose,
     ) -> Result<OwnNode, StoreError> {
         let (session, lock) = (&slot.session, &lock_path(&self.root, &claim.key));
@@ -101,11 +102,17 @@ impl StoreState {
             waited: None,
         };
         let sent = clock::now();
-        let (created, listed) = self.create_node(session, (lock, id), mode, &data).await?;
+        let (created, listed) = self
+            .create_node(session, (lock, id), claim.mode, &data)
+            .await?;
         match created.map_err(store_error) {
             Ok((stat, sequence)) => {
                 self.clock.observe(sent, stat.ctime);
-                let node = record(format!("{}{sequence}", node_path(id, mode)), data, stat)?;
+                let node = record(
+                    format!("{}{sequence}", node_path(id, claim.mode)),
+                    data,
+                    stat,
+                )?;
                 Ok(OwnNode::Created(node, listed.map_err(store_error)?))
             }
             Err(error) if is_disconnection(&error) => {

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::{Claim, FencingToken, Mode, OwnerId, Result, StoreError, backend::backoff};
+use lock_core::{Claim, FencingToken, OwnerId, Result, StoreError, backend::backoff};
 use tokio::time::sleep;
 use zookeeper_client::{Client, Error, MultiWriteResult};
 
@@ -46,7 +46,6 @@ pub(crate) struct NodeGrant {
 /// A request that can be granted according to `queue`.
 pub(crate) struct JoinRequest {
     pub(crate) claim: Claim,
-    pub(crate) mode: Mode,
     pub(crate) node: ClaimNode,
     /// The new data of its node.
     pub(crate) data: Data,
@@ -62,7 +61,7 @@ impl StoreState {
         lock: &str,
         joining: JoinRequest,
     ) -> Result<Option<NodeGrant>, StoreError> {
-        if joining.mode.is_exclusive() {
+        if joining.claim.mode.is_exclusive() {
             return join_one(lock, &joining).await;
         }
         let (session, lock) = (joining.node.session.clone(), lock.to_owned());
@@ -111,7 +110,7 @@ async fn join_admitted(
             .map_err(store_error)?;
         let is_admitted = |request: &JoinRequest| {
             let name = request.node.name();
-            queue.has(name) && !queue.is_held_by(name) && queue.admits(&request.claim, request.mode)
+            queue.has(name) && !queue.is_held_by(name) && queue.admits(&request.claim)
         };
         let is_admitted: Vec<_> = batch.iter().map(is_admitted).collect();
         let admitted = batch.iter().zip(&is_admitted).filter(|(_, may)| **may);
@@ -146,7 +145,7 @@ async fn write(
     queue.check_writable(lock)?;
     let read_node = async |node: &Node| read_data(session, &format!("{lock}/{}", node.name)).await;
     // An upgrade gets a new token, so that former members cannot write with the same one.
-    let is_upgrade = request.mode.is_exclusive() && queue.is_shared();
+    let is_upgrade = request.claim.mode.is_exclusive() && queue.is_shared();
     let mut first_data = None;
     let (created, founder) = match (queue.token, queue.founder().unwrap_or(first.owner)) {
         _ if is_upgrade => (request.node.created, request.claim.owner),

@@ -7,8 +7,7 @@ use futures_util::{
     future::{OptionFuture, join_all, pending},
 };
 use lock_core::{
-    Claim, GroupInfo, LockKey, Membership, Mode, OwnerId, Renewal, Result, SharedRenewal,
-    StoreError,
+    Claim, GroupInfo, LockKey, OwnerId, Renewal, Result, StoreError, backend::Membership,
 };
 use zookeeper_client::{CreateMode, Error};
 
@@ -26,12 +25,11 @@ use crate::{
 };
 
 impl StoreState {
-    /// Extends the lease of one hold, and downgrades it if `mode` is smaller.
+    /// Extends the lease of one hold, and downgrades it if the request's mode is smaller.
     pub(crate) async fn renew_member(
         self: &Arc<Self>,
         claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedRenewal, StoreError> {
+    ) -> Result<Renewal, StoreError> {
         let lock = lock_path(&self.root, &claim.key);
         let id = claim_path(&lock, claim);
         loop {
@@ -44,12 +42,14 @@ impl StoreState {
             // The read does not end if the renewal has to leave that session.
             let renewal = tokio::select! {
                 biased;
-                renewal = self.renew(claim, mode) => renewal,
+                renewal = self.renew(claim) => renewal,
                 never = read.clone().then(|_| pending()) => never,
             };
             let (ttl, revocation) = match renewal? {
-                Renewal::Renewed { ttl, revocation } => (ttl, revocation),
-                Renewal::Gone { taken_over } => return Ok(SharedRenewal::Gone { taken_over }),
+                Renewal::Renewed {
+                    ttl, revocation, ..
+                } => (ttl, revocation),
+                Renewal::Gone { taken_over } => return Ok(Renewal::Gone { taken_over }),
             };
             let Some(own) = self.claims.get(&id) else {
                 continue;
@@ -61,7 +61,7 @@ impl StoreState {
                 Some(queue) => queue?,
                 None => self.read_queue(&own.session, &lock).await?,
             };
-            if !downgrade(&own.session, &lock, &queue, claim, mode).await? {
+            if !downgrade(&own.session, &lock, &queue, claim).await? {
                 continue;
             }
             let first = queue.holders().first();
@@ -74,7 +74,7 @@ impl StoreState {
             let holds = queue.holds(claim.owner);
             let mut membership = Membership::new(ttl, holds, token(created)?, founder);
             membership.revocation = revocation;
-            return Ok(SharedRenewal::Renewed(membership));
+            return Ok(membership.renewed(claim));
         }
     }
 

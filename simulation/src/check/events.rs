@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use lock_core::{Asker, Claim, FencingToken, LockKey, Membership};
+use lock_core::{Asker, Claim, FencingToken, Grant, LockKey};
 
 use super::{History, places::call_id, with_history};
 use crate::{Process, SECOND, Server, now};
@@ -35,8 +35,8 @@ pub(crate) fn refused(claim: &Claim) {
 }
 
 /// Records the ticket with which a voter has granted a request.
-pub(crate) fn voted(claim: &Claim, vote: &Membership) {
-    let ticket = (vote.token, vote.founder);
+pub(crate) fn voted(claim: &Claim, vote: &Grant) {
+    let ticket = (vote.token, vote.founder.unwrap_or(claim.owner));
     with_history(|history| {
         if let Some(call) = history
             .call_id(&claim.key, &claim.asker)

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::join;
 use lock_core::{
     Attempt, Both, Busy, Claim, DistributedLock, FenceGate, FencingToken, LockClient, LockGuard,
-    LockKey, Mode, OwnerId, SharedAttempt, StoreError, TokenOffset, Wait,
+    LockKey, Mode, OwnerId, StoreError, TokenOffset, Wait,
     store::{Decorated, Decorator, async_trait},
 };
 
@@ -91,27 +91,17 @@ impl Decorator for Bug {
         store: &dyn DistributedLock,
         claim: &Claim,
     ) -> Result<Attempt, StoreError> {
-        let attempt = self.try_acquire_shared(store, claim, Mode::Exclusive);
-        Ok(attempt.await?.into())
-    }
-
-    async fn try_acquire_shared(
-        &self,
-        store: &dyn DistributedLock,
-        claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
         let Self::GrantsToken(token) = self else {
             let (holder, position, remaining) = (None, None, SECOND);
-            return Ok(SharedAttempt::Busy(Busy {
+            return Ok(Attempt::Busy(Busy {
                 holder,
                 position,
                 remaining,
                 queued: 0,
             }));
         };
-        let mut attempt = store.try_acquire_shared(claim, mode).await?;
-        if let SharedAttempt::Admitted(membership) = &mut attempt {
+        let mut attempt = store.try_acquire(claim).await?;
+        if let Attempt::Granted(membership) = &mut attempt {
             membership.token = *token;
         }
         Ok(attempt)

@@ -1,11 +1,13 @@
 //! A store whose server is a `MemoryLock`, so that each operation is one atomic request.
 
-use std::{fmt::Debug, num::NonZeroU32, slice, sync::Arc};
+use std::{fmt::Debug, num::NonZeroU32, sync::Arc};
 
 use async_trait::async_trait;
 use futures_util::FutureExt;
 use lock_core::{
-    backend::{CLAIM_WINDOW, Holds, Operations, RenewalResult, Renewed, outcome_unknown},
+    Attempt, DistributedLock, Renewal,
+    backend::{CLAIM_WINDOW, only, outcome_unknown},
+    store::Composition,
     *,
 };
 
@@ -26,7 +28,7 @@ pub(super) fn name(claim: &Claim) -> String {
     format!("{} {label}/{:04x}", claim.key, hold as u16)
 }
 
-struct Acquire(Claim, Mode, Option<ProposedToken>);
+struct Acquire(Claim, Option<ProposedToken>);
 
 /// The token with which other servers have granted a lock.
 #[derive(Clone, Copy)]
@@ -37,14 +39,14 @@ struct ProposedToken {
 
 impl Statement for Acquire {
     /// An error if the server is not yet eligible to vote.
-    type Output = Result<SharedAttempt, StoreError>;
+    type Output = Result<Attempt, StoreError>;
 
     fn operation(&self) -> Operation {
         Operation::Acquire
     }
 
     fn execute(&self, data: &Data) -> Self::Output {
-        let Self(claim, mode, above) = self;
+        let Self(claim, above) = self;
         let has_vote = now() >= data.votes_from;
         let no_vote = || StoreError::transient("the server has just started");
         if !has_vote && above.is_none() {
@@ -59,10 +61,12 @@ impl Statement for Acquire {
             voter.skip_forgotten_tokens(&claim.key);
         }
         let attempt = data.change(&claim.key, |locks| match above {
-            Some(proposed) => immediately(locks.try_acquire_above(claim, *mode, proposed.token)),
-            None => immediately(locks.try_acquire_shared(claim, *mode)),
+            Some(proposed) => {
+                immediately(locks.composition().try_acquire_above(claim, proposed.token))
+            }
+            None => immediately(locks.try_acquire(claim)),
         });
-        if let SharedAttempt::Admitted(vote) = &attempt
+        if let Attempt::Granted(vote) = &attempt
             && data.voter.is_some()
         {
             check::voted(claim, vote);
@@ -77,7 +81,7 @@ impl Statement for Acquire {
 
     fn executed(&self, server: &Server, process: Process, attempt: &Self::Output) {
         let Ok(attempt) = attempt else { return };
-        let is_busy = matches!(attempt, SharedAttempt::Busy(_));
+        let is_busy = matches!(attempt, Attempt::Busy(_));
         if is_busy {
             check::refused(&self.0);
         }
@@ -92,14 +96,14 @@ impl Statement for Acquire {
     }
 
     fn describe(&self, attempt: &Self::Output) -> String {
-        let operation = if self.1.is_exclusive() {
+        let operation = if self.0.mode.is_exclusive() {
             "lock"
         } else {
             "share"
         };
         let result = match attempt {
-            Ok(SharedAttempt::Admitted(it)) => format!("token {}, {} holds", it.token, it.holds),
-            Ok(SharedAttempt::Busy(it)) => {
+            Ok(Attempt::Granted(it)) => format!("token {}, {} holds", it.token, it.holds),
+            Ok(Attempt::Busy(it)) => {
                 format!("busy, position {:?} of {}", it.position, it.queued)
             }
             _ => "no vote".to_owned(),
@@ -108,27 +112,27 @@ impl Statement for Acquire {
     }
 }
 
-struct Renew(Vec<(Claim, Mode)>);
+struct Renew(Vec<Claim>);
 
 impl Statement for Renew {
-    type Output = Vec<Result<SharedRenewal, StoreError>>;
+    type Output = Vec<Result<Renewal, StoreError>>;
 
     fn operation(&self) -> Operation {
         Operation::Renew
     }
 
     fn execute(&self, data: &Data) -> Self::Output {
-        let renew = |hold: &(Claim, Mode)| {
-            let locks = data.locks(&hold.0.key);
-            let renewals = locks.renew_shared(slice::from_ref(hold)).now_or_never();
+        let renew = |claim: &Claim| {
+            let locks = data.locks(&claim.key);
+            let renewals = locks.renew(claim).now_or_never();
             renewals.expect("the store never waits")
         };
-        self.0.iter().flat_map(renew).collect()
+        self.0.iter().map(renew).collect()
     }
 
     fn describe(&self, renewals: &Self::Output) -> String {
-        let one = |((claim, _), renewal): (&(Claim, Mode), &Result<_, _>)| match renewal {
-            Ok(SharedRenewal::Renewed(it)) => format!("{} = {}", name(claim), it.ttl),
+        let one = |(claim, renewal): (&Claim, &Result<_, _>)| match renewal {
+            Ok(Renewal::Renewed { ttl, .. }) => format!("{} = {ttl}", name(claim)),
             other => format!("{} = {other:?}", name(claim)),
         };
         let all: Vec<_> = self.0.iter().zip(renewals).map(one).collect();
@@ -146,9 +150,7 @@ impl Statement for ReleaseHold {
     }
 
     fn execute(&self, data: &Data) -> Release {
-        data.change(&self.0.key, |locks| {
-            immediately(DistributedLock::release(locks, &self.0))
-        })
+        data.change(&self.0.key, |locks| immediately(locks.release(&self.0)))
     }
 
     fn executed(&self, server: &Server, process: Process, _: &Release) {
@@ -233,81 +235,35 @@ impl MemoryStore {
     }
 }
 
-impl Operations for MemoryStore {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        self.0.send(Acquire(claim.clone(), mode, None)).await?.value
+#[async_trait]
+impl DistributedLock for MemoryStore {
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        self.0.send(Acquire(claim.clone(), None)).await?.value
     }
 
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        let claims = Vec::from_iter(holds.iter().map(|(claim, mode)| (claim.clone(), mode)));
-        let count = claims.len();
-        match self.0.send(Renew(claims)).await {
-            Ok(reply) => Renewed::all(reply.value),
-            Err(error) => vec![Err(error); count],
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        only(self.renew_all(std::slice::from_ref(claim)).await)
+    }
+
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        match self.0.send(Renew(claims.to_vec())).await {
+            Ok(reply) => reply.value,
+            Err(error) => vec![Err(error); claims.len()],
         }
     }
 
-    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         let reply = self.0.send(ReleaseHold(claim.clone())).await?;
         match reply.value {
             Release::NotHeld | Release::Withdrawn if reply.is_repeated => Err(outcome_unknown()),
             release => Ok(release),
         }
     }
-}
-
-#[async_trait]
-impl DistributedLock for MemoryStore {
-    lock_core::adapt_operations!();
 
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = MemoryLock::new().capabilities();
         capabilities.in_order = true;
         capabilities
-    }
-
-    async fn try_acquire_above(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        let proposed = ProposedToken {
-            token,
-            restores_vote: false,
-        };
-        self.0
-            .send(Acquire(claim.clone(), mode, Some(proposed)))
-            .await?
-            .value
-    }
-
-    async fn restore_vote(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
-        let proposed = ProposedToken {
-            token,
-            restores_vote: true,
-        };
-        self.0
-            .send(Acquire(claim.clone(), mode, Some(proposed)))
-            .await?
-            .value
-    }
-
-    async fn replace_ticket(
-        &self,
-        current: FencingToken,
-        ticket: &Ticket,
-    ) -> Result<(), StoreError> {
-        let own = ticket.clone();
-        let replace =
-            move |locks: &MemoryLock, _: &_| immediately(locks.replace_ticket(current, &own));
-        self.send_generic((Operation::Acquire, "replace ticket"), &ticket.key, replace)
-            .await
     }
 
     async fn wait(&self, claim: &Claim, busy: &Busy) {
@@ -380,5 +336,55 @@ impl DistributedLock for MemoryStore {
     async fn close(&self) -> Result<(), StoreError> {
         self.0.close();
         Ok(())
+    }
+
+    fn composition(&self) -> &dyn Composition {
+        self
+    }
+}
+
+#[async_trait]
+impl Composition for MemoryStore {
+    async fn try_acquire_above(
+        &self,
+        claim: &Claim,
+        token: FencingToken,
+    ) -> Result<Attempt, StoreError> {
+        let proposed = ProposedToken {
+            token,
+            restores_vote: false,
+        };
+        self.0
+            .send(Acquire(claim.clone(), Some(proposed)))
+            .await?
+            .value
+    }
+
+    async fn restore_vote(
+        &self,
+        claim: &Claim,
+        token: FencingToken,
+    ) -> Result<Attempt, StoreError> {
+        let proposed = ProposedToken {
+            token,
+            restores_vote: true,
+        };
+        self.0
+            .send(Acquire(claim.clone(), Some(proposed)))
+            .await?
+            .value
+    }
+
+    async fn replace_ticket(
+        &self,
+        current: FencingToken,
+        ticket: &Ticket,
+    ) -> Result<(), StoreError> {
+        let own = ticket.clone();
+        let replace = move |locks: &MemoryLock, _: &_| {
+            immediately(locks.composition().replace_ticket(current, &own))
+        };
+        self.send_generic((Operation::Acquire, "replace ticket"), &ticket.key, replace)
+            .await
     }
 }

@@ -5,10 +5,10 @@ use std::{collections::VecDeque, future::pending, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use lock_core::{
+    Attempt, DistributedLock, Renewal,
     backend::{
-        Batcher, CLAIM_WINDOW, Change, Focus, Group, Holds, LockState, Operations, Outcome, Queue,
-        QueueUpdate, QueuedRequest, RenewalResult, Renewed, RowEngine, Rows, Sent, Transport,
-        Tried, Update, Written,
+        Batcher, CLAIM_WINDOW, Change, Focus, Group, LockState, Membership, Outcome, Queue,
+        QueueUpdate, QueuedRequest, RowEngine, Rows, Sent, Transport, Tried, Update, Written,
     },
     *,
 };
@@ -99,7 +99,7 @@ impl Statement for DirectChange {
 }
 
 /// The renewal of a shared hold, and the random increment of the row version.
-struct Extend(Claim, Mode, Ttl, u128);
+struct Extend(Claim, Ttl, u128);
 
 impl Statement for Extend {
     type Output = Option<Membership>;
@@ -109,7 +109,7 @@ impl Statement for Extend {
     }
 
     fn execute(&self, Data { table, .. }: &Data) -> Self::Output {
-        table.extend(&self.0, self.1, self.2, self.3)
+        table.extend(&self.0, self.1, self.2)
     }
 
     fn describe(&self, membership: &Self::Output) -> String {
@@ -196,7 +196,7 @@ impl Statement for Swap {
 
 #[derive(Clone)]
 enum QueueChange {
-    Join(Claim, Mode),
+    Join(Claim),
     Heartbeat(Claim),
     Leave(Claim),
 }
@@ -211,8 +211,8 @@ impl Statement for Vec<QueueChange> {
 
     fn execute(&self, Data { table, .. }: &Data) -> Vec<bool> {
         let execute = |change: &QueueChange| match change {
-            QueueChange::Join(claim, mode) => {
-                table.enqueue(claim, *mode);
+            QueueChange::Join(claim) => {
+                table.enqueue(claim);
                 true
             }
             QueueChange::Heartbeat(claim) => table.keep_alive(&claim.key, claim.hold),
@@ -223,7 +223,7 @@ impl Statement for Vec<QueueChange> {
 
     fn describe(&self, results: &Vec<bool>) -> String {
         let one = |(change, result): (&QueueChange, _)| match change {
-            QueueChange::Join(claim, _) => format!("join {}", name(claim)),
+            QueueChange::Join(claim) => format!("join {}", name(claim)),
             QueueChange::Heartbeat(claim) => format!("heartbeat {} = {result}", name(claim)),
             QueueChange::Leave(claim) => format!("leave {} = {result}", name(claim)),
         };
@@ -255,13 +255,8 @@ impl<const QUEUES: bool> Rows for Session<QUEUES> {
         })
     }
 
-    async fn extend(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        ttl: Ttl,
-    ) -> Result<Option<Outcome>, StoreError> {
-        let extend = Extend(claim.clone(), mode, ttl, HoldId::random().as_u128());
+    async fn extend(&self, claim: &Claim, ttl: Ttl) -> Result<Option<Outcome>, StoreError> {
+        let extend = Extend(claim.clone(), ttl, HoldId::random().as_u128());
         Ok(self.0.send(extend).await?.value.map(Outcome::Member))
     }
 
@@ -421,34 +416,33 @@ fn not_supported<T>() -> Result<T, StoreError> {
     Err(StoreError::new(StoreErrorKind::NotSupported, message))
 }
 
-impl<const QUEUES: bool> Operations for RowStore<QUEUES> {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        let enter = Change::Enter(claim.clone(), mode, claim.ttl);
+#[async_trait]
+impl<const QUEUES: bool> DistributedLock for RowStore<QUEUES> {
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        let enter = Change::Enter(claim.clone(), claim.ttl);
         let (mut busy, has_queued) = match self.engine.change(&claim.key, enter).await? {
-            Outcome::Member(membership) => return Ok(SharedAttempt::Admitted(membership)),
+            Outcome::Member(membership) => return Ok(membership.granted(claim)),
             Outcome::Busy { busy, has_queued } => (busy, has_queued),
             other => unreachable!("unexpected reply to an acquire request: {other:?}"),
         };
         if claim.queue && !QUEUES {
-            self.change_queue(QueueChange::Join(claim.clone(), mode))
-                .await?;
+            self.change_queue(QueueChange::Join(claim.clone())).await?;
             busy.queued += u32::from(!has_queued);
             busy.position = busy.position.or(Some(busy.queued));
         }
         check::refused(claim);
-        Ok(SharedAttempt::Busy(busy))
+        Ok(Attempt::Busy(busy))
     }
 
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        let renewals = Vec::from_iter(
-            holds
-                .iter()
-                .map(|(claim, mode)| self.engine.renew(claim, mode, claim.ttl)),
-        );
-        Renewed::all(join_all(renewals).await)
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        self.engine.renew(claim, claim.ttl).await
     }
 
-    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        join_all(Vec::from_iter(claims.iter().map(|claim| self.renew(claim)))).await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
         let release = self.engine.leave(claim).await?;
         if release == Release::NotHeld
             && !QUEUES
@@ -458,11 +452,6 @@ impl<const QUEUES: bool> Operations for RowStore<QUEUES> {
         }
         Ok(release)
     }
-}
-
-#[async_trait]
-impl<const QUEUES: bool> DistributedLock for RowStore<QUEUES> {
-    lock_core::adapt_operations!();
 
     fn capabilities(&self) -> Capabilities {
         let mut capabilities =

@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use lock_core::{
-    Claim, Clock, FencingToken, HoldId, LockKey, Membership, Mode, Ttl,
+    Claim, Clock, FencingToken, HoldId, LockKey, Ttl,
     backend::{
-        CLAIM_WINDOW, Change, Group, LockState, Outcome, Queued, RequestId, millis, moment, permits,
+        CLAIM_WINDOW, Change, Group, LockState, Membership, Outcome, Queued, RequestId, millis,
+        moment, permits,
     },
 };
 use parking_lot::Mutex;
@@ -82,28 +83,23 @@ impl Table {
     }
 
     /// Renews a hold that has exactly this mode, whatever else holds or awaits the lock.
-    pub(super) fn extend(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        ttl: Ttl,
-        step: u128,
-    ) -> Option<Membership> {
+    pub(super) fn extend(&self, claim: &Claim, ttl: Ttl, step: u128) -> Option<Membership> {
         let (mut state, old) = self.load(&claim.key);
         let mut members = state.group.as_ref()?.members.iter();
-        members.find(|it| it.owner == claim.owner && it.holds.contains(&(claim.hold, mode)))?;
-        state.change(&Change::Renew(claim.clone(), mode, ttl));
+        members
+            .find(|it| it.owner == claim.owner && it.holds.contains(&(claim.hold, claim.mode)))?;
+        state.change(&Change::Renew(claim.clone(), ttl));
         self.swap(&claim.key, advance(old, step), &state.group, &[]);
-        state.group?.confirm(claim, mode, ttl, state.now)
+        state.group?.confirm(claim, ttl, state.now)
     }
 
     /// Adds a waiter, or keeps it alive if it is already queued.
-    pub(super) fn enqueue(&self, claim: &Claim, mode: Mode) {
+    pub(super) fn enqueue(&self, claim: &Claim) {
         let waiter = Queued {
             seq: 0,
             owner: claim.owner,
             hold: claim.hold,
-            permits: permits(mode),
+            permits: permits(claim.mode),
             asker: claim.asker.clone(),
             since: millis(self.clock.now()),
             alive_until: 0,

@@ -54,7 +54,10 @@ impl Voter {
         };
         // Replacing a token with itself only raises the last token.
         let (lock, key, owner) = (self.lock(key), key.clone(), OwnerId::GROUP);
-        immediately(lock.replace_ticket(token, &Ticket { key, token, owner }));
+        immediately(
+            lock.composition()
+                .replace_ticket(token, &Ticket { key, token, owner }),
+        );
     }
 
     /// Returns the separate store for `key`.

@@ -7,8 +7,8 @@ use std::{
 
 use futures_util::FutureExt;
 use lock_core::{
-    Claim, DistributedLock, Error, GroupInfo, LockClient, LockKey, MemoryLock, Mode, SharedAttempt,
-    StoreError, StoreErrorKind, Wait,
+    Attempt, Claim, DistributedLock, Error, GroupInfo, LockClient, LockKey, MemoryLock, StoreError,
+    StoreErrorKind, Wait,
     store::{Decorated, Decorator, async_trait},
 };
 use simulation::{MS, SECOND, now, run, sleep, sleep_until};
@@ -267,19 +267,20 @@ fn copies_of_a_client_draw_different_ids() {
 /// without another request.
 #[derive(Debug, Default)]
 struct GrantsBeforeLookup {
-    refused: Mutex<Option<(Claim, Mode)>>,
+    refused: Mutex<Option<Claim>>,
 }
 
 #[async_trait]
 impl Decorator for GrantsBeforeLookup {
-    async fn try_acquire_shared(
+    async fn try_acquire(
         &self,
         store: &dyn DistributedLock,
         claim: &Claim,
-        mode: Mode,
-    ) -> Result<SharedAttempt, StoreError> {
-        *self.refused.lock().unwrap() = Some((claim.clone(), mode));
-        store.try_acquire_shared(claim, mode).await
+    ) -> Result<Attempt, StoreError> {
+        if !claim.mode.is_exclusive() {
+            *self.refused.lock().unwrap() = Some(claim.clone());
+        }
+        store.try_acquire(claim).await
     }
 
     async fn inspect_group(
@@ -288,9 +289,9 @@ impl Decorator for GrantsBeforeLookup {
         key: &LockKey,
     ) -> Result<GroupInfo, StoreError> {
         let refused = self.refused.lock().unwrap().take();
-        if let Some((claim, mode)) = refused {
+        if let Some(claim) = refused {
             sleep(SECOND).await;
-            drop(store.try_acquire_shared(&claim, mode).await?);
+            drop(store.try_acquire(&claim).await?);
         }
         store.inspect_group(key).await
     }

@@ -8,10 +8,9 @@ use std::{
 };
 
 use lock_core::{
-    Busy, Capabilities, Claim, DistributedLock, FencingToken, LockClient, LockGuard, LockInfo,
-    LockKey, LockPage, MemoryLock, Mode, Page, Release, SharedAttempt, StoreError,
-    backend::{Holds, Operations, RenewalResult, connection::reply_timeout},
-    store::async_trait,
+    Attempt, Busy, Capabilities, Claim, DistributedLock, FencingToken, LockClient, LockGuard,
+    LockInfo, LockKey, LockPage, MemoryLock, Page, Release, Renewal, StoreError,
+    backend::connection::reply_timeout, store::async_trait,
 };
 use simulation::{Engine, Fault, MS, Operation, SECOND, Server, now, run, sleep, timeout};
 
@@ -142,30 +141,29 @@ impl SerialHandle {
     }
 }
 
-impl Operations for SerialHandle {
-    async fn acquire(&self, claim: &Claim, mode: Mode) -> Result<SharedAttempt, StoreError> {
-        self.round_trip().await?;
-        self.store.try_acquire_shared(claim, mode).await
-    }
-
-    async fn renew(&self, holds: Holds<'_>) -> Vec<RenewalResult> {
-        let holds = Vec::from_iter(holds.iter().map(|(claim, mode)| (claim.clone(), mode)));
-        if let Err(error) = self.round_trip().await {
-            return holds.iter().map(|_| Err(error.clone())).collect();
-        }
-        let renewals = self.store.renew_shared(&holds).await;
-        renewals.into_iter().map(|it| Ok(it?.into())).collect()
-    }
-
-    async fn release(&self, claim: &Claim, _: Mode) -> Result<Release, StoreError> {
-        self.round_trip().await?;
-        DistributedLock::release(&self.store, claim).await
-    }
-}
-
 #[async_trait]
 impl DistributedLock for SerialHandle {
-    lock_core::adapt_operations!();
+    async fn try_acquire(&self, claim: &Claim) -> Result<Attempt, StoreError> {
+        self.round_trip().await?;
+        self.store.try_acquire(claim).await
+    }
+
+    async fn renew(&self, claim: &Claim) -> Result<Renewal, StoreError> {
+        self.round_trip().await?;
+        self.store.renew(claim).await
+    }
+
+    async fn renew_all(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
+        if let Err(error) = self.round_trip().await {
+            return vec![Err(error); claims.len()];
+        }
+        self.store.renew_all(claims).await
+    }
+
+    async fn release(&self, claim: &Claim) -> Result<Release, StoreError> {
+        self.round_trip().await?;
+        self.store.release(claim).await
+    }
 
     fn capabilities(&self) -> Capabilities {
         self.store.capabilities()

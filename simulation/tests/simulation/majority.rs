@@ -4,9 +4,9 @@ use std::{sync::Arc, task::Poll};
 
 use async_trait::async_trait;
 use lock_core::{
-    Asker, Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, HoldId,
-    LockClient, LockInfo, LockKey, LockPage, Majority, Membership, MemoryLock, Mode, OwnerId, Page,
-    Release, Renewal, SharedAttempt, StoreError, StoreErrorKind, Ttl,
+    Asker, Attempt, Busy, Capabilities, Claim, DistributedLock, Error, FencingToken, Grant, HoldId,
+    LockClient, LockInfo, LockKey, LockPage, Majority, MemoryLock, Mode, OwnerId, Page, Release,
+    Renewal, StoreError, StoreErrorKind, Ttl,
 };
 
 use simulation::{MS, SECOND, run, timeout};
@@ -24,6 +24,7 @@ fn claim() -> Claim {
         key: "l".parse().unwrap(),
         owner: OwnerId::random(),
         hold: HoldId::random(),
+        mode: Mode::Exclusive,
         ttl: Ttl::from_millis(30_000).unwrap(),
         queue: true,
         asker: Arc::new(Asker::this_process(None).unwrap()),
@@ -181,7 +182,7 @@ fn stale_grant_on_first_store_does_not_block_acquire() {
         let listed = majority.list("", Page::default()).await.unwrap();
         assert_eq!(listed.locks, []);
 
-        let holder = reader();
+        let holder = without_queue();
         acquire(&majority, &holder).await;
         let listed = majority.list("", Page::default()).await.unwrap();
         let owners: Vec<_> = listed
@@ -232,7 +233,7 @@ fn an_outage_is_not_reported_as_busy() {
         for store in &stores[1..] {
             store.close().await.unwrap();
         }
-        let error = majority.try_acquire(&reader()).await.unwrap_err();
+        let error = majority.try_acquire(&without_queue()).await.unwrap_err();
         assert!(error.to_string().contains("1 of 3 stores"), "{error}");
     });
 }
@@ -294,24 +295,31 @@ fn inspect_reports_the_token_of_the_majority() {
         let holder = claim();
         let token = granted_token(&majority, &holder).await.unwrap();
         let larger = FencingToken::new(token.as_u64() + 1).unwrap();
-        let raised = stores[0].try_acquire_above(&holder, Mode::Exclusive, larger);
+        let raised = stores[0].composition().try_acquire_above(&holder, larger);
         let _ = raised.await.unwrap();
         let info = majority.inspect(&holder.key).await.unwrap().unwrap();
         assert_eq!(info.holder.unwrap().token, token);
     });
 }
 
-/// A read request that does not queue.
-fn reader() -> Claim {
+fn without_queue() -> Claim {
     Claim {
         queue: false,
         ..claim()
     }
 }
 
-async fn read(store: &dyn DistributedLock, claim: &Claim) -> Membership {
-    match store.try_acquire_shared(claim, Mode::READ).await.unwrap() {
-        SharedAttempt::Admitted(membership) => membership,
+fn reader() -> Claim {
+    without_queue().with_mode(Mode::READ)
+}
+
+async fn read(store: &dyn DistributedLock, claim: &Claim) -> Grant {
+    match store
+        .try_acquire(&claim.with_mode(Mode::READ))
+        .await
+        .unwrap()
+    {
+        Attempt::Granted(grant) => grant,
         refused => panic!("{refused:?}"),
     }
 }
@@ -324,12 +332,12 @@ fn a_reader_is_not_refused_while_the_stores_have_different_groups() {
         let leaving = reader();
         for (store, token) in stores.iter().zip([30, 20, 10]) {
             let token = FencingToken::new(token).unwrap();
-            let joined = store.try_acquire_above(&leaving, Mode::READ, token);
+            let joined = store.composition().try_acquire_above(&leaving, token);
             let _ = joined.await.unwrap();
         }
         let arriving = reader();
         let (membership, ()) = tokio::join!(biased; read(&majority, &arriving), async {
-            majority.release_shared(&leaving).await.unwrap();
+            majority.release(&leaving).await.unwrap();
         });
         assert_eq!(read(&majority, &reader()).await.token, membership.token);
     });
@@ -349,7 +357,7 @@ fn token_keeps_its_owner_while_last_reader_releases() {
         }
         let arriving = reader();
         let (released, later) =
-            tokio::join!(biased; majority.release_shared(&leaving), read(&majority, &arriving));
+            tokio::join!(biased; majority.release(&leaving), read(&majority, &arriving));
         released.unwrap();
         assert!(
             later.token > earlier.token || later == earlier,
@@ -366,13 +374,13 @@ fn a_slow_reader_gets_the_ticket_of_the_majority() {
         let (slow, first, second) = (reader(), reader(), reader());
         let token = read(&stores[0], &slow).await.token;
         read(&majority, &first).await;
-        majority.release_shared(&first).await.unwrap();
+        majority.release(&first).await.unwrap();
         let earlier = read(&majority, &second).await;
         for store in &stores[1..] {
-            let joined = store.try_acquire_above(&slow, Mode::READ, token);
+            let joined = store.composition().try_acquire_above(&slow, token);
             let _ = joined.await.unwrap();
         }
-        majority.release_shared(&second).await.unwrap();
+        majority.release(&second).await.unwrap();
         assert_eq!(read(&majority, &slow).await, earlier);
     });
 }

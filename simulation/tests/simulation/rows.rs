@@ -12,6 +12,7 @@ fn claim(seconds: u64) -> Claim {
         key: LockKey::new("k").unwrap(),
         owner: OwnerId::random(),
         hold: HoldId::random(),
+        mode: Mode::Exclusive,
         ttl: Ttl::from_millis(seconds * 1000).unwrap(),
         queue: true,
         asker: Arc::new(Asker::this_process(None).unwrap()),
@@ -115,15 +116,15 @@ fn a_batch_does_not_grant_a_request_that_was_canceled_during_its_load() {
         run(move || async move {
             let server = Server::new("sql", engine);
             let (store, watchdog) = (server.connect(), server.connect());
-            let [kept, canceled] = [10; 2].map(claim);
+            let [kept, canceled] = [10; 2].map(|ttl| claim(ttl).with_mode(Mode::READ));
             let mut delay = Some(Fault::Delayed(SECOND));
             server.set_faults(move |_| delay.take());
             let cancel = async {
-                let attempt = store.try_acquire_shared(&canceled, Mode::READ);
+                let attempt = store.try_acquire(&canceled);
                 assert!(timeout(100 * MS, attempt).await.is_none());
-                watchdog.release_shared(&canceled).await.unwrap();
+                watchdog.release(&canceled).await.unwrap();
             };
-            let (attempt, ()) = tokio::join!(store.try_acquire_shared(&kept, Mode::READ), cancel);
+            let (attempt, ()) = tokio::join!(store.try_acquire(&kept), cancel);
             let _ = attempt.unwrap();
             let members = server.view(&kept.key).members;
             assert_eq!(

@@ -147,6 +147,7 @@ impl Decorator for BrokenSets {
                 token: FencingToken::new(u64::MAX).unwrap(),
                 ttl: claim.ttl,
                 holds: 1,
+                founder: None,
             })
         }))
     }

@@ -7,8 +7,8 @@ mod faulty;
 use std::{sync::Arc, time::Duration};
 
 use lock_core::{
-    Attempt, Claim, DistributedLock, Error, FencingToken, LockClient, MemoryLock, Mode, Renewal,
-    SharedAttempt, StoreError, Ttl,
+    Attempt, Claim, DistributedLock, Error, FencingToken, LockClient, MemoryLock, Renewal,
+    StoreError, Ttl,
     store::{Decorated, Decorator, async_trait},
 };
 use simulation::{Join, MS, Process, now, sleep, sleep_until};
@@ -105,11 +105,11 @@ impl Decorator for ShortLeases {
         &self,
         store: &dyn DistributedLock,
         claim: &Claim,
-        mode: Mode,
         token: FencingToken,
-    ) -> Result<SharedAttempt, StoreError> {
+    ) -> Result<Attempt, StoreError> {
         store
-            .try_acquire_above(&shortened(claim), mode, token)
+            .composition()
+            .try_acquire_above(&shortened(claim), token)
             .await
     }
 

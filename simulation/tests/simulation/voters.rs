@@ -3,8 +3,8 @@
 use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
 use lock_core::{
-    Asker, Both, Claim, DistributedLock, Error, FencingToken, Handoff, HoldId, LockClient, LockKey,
-    Majority, Mode, OwnerId, SharedAttempt, TokenOffset, Ttl,
+    Asker, Attempt, Both, Claim, DistributedLock, Error, FencingToken, Handoff, HoldId, LockClient,
+    LockKey, Majority, Mode, OwnerId, TokenOffset, Ttl,
 };
 use simulation::{Engine, Fault, MS, Operation, SECOND, Server, now, run, sleep, timeout};
 
@@ -34,6 +34,7 @@ pub(crate) fn claim() -> Claim {
         key: key(),
         owner: OwnerId::random(),
         hold: HoldId::random(),
+        mode: Mode::Exclusive,
         ttl: Ttl::new(TTL).unwrap(),
         queue: false,
         asker: Arc::new(Asker::this_process(None).unwrap()),
@@ -52,8 +53,12 @@ pub(crate) async fn token_in(server: &Server) -> Option<FencingToken> {
 /// Grants a request in one server, with at least this token.
 pub(crate) async fn vote(server: &Server, claim: &Claim, mode: Mode, token: u64) {
     let (store, token) = (server.connect(), FencingToken::new(token).unwrap());
-    let attempt = store.try_acquire_above(claim, mode, token).await.unwrap();
-    assert!(matches!(attempt, SharedAttempt::Admitted(_)));
+    let attempt = store
+        .composition()
+        .try_acquire_above(&claim.with_mode(mode), token)
+        .await
+        .unwrap();
+    assert!(matches!(attempt, Attempt::Granted(_)));
 }
 
 /// Force-releases the lock on one server, where another client then acquires it with a larger token and releases it.
@@ -297,9 +302,9 @@ fn vote_restored_during_downgrade_is_kept() {
         servers[2].set_faults(move |it| delay.take_if(|_| it.operation == Operation::Acquire));
         let _ = store(&servers).renew(&holder).await.unwrap();
         sleep(100 * MS).await;
-        let downgrade = [(holder, Mode::READ)];
+        let downgrade = [holder.with_mode(Mode::READ)];
         let _ = store(&servers)
-            .renew_shared(&downgrade)
+            .renew_all(&downgrade)
             .await
             .remove(0)
             .unwrap();
@@ -366,14 +371,20 @@ fn readers_get_one_ticket_whichever_servers_answer() {
 }
 
 #[test]
-fn renew_shared_ignores_token_of_minority() {
+fn shared_renewal_ignores_token_of_minority() {
     run(async || {
         let (servers, reader) = (voters(), claim());
         vote(&servers[0], &reader, Mode::READ, 20).await;
         vote(&servers[1], &reader, Mode::READ, 10).await;
         set_down(&servers[2], true);
-        let renewals = store(&servers).renew_shared(&[(reader, Mode::READ)]).await;
-        let Ok(lock_core::SharedRenewal::Renewed(membership)) = &renewals[0] else {
+        let renewals = store(&servers)
+            .renew_all(&[reader.with_mode(Mode::READ)])
+            .await;
+        let Ok(lock_core::Renewal::Renewed {
+            grant: Some(membership),
+            ..
+        }) = &renewals[0]
+        else {
             panic!("{renewals:?}");
         };
         assert_eq!(membership.token.as_u64(), 10);
@@ -419,7 +430,7 @@ fn restored_vote_does_not_adopt_token_that_no_reader_has() {
             vote(server, &founder, Mode::READ, 10).await;
         }
         let third = servers[2].connect();
-        third.release_shared(&founder).await.unwrap();
+        third.release(&founder.with_mode(Mode::READ)).await.unwrap();
         let long = client(&servers).read("k").await.unwrap();
         let (ticket, first) = (long.ticket(), servers[0].connect());
         assert!(first.force_release(&key(), None).await.unwrap());
@@ -439,8 +450,11 @@ fn renewal_keeps_token_of_grant_while_servers_disagree() {
             vote(server, &reader, Mode::READ, token).await;
         }
         let store = store(&servers);
-        let granted = store.try_acquire_shared(&reader, Mode::READ).await.unwrap();
-        let SharedAttempt::Admitted(granted) = granted else {
+        let granted = store
+            .try_acquire(&reader.with_mode(Mode::READ))
+            .await
+            .unwrap();
+        let Attempt::Granted(granted) = granted else {
             panic!("{granted:?}");
         };
         let upgrade = Claim {
@@ -449,8 +463,12 @@ fn renewal_keeps_token_of_grant_while_servers_disagree() {
         };
         vote(&servers[1], &upgrade, Mode::Exclusive, 30).await;
         servers[1].connect().release(&upgrade).await.unwrap();
-        let renewals = store.renew_shared(&[(reader, Mode::READ)]).await;
-        let Ok(lock_core::SharedRenewal::Renewed(renewed)) = &renewals[0] else {
+        let renewals = store.renew_all(&[reader.with_mode(Mode::READ)]).await;
+        let Ok(lock_core::Renewal::Renewed {
+            grant: Some(renewed),
+            ..
+        }) = &renewals[0]
+        else {
             panic!("{renewals:?}");
         };
         assert_eq!(renewed, &granted);
@@ -607,7 +625,7 @@ fn majority_rejects_semaphores() {
         let mode = Mode::shared(NonZeroU32::MIN, NonZeroU32::new(2).unwrap());
         assert!(
             store(&voters())
-                .try_acquire_shared(&claim(), mode)
+                .try_acquire(&claim().with_mode(mode))
                 .await
                 .is_err()
         );

@@ -2,7 +2,7 @@
 
 use std::{io::Write, sync::Arc, time::Duration};
 
-use lock_core::{Attempt, Busy, DistributedLock, LockClient, StoreError, Wait};
+use lock_core::{Attempt, Busy, DistributedLock, LockClient, Mode, StoreError, Wait};
 use lock_sqlite::{SqliteLock, SqliteLockBuilder};
 
 type BoxError = Box<dyn std::error::Error>;
@@ -147,6 +147,7 @@ fn claim(key: &str) -> Result<lock_core::Claim, BoxError> {
         key: key.parse()?,
         owner: lock_core::OwnerId::random(),
         hold: lock_core::HoldId::random(),
+        mode: Mode::Exclusive,
         ttl: lock_core::Ttl::from_millis(600_000)?,
         queue: false,
         asker: Arc::new(lock_core::Asker::this_process(None)?),

@@ -126,7 +126,12 @@ mod tests {
             for (writer, reader) in [(&full, &full_reader), (&bare, &bare_reader)] {
                 if index < 2 || writer == &full {
                     drop(store.try_acquire(writer).await.unwrap());
-                    drop(store.try_acquire_shared(reader, Mode::READ).await.unwrap());
+                    drop(
+                        store
+                            .try_acquire(&reader.with_mode(Mode::READ))
+                            .await
+                            .unwrap(),
+                    );
                 }
             }
         }

@@ -236,7 +236,7 @@ async fn token_of_attempt_in_flight_exceeds_that_of_lost_grant() {
     near.set_limit(&key("k"), NonZeroU32::new(5)).await.unwrap();
     let earlier = claim_for("k", 600_000);
     join(&far, &earlier, Mode::READ).await;
-    far.release_shared(&earlier).await.unwrap();
+    far.release(&earlier.with_mode(Mode::READ)).await.unwrap();
     pair.wait_for_replay().await;
     pair.stop_replication().await;
 

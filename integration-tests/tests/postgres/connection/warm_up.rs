@@ -8,17 +8,17 @@ use lock_postgres::SchemaMode;
 
 use crate::support::{Fixture, claim_for, grant_of};
 
-/// Connects, and returns how many times that ran the row-locking statement.
-async fn row_lookups_while_connecting(fixture: &Fixture) -> i64 {
+/// Returns whether a store connects, and how many times the attempt ran the row-locking statement.
+async fn row_lookups_while_connecting(fixture: &Fixture) -> (bool, i64) {
     fixture
         .server
         .sql("SELECT pg_stat_statements_reset()")
         .await;
     let builder = fixture.builder().schema_mode(SchemaMode::Check);
-    builder.connect().await.unwrap();
+    let is_connected = builder.connect().await.is_ok();
     let calls = "SELECT coalesce(sum(calls), 0)::bigint FROM pg_stat_statements
                  WHERE NOT toplevel AND query LIKE '%FOR UPDATE SKIP LOCKED%'";
-    fixture.server.value(calls).await
+    (is_connected, fixture.server.value(calls).await)
 }
 
 #[tokio::test]
@@ -34,14 +34,13 @@ async fn connect_runs_only_table_owners_functions_and_writes_nothing() {
 
     let next_transaction = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text";
     let before: String = server.value(next_transaction).await;
-    assert_eq!(row_lookups_while_connecting(&fixture).await, 1);
+    assert_eq!(row_lookups_while_connecting(&fixture).await, (true, 1));
     assert_eq!(server.value::<String>(next_transaction).await, before);
 
-    let functions = ["run_v2", "share_v3", "share_v4"].map(|name| fixture.table(name));
-    let give_away = functions.map(|name| format!("ALTER FUNCTION {name} OWNER TO stranger;"));
-    let give_away = format!("CREATE ROLE stranger; {}", give_away.concat());
+    let share = fixture.table("share_v4");
+    let give_away = format!("CREATE ROLE stranger; ALTER FUNCTION {share} OWNER TO stranger");
     server.sql(&give_away).await;
-    assert_eq!(row_lookups_while_connecting(&fixture).await, 0);
+    assert_eq!(row_lookups_while_connecting(&fixture).await, (false, 0));
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use integration_tests::{proxy::Proxy, servers::redis::RedisServer};
-use lock_core::{DistributedLock, Mode, Release, SharedRenewal};
+use lock_core::{DistributedLock, Mode, Release, Renewal};
 use lock_redis::RedisLock;
 use tokio::time::sleep;
 
@@ -182,20 +182,20 @@ async fn concurrent_renewals_share_wait_commands() {
     let servers = Pair::start().await;
     let store = open(&format!("{}?acks=1", servers.old.url())).await;
     let readers: Vec<_> = (0..300)
-        .map(|n| (with_ttl(claim(&format!("l {n}")), 600_000), Mode::READ))
+        .map(|n| with_ttl(claim(&format!("l {n}")), 600_000).with_mode(Mode::READ))
         .collect();
     let plain = open(&servers.old.url()).await;
-    for (reader, mode) in &readers {
-        let _ = plain.try_acquire_shared(reader, *mode).await.unwrap();
+    for reader in &readers {
+        let _ = plain.try_acquire(reader).await.unwrap();
     }
     eventually("the replica acknowledges", async || {
-        store.renew_shared(&readers[..1]).await[0].is_ok()
+        store.renew_all(&readers[..1]).await[0].is_ok()
     })
     .await;
     let before = servers.old.calls("wait");
-    for renewal in store.renew_shared(&readers).await {
+    for renewal in store.renew_all(&readers).await {
         assert!(
-            matches!(renewal, Ok(SharedRenewal::Renewed(_))),
+            matches!(renewal, Ok(Renewal::Renewed { grant: Some(_), .. })),
             "{renewal:?}"
         );
     }
@@ -208,7 +208,7 @@ async fn concurrent_renewals_share_wait_commands() {
     );
 
     servers.new.pause();
-    let unconfirmed = store.renew_shared(&readers[..10]).await;
+    let unconfirmed = store.renew_all(&readers[..10]).await;
     assert!(unconfirmed.iter().all(Result::is_err), "{unconfirmed:?}");
 }
 

@@ -336,12 +336,17 @@ async fn write_vote_is_restored_beside_read_of_its_owner() {
         members.first().map(|member| member.holds)
     };
     granted(&*store, &write).await;
-    drop(store.try_acquire_shared(&read, Mode::READ).await.unwrap());
+    drop(
+        store
+            .try_acquire(&read.with_mode(Mode::READ))
+            .await
+            .unwrap(),
+    );
     eventually("the server has both holds", async || {
         holds().await == Some(2)
     })
     .await;
-    first.release_shared(&write).await.unwrap();
+    first.release(&write.with_mode(Mode::READ)).await.unwrap();
     eventually("the vote is restored", async || {
         let renewal = store.renew(&write).await.unwrap();
         assert!(matches!(renewal, Renewal::Renewed { .. }), "{renewal:?}");
@@ -356,11 +361,11 @@ async fn joining_grant_adopts_largest_token() {
     let servers = durable_servers();
     let client = client_of(&servers).await;
     for (key, mode) in [("l", Mode::Exclusive), ("shared", Mode::READ)] {
-        let earlier = claim(key);
+        let earlier = claim(key).with_mode(mode);
         let tokens = [30, 10, 20].map(|token| FencingToken::new(token).unwrap());
         for (server, token) in servers.iter().zip(tokens) {
             let store = single_server_store(server).await;
-            let attempt = store.try_acquire_above(&earlier, mode, token);
+            let attempt = store.composition().try_acquire_above(&earlier, token);
             let _ = attempt.await.unwrap();
             let request = store.request_release(&earlier.key, None, "please");
             request.await.unwrap();
@@ -403,7 +408,11 @@ async fn restarted_server_does_not_confirm_stale_token() {
             with_ttl(claim(key), 600_000),
             FencingToken::new(10).unwrap(),
         );
-        let _ = first.try_acquire_above(&late, mode, token).await.unwrap();
+        let _ = first
+            .composition()
+            .try_acquire_above(&late.with_mode(mode), token)
+            .await
+            .unwrap();
         let request = if mode.is_exclusive() {
             client.lock(key).owner(late.owner)
         } else {

@@ -9,9 +9,7 @@ use integration_tests::{
     proxy::Proxy,
     servers::{cluster::RedisCluster, redis::RedisServer},
 };
-use lock_core::{
-    DistributedLock, LockClient, Mode, Page, Release, Renewal, Severity, SharedRenewal,
-};
+use lock_core::{DistributedLock, LockClient, Mode, Page, Release, Renewal, Severity};
 use lock_redis::RedisLock;
 use tokio::time::{sleep, timeout};
 
@@ -260,22 +258,17 @@ async fn shared_locks_work_during_slot_migration() {
     let store = open(&cluster.url()).await;
     let (from, slot) = cluster.locate("l");
     let to = (from + 1) % 3;
-    let readers = [(); 2].map(|()| (with_ttl(claim("l"), 60_000), Mode::READ));
-    for (reader, mode) in &readers {
-        let _ = store.try_acquire_shared(reader, *mode).await.unwrap();
+    let readers = [(); 2].map(|()| with_ttl(claim("l"), 60_000).with_mode(Mode::READ));
+    for reader in &readers {
+        let _ = store.try_acquire(reader).await.unwrap();
     }
-    let key = &readers[0].0.key;
+    let key = &readers[0].key;
     store.request_release(key, None, "please").await.unwrap();
-    let expected = store.renew_shared(&readers).await.remove(0).unwrap();
-    let longer = readers
-        .clone()
-        .map(|(reader, mode)| (with_ttl(reader, 600_000), mode));
+    let expected = store.renew_all(&readers).await.remove(0).unwrap();
+    let longer = readers.clone().map(|reader| with_ttl(reader, 600_000));
     cluster.begin_move(&slot, from, to);
     for _ in 0..5 {
-        assert_eq!(
-            store.renew_shared(&readers).await.remove(0).unwrap(),
-            expected
-        );
+        assert_eq!(store.renew_all(&readers).await.remove(0).unwrap(), expected);
         assert_eq!(
             store.list("", Page::default()).await.unwrap().locks.len(),
             1
@@ -286,8 +279,8 @@ async fn shared_locks_work_during_slot_migration() {
     let migration = findings.iter().find(|it| it.subject == "migration");
     assert_eq!(migration.unwrap().severity, Severity::Warning);
 
-    let _ = store.renew_shared(&longer[..1]).await.remove(0).unwrap();
-    let released = store.release_shared(&readers[1].0).await.unwrap();
+    let _ = store.renew_all(&longer[..1]).await.remove(0).unwrap();
+    let released = store.release(&readers[1]).await.unwrap();
     assert_eq!(released, Release::Released { holds: 0 });
     cluster.end_move(&slot, from, to);
     let members = store.inspect_group(key).await.unwrap().members;
@@ -295,12 +288,12 @@ async fn shared_locks_work_during_slot_migration() {
         members.len() == 1 && members[0].remaining > ms(60_000),
         "{members:?}"
     );
-    let renewals = store.renew_shared(&readers).await;
+    let renewals = store.renew_all(&readers).await;
     assert!(matches!(
         renewals[..],
         [
-            Ok(SharedRenewal::Renewed(_)),
-            Ok(SharedRenewal::Gone { .. })
+            Ok(Renewal::Renewed { grant: Some(_), .. }),
+            Ok(Renewal::Gone { .. })
         ]
     ));
 

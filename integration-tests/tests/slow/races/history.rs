@@ -13,7 +13,7 @@ use std::{
 use integration_tests::claims::ms;
 use lock_core::{
     Attempt, Busy, Claim, DistributedLock, FencingToken, GroupInfo, HoldId, LockKey, Mode, OwnerId,
-    Release, Renewal, SharedRenewal, Sharing, StoreError, Ttl, admitted,
+    Release, Renewal, Sharing, StoreError, Ttl, admitted,
 };
 use parking_lot::{Mutex, MutexGuard};
 
@@ -458,10 +458,7 @@ impl History {
             (own.is_attempting, own.may_be_forced) = (true, may_be_forced);
             (own.clone(), floor, Instant::now())
         };
-        let attempt = match mode {
-            Mode::Exclusive => store.try_acquire(&claim).await,
-            _ => store.try_acquire_shared(&claim, mode).await.map(Into::into),
-        };
+        let attempt = store.try_acquire(&claim.with_mode(mode)).await;
         let mut state = self.replied(name, &attempt);
         let (attempt, own, now) = (attempt?, state.request(name), Instant::now());
         own.is_attempting = false;
@@ -507,8 +504,11 @@ impl History {
                 Renewal::Renewed { ttl, .. } => Some((ttl, None)),
                 Renewal::Gone { .. } => None,
             }),
-            _ => match store.renew_shared(&[(claim, mode)]).await.remove(0) {
-                Ok(SharedRenewal::Renewed(member)) => Ok(Some((member.ttl, Some(member.token)))),
+            _ => match store.renew_all(&[claim.with_mode(mode)]).await.remove(0) {
+                Ok(Renewal::Renewed {
+                    grant: Some(member),
+                    ..
+                }) => Ok(Some((member.ttl, Some(member.token)))),
                 gone => gone.map(|_| None),
             },
         };
@@ -551,7 +551,7 @@ impl History {
         };
         let release = match before.mode {
             Mode::Exclusive => store.release(&before.claim).await,
-            _ => store.release_shared(&before.claim).await,
+            _ => store.release(&before.claim.with_mode(Mode::READ)).await,
         };
         let mut state = self.replied(name, &release);
         let (release, own) = (release?, state.request(name));

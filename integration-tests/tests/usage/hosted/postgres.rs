@@ -1,11 +1,15 @@
-use integration_tests::servers::{pgbouncer::PgBouncer, postgres::PostgresServer};
+use integration_tests::{
+    program::postgres_schema,
+    servers::{pgbouncer::PgBouncer, postgres::PostgresServer},
+};
 use lock_core::{DistributedLock, Severity};
 use lock_postgres::{Pooler, PostgresLock};
 
 use super::{UNKNOWN_ERROR, assert_connect_fails, distlock, waiters_outlast_unknown_errors};
 
-const FUNCTIONS: &str =
-    "SELECT array_agg(proname::text ORDER BY proname) FROM pg_proc WHERE proname LIKE 'distlock%'";
+/// The functions that this version calls.
+const FUNCTIONS: &str = "SELECT array_agg(proname::text ORDER BY proname) FROM pg_proc
+    WHERE proname LIKE 'distlock%' AND proname <> 'distlock_run_v1'";
 
 /// Poolers report their own failures as `internal_error`.
 #[tokio::test]
@@ -78,22 +82,9 @@ async fn open_restores_dropped_functions() {
 }
 
 #[tokio::test]
-async fn running_client_falls_back_to_older_functions() {
-    let server = PostgresServer::start();
-    let client = distlock::connect(&server.url()).await.unwrap();
-    let reader = client.read("shared").await.unwrap();
-    server
-        .sql("DROP FUNCTION distlock_run_v4, distlock_share_v4")
-        .await;
-    reader.renew(reader.ttl()).await.unwrap();
-    client.lock("k").with(async |_| ()).await.unwrap();
-    reader.release().await.unwrap();
-}
-
-#[tokio::test]
 async fn migration_assigns_new_objects_to_table_owner() {
     let schema = include_str!("../../../../lock-postgres/sql/schema.sql");
-    let (first_version, _) = schema.split_once("\n-- Step 2").unwrap();
+    let first_version = postgres_schema(1);
     let server = PostgresServer::start();
     server
         .sql("CREATE ROLE app; CREATE ROLE visitor LOGIN IN ROLE app")

@@ -9,7 +9,7 @@ use std::{
 
 use distlock::{
     Asker, Attempt, Claim, DistributedLock, Error, Fairness, Finding, HoldId, LockClient, LockKey,
-    OwnerId, Renewal, Sharing, Ttl,
+    Mode, OwnerId, Renewal, Sharing, Ttl,
 };
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
@@ -211,6 +211,7 @@ fn claim(store: &dyn DistributedLock, key: LockKey) -> Result<Claim, Error> {
         // A client also derives the owner ID from the hold ID if the call has no explicit owner.
         owner: OwnerId::from_u128(hold.as_u128()),
         hold,
+        mode: Mode::Exclusive,
         ttl: Ttl::new(TTL)?.min(store.capabilities().max_ttl),
         queue: false,
         asker: Arc::new(Asker::this_process(Some(LABEL))?),

@@ -10,6 +10,7 @@ use super::is_renewal;
 use crate::{
     backend::Boxed,
     host::{self, Instant},
+    timing::SUSPECT_AFTER,
 };
 
 /// How long a connection may be silent before it has to prove that it is alive. Firewalls drop idle connections
@@ -20,10 +21,6 @@ pub const MAX_SILENCE: Duration = Duration::from_secs(5);
 
 /// The shortest idle timeout of MySQL (`wait_timeout`) and Redis (`timeout`).
 const MAX_SILENCE_BEFORE_RELEASE: Duration = Duration::from_secs(1);
-
-/// How long a request may be unanswered before its connection is pinged, and a ping or a renewal before a
-/// replacement is opened.
-pub const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 
 /// The kind of request that is about to be sent on an idle connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

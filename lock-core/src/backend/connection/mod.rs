@@ -1,28 +1,29 @@
 //! The rules that the connections of all stores follow; see "Connections" in ARCHITECTURE.md.
 //!
-//! Read `idle.rs` first, which detects dead connections. `attempts.rs` and `pacer.rs` open new ones, and `renewals.rs`
-//! exempts renewals from timeouts. `socket.rs` notices a closed connection while it is idle.
+//! Read `idle.rs` first, which detects dead connections. `attempts.rs` and `pacer.rs` open new ones.
+//! `socket.rs` notices a closed connection while it is idle.
 
 mod addresses;
 mod attempts;
 pub mod certificates;
 mod idle;
 mod pacer;
-mod renewals;
 mod rotation;
 mod socket;
 pub mod tls;
 
-pub(crate) use self::renewals::as_renewal;
 pub use self::{
     addresses::{Addresses, LOOKUP_TIMEOUT},
     attempts::Attempts,
-    idle::{IdleCheck, MAX_SILENCE, NextRequest, SUSPECT_AFTER, check_idle},
+    idle::{IdleCheck, MAX_SILENCE, NextRequest, check_idle},
     pacer::{Pacer, listener_pause},
-    renewals::{PendingRenewals, is_renewal, reply_timeout},
     socket::SocketWatch,
 };
 use crate::{StoreError, StoreErrorKind, host::contain};
+pub use crate::{
+    store::exemption::{PendingRenewals, is_renewal, reply_timeout},
+    timing::SUSPECT_AFTER,
+};
 pub use rotation::Rotation;
 
 /// Creates the error for a server that did not answer in time. The client prefers to report any other error.

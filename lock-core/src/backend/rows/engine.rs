@@ -11,7 +11,7 @@ use async_trait::async_trait;
 
 use super::{Capacity, Change, Group, LockState, Outcome, Queue, QueueUpdate};
 use crate::{
-    Claim, FencingToken, HoldId, LockKey, Mode, OwnerId, Release, SharedRenewal, StoreError, Ttl,
+    Claim, FencingToken, HoldId, LockKey, Mode, OwnerId, Release, Renewal, StoreError, Ttl,
     backend::{KeyBatcher, jitter},
     host::{Instant, sleep},
 };
@@ -127,12 +127,7 @@ pub trait Rows: fmt::Debug + Send + Sync + 'static {
     ///
     /// Such renewals must not make [`Rows::store_if_unchanged`] fail either, or they would starve all other changes of
     /// a large group. That write keeps the longer lease of each member.
-    async fn extend(
-        &self,
-        _claim: &Claim,
-        _mode: Mode,
-        _ttl: Ttl,
-    ) -> Result<Option<Outcome>, StoreError> {
+    async fn extend(&self, _claim: &Claim, _ttl: Ttl) -> Result<Option<Outcome>, StoreError> {
         Ok(None)
     }
 
@@ -221,27 +216,22 @@ impl<R: Rows> RowEngine<R> {
         self.batches.send(key.clone(), request, serve).await
     }
 
-    /// Extends the lease of one hold, and downgrades it if `mode` is smaller.
-    pub async fn renew(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        ttl: Ttl,
-    ) -> Result<SharedRenewal, StoreError> {
-        let extended = match mode {
-            Mode::Shared { .. } => self.rows.extend(claim, mode, ttl).await?,
+    /// Extends the lease of one hold, and downgrades it if the request's mode is smaller.
+    pub async fn renew(&self, claim: &Claim, ttl: Ttl) -> Result<Renewal, StoreError> {
+        let extended = match claim.mode {
+            Mode::Shared { .. } => self.rows.extend(claim, ttl).await?,
             Mode::Exclusive => None,
         };
         let outcome = match extended {
             Some(outcome) => outcome,
             None => {
-                self.change(&claim.key, Change::Renew(claim.clone(), mode, ttl))
+                self.change(&claim.key, Change::Renew(claim.clone(), ttl))
                     .await?
             }
         };
         Ok(match outcome {
-            Outcome::Member(membership) => SharedRenewal::Renewed(membership),
-            outcome => SharedRenewal::Gone {
+            Outcome::Member(membership) => membership.renewed(claim),
+            outcome => Renewal::Gone {
                 taken_over: outcome == Outcome::Gone { taken_over: true },
             },
         })

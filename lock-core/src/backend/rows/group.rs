@@ -11,8 +11,9 @@ use std::{
 
 use smallvec::SmallVec;
 
+use super::membership::Membership;
 use crate::{
-    Asker, Claim, FencingToken, HoldId, Holder, Member, Membership, Mode, Moment, OwnerId, Ttl,
+    Asker, Claim, FencingToken, HoldId, Holder, Member, Mode, Moment, OwnerId, Ttl,
     types::mode::admitted_beside,
 };
 
@@ -139,7 +140,6 @@ impl Group {
     pub fn enter(
         &mut self,
         claim: &Claim,
-        mode: Mode,
         ttl: Ttl,
         token: FencingToken,
         now: Moment,
@@ -158,26 +158,21 @@ impl Group {
             self.members.len() - 1
         });
         let member = &mut self.members[index];
-        if mode.is_exclusive() && !member.holds.is_empty() && !member.mode().is_exclusive() {
+        if claim.mode.is_exclusive() && !member.holds.is_empty() && !member.mode().is_exclusive() {
             // A new token fences off former members, which still have the old one.
             (self.token, self.founder, self.revocation) = (token, claim.owner, None);
             member.revocation = None;
         }
-        self.grant(index, claim.hold, mode, ttl, now)
+        self.grant(index, claim.hold, claim.mode, ttl, now)
     }
 
-    /// Extends the lease of a hold, and downgrades it if `mode` is smaller.
-    pub fn renew(
-        &mut self,
-        claim: &Claim,
-        mode: Mode,
-        ttl: Ttl,
-        now: Moment,
-    ) -> Option<Membership> {
-        let is_match =
-            |member: &GroupMember| member.owner == claim.owner && member.has(claim.hold, mode);
+    /// Extends the lease of a hold, and downgrades it if the request's mode is smaller.
+    pub fn renew(&mut self, claim: &Claim, ttl: Ttl, now: Moment) -> Option<Membership> {
+        let is_match = |member: &GroupMember| {
+            member.owner == claim.owner && member.has(claim.hold, claim.mode)
+        };
         let index = self.members.iter().position(is_match)?;
-        Some(self.grant(index, claim.hold, mode, ttl, now))
+        Some(self.grant(index, claim.hold, claim.mode, ttl, now))
     }
 
     /// Ends a member's lease within the TTL of `claim`, if that is its only hold. Returns whether it is.
@@ -195,15 +190,10 @@ impl Group {
 
     /// Returns the membership of a hold that has exactly this mode, if its lease lasts for `ttl` after `start`. This
     /// confirms a renewal that the server has made.
-    pub fn confirm(
-        &self,
-        claim: &Claim,
-        mode: Mode,
-        ttl: Ttl,
-        start: Moment,
-    ) -> Option<Membership> {
+    pub fn confirm(&self, claim: &Claim, ttl: Ttl, start: Moment) -> Option<Membership> {
         let member = self.find(claim.owner)?;
-        if !member.holds.contains(&(claim.hold, mode)) || member.expires < start + ttl.as_duration()
+        if !member.holds.contains(&(claim.hold, claim.mode))
+            || member.expires < start + ttl.as_duration()
         {
             return None;
         }

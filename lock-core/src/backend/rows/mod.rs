@@ -6,6 +6,7 @@
 mod engine;
 mod grant;
 mod group;
+mod membership;
 mod modes;
 mod queue;
 mod state;
@@ -14,6 +15,7 @@ mod sweep;
 pub use engine::{FRONT, Focus, RowEngine, Rows, Sent, Tried, Update, Written, outcome_unknown};
 pub use grant::change_grant;
 pub use group::{Group, GroupMember, fits, larger, next, shared_asker, sole_member};
+pub use membership::Membership;
 pub use modes::{Modes, may_be_upgrade};
 pub use queue::{Capacity, Queue, QueueUpdate, RequestId, request_id};
 pub use state::{

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Change, LockState, Outcome, Queued, millis, moment, permits};
-use crate::{Claim, HoldId, Mode, OwnerId};
+use crate::{Claim, HoldId, OwnerId};
 
 /// Identifies a hold or a waiter. It includes the owner, so that another owner's request cannot affect the hold.
 pub type RequestId = (OwnerId, HoldId);
@@ -72,21 +72,21 @@ impl Queue {
         capacity: Capacity,
         update: &mut QueueUpdate,
     ) -> Outcome {
-        if let Change::Enter(claim, mode, _) = change
+        if let Change::Enter(claim, _) = change
             && capacity.excludes(state, claim.hold)
-            && state.admits(claim, *mode)
+            && state.admits(claim)
         {
             return state.refusal(change);
         }
         let has_room = state.waiters().len() < capacity.waiters;
         let outcome = state.change(change);
         match (change, &outcome) {
-            (Change::Enter(claim, mode, _), Outcome::Busy { has_queued, .. })
+            (Change::Enter(claim, _), Outcome::Busy { has_queued, .. })
                 if claim.queue && (has_room || *has_queued) =>
             {
                 update.waiting.push(request_id(claim));
                 if !(*has_queued && self.is_fresh(state, claim)) {
-                    update.joining.push(self.join(state, claim, *mode));
+                    update.joining.push(self.join(state, claim));
                 }
                 return state.refusal(change);
             }
@@ -107,12 +107,12 @@ impl Queue {
             .any(|it| it.hold == claim.hold && moment(it.alive_until) > state.now + self.refresh_at)
     }
 
-    fn join(&mut self, state: &mut LockState, claim: &Claim, mode: Mode) -> Queued {
+    fn join(&mut self, state: &mut LockState, claim: &Claim) -> Queued {
         let queued = Queued {
             seq: self.next_seq,
             owner: claim.owner,
             hold: claim.hold,
-            permits: permits(mode),
+            permits: permits(claim.mode),
             asker: claim.asker.clone(),
             since: millis(state.now),
             alive_until: millis(state.now + self.lease),

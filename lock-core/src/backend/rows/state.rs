@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{FRONT, Group, GroupMember, fits, next};
 use crate::{
-    Asker, Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey,
-    Membership, Mode, Moment, OwnerId, Ttl, Waiter,
+    Asker, Busy, Claim, FencingToken, GroupInfo, GroupWaiter, HoldId, LockInfo, LockKey, Mode,
+    Moment, OwnerId, Ttl, Waiter, backend::Membership,
 };
 
 /// A snapshot of a lock.
@@ -39,10 +39,10 @@ pub struct LockState {
 /// A change of the holders of a lock.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// Acquires the lock in this mode, if possible.
-    Enter(Claim, Mode, Ttl),
-    /// Extends the lease of a hold, and downgrades the hold if this mode is smaller.
-    Renew(Claim, Mode, Ttl),
+    /// Acquires the lock if possible.
+    Enter(Claim, Ttl),
+    /// Extends the lease of a hold, and downgrades the hold if the request's mode is smaller.
+    Renew(Claim, Ttl),
     /// Shortens the lease of an owner's only hold to the request's TTL.
     Shorten(Claim),
     /// Releases a hold.
@@ -291,8 +291,8 @@ impl LockState {
     /// Applies a change, or returns its refusal.
     pub fn change(&mut self, change: &Change) -> Outcome {
         let changed = match change {
-            Change::Enter(claim, mode, ttl) => self.enter(claim, *mode, *ttl).map(Outcome::Member),
-            Change::Renew(claim, mode, ttl) => self.renew(claim, *mode, *ttl).map(Outcome::Member),
+            Change::Enter(claim, ttl) => self.enter(claim, *ttl).map(Outcome::Member),
+            Change::Renew(claim, ttl) => self.renew(claim, *ttl).map(Outcome::Member),
             Change::Shorten(claim) => {
                 if let Some(group) = &mut self.group {
                     group.shorten(claim, self.now + MILLISECOND);
@@ -325,9 +325,9 @@ impl LockState {
     /// The reply to a change that cannot be made.
     pub fn refusal(&self, change: &Change) -> Outcome {
         match change {
-            Change::Enter(claim, mode, _) => Outcome::Busy {
-                busy: self.busy(claim, *mode),
-                has_queued: self.has_queued(claim, *mode),
+            Change::Enter(claim, _) => Outcome::Busy {
+                busy: self.busy(claim),
+                has_queued: self.has_queued(claim),
             },
             Change::Renew(claim, ..) => {
                 let group = self.group.as_ref();
@@ -339,28 +339,28 @@ impl LockState {
     }
 
     /// Whether a request is queued in this mode.
-    fn has_queued(&self, claim: &Claim, mode: Mode) -> bool {
-        let request = (claim.owner, claim.hold, mode);
+    fn has_queued(&self, claim: &Claim) -> bool {
+        let request = (claim.owner, claim.hold, claim.mode);
         let mut all = self.queue().chain(&self.beyond_front);
         all.any(|queued| queued.claim() == request)
     }
 
     /// Whether a request can be granted now.
-    pub fn admits(&self, claim: &Claim, mode: Mode) -> bool {
+    pub fn admits(&self, claim: &Claim) -> bool {
         // Waiters that were not read may be writers.
         let unread = (self.unread > 0).then_some((None, Mode::Exclusive));
         let all = self.queue().map(|it| (Some(it.hold), it.claim().2));
         let ahead = all.chain(unread);
         let ahead = ahead.take_while(|(hold, _)| *hold != Some(claim.hold));
-        let ahead = ahead.map(|(_, mode)| mode);
+        let ahead = ahead.map(|(_, other)| other);
         match &self.group {
-            Some(group) => group.admits((claim.owner, claim.hold, mode), ahead, self.limit),
-            None => fits([], ahead, mode, self.limit),
+            Some(group) => group.admits((claim.owner, claim.hold, claim.mode), ahead, self.limit),
+            None => fits([], ahead, claim.mode, self.limit),
         }
     }
 
-    fn enter(&mut self, claim: &Claim, mode: Mode, ttl: Ttl) -> Option<Membership> {
-        if !self.admits(claim, mode) {
+    fn enter(&mut self, claim: &Claim, ttl: Ttl) -> Option<Membership> {
+        if !self.admits(claim) {
             return None;
         }
         self.waiters.retain(|queued| queued.hold != claim.hold);
@@ -368,7 +368,7 @@ impl LockState {
         let group = self
             .group
             .get_or_insert_with(|| Group::new(token, claim.owner, now));
-        let membership = group.enter(claim, mode, ttl, token, now);
+        let membership = group.enter(claim, ttl, token, now);
         if membership.token == token {
             // A later change of the same batch may start another grant.
             self.next_token = FencingToken::new(token.as_u64().saturating_add(1)).unwrap_or(token);
@@ -376,9 +376,9 @@ impl LockState {
         Some(membership)
     }
 
-    fn renew(&mut self, claim: &Claim, mode: Mode, ttl: Ttl) -> Option<Membership> {
+    fn renew(&mut self, claim: &Claim, ttl: Ttl) -> Option<Membership> {
         let now = self.now + MILLISECOND;
-        self.group.as_mut()?.renew(claim, mode, ttl, now)
+        self.group.as_mut()?.renew(claim, ttl, now)
     }
 
     fn end<T>(&mut self, end: impl FnOnce(&mut Group) -> Option<T>) -> Option<T> {
@@ -388,7 +388,7 @@ impl LockState {
     }
 
     /// Describes the lock for a request that has to wait.
-    pub fn busy(&self, claim: &Claim, mode: Mode) -> Busy {
+    pub fn busy(&self, claim: &Claim) -> Busy {
         let now = self.now + MILLISECOND;
         let group = self.group.as_ref();
         let first = self.queue().next();
@@ -403,7 +403,7 @@ impl LockState {
         Busy {
             holder: group.and_then(|group| group.holder(now)),
             remaining: match (group, first) {
-                (Some(group), _) => group.remaining(mode, now),
+                (Some(group), _) => group.remaining(claim.mode, now),
                 (None, Some(first)) => moment(first.alive_until).since(self.now),
                 (None, None) => Duration::ZERO,
             },

@@ -5,35 +5,13 @@
 
 use std::fmt;
 
+use super::config::Keys;
 use crate::{Error, Result};
 
-/// The setting keys, which users may mistake for URL parameters. A test in `distlock` checks that none is missing.
-pub const SETTINGS: &[(&str, &str)] = &[
-    (
-        "",
-        "prefix also also_prefix move token_offset ttl wait max_hold renewal operation_timeout max_holds \
-         max_waiters max_in_flight strict_fifo label metrics_by_key allow tls.ca tls.certificate tls.key",
-    ),
-    (
-        "redis",
-        "operation_timeout claim_window token_retention acks max_ttl",
-    ),
-    (
-        "postgres",
-        "schema schema_mode listen_url listen pooler synchronous_commit request_timeout batch_limit \
-         sweep_interval keep_idle poll_interval",
-    ),
-    (
-        "mysql",
-        "schema schema_mode operation_timeout poll_interval sweep_interval keep_idle",
-    ),
-    ("etcd", "operation_timeout lease_pool"),
-    ("zookeeper", "operation_timeout"),
-    (
-        "sqlite",
-        "busy_timeout poll_interval claim_window forget_after",
-    ),
-];
+/// The client's keys, which users may mistake for URL parameters. The `distlock` crate declares them, and one of its tests
+/// checks that none is missing here.
+pub const CLIENT_KEYS: &str = "prefix also also_prefix move token_offset ttl wait max_hold renewal operation_timeout \
+    max_holds max_waiters max_in_flight strict_fifo label metrics_by_key allow tls.ca tls.certificate tls.key";
 
 /// Returns the name of a parameter for a message, or `…` if it may be part of a password that
 /// contains a `?`.
@@ -106,15 +84,16 @@ impl PartialEq<&str> for Ignored {
 /// Names the parameter and its setting, but not its value.
 pub fn check_ignored(
     store: &str,
+    section: &dyn Keys,
     parameters: &[Ignored],
     is_in_force: impl Fn(&str, &str) -> bool,
 ) -> Result<()> {
     for Ignored { name, value, shown } in parameters {
-        let key = setting(&store.to_ascii_lowercase(), name);
+        let key = setting(&store.to_ascii_lowercase(), section, name);
         if key
             .is_some_and(|key| is_decisive(&key) && !value.is_empty() && !is_in_force(&key, value))
         {
-            let advice = advice(store, name);
+            let advice = advice(store, section, name);
             return Err(Error::InvalidConfig {
                 what: format!(
                     "the parameter `{shown}` of the {store} URL would be ignored{advice}"
@@ -126,16 +105,16 @@ pub fn check_ignored(
 }
 
 /// Logs a warning for each parameter that has no effect.
-pub fn warn_ignored(store: &str, parameters: &[Ignored]) {
+pub fn warn_ignored(store: &str, section: &dyn Keys, parameters: &[Ignored]) {
     for Ignored { shown: name, .. } in parameters {
-        let advice = advice(store, name);
+        let advice = advice(store, section, name);
         tracing::warn!("the parameter {name:?} of the {store} URL is ignored{advice}");
     }
 }
 
 /// Returns a clause that names the setting which `parameter` resembles, or an empty string.
-pub fn advice(store: &str, parameter: &str) -> String {
-    match setting(&store.to_ascii_lowercase(), parameter) {
+pub fn advice(store: &str, section: &dyn Keys, parameter: &str) -> String {
+    match setting(&store.to_ascii_lowercase(), section, parameter) {
         None => String::new(),
         Some(key) if key == "url" => {
             "; write the server as the URL's host, and the database as its path".to_owned()
@@ -150,13 +129,13 @@ pub fn advice(store: &str, parameter: &str) -> String {
 }
 
 /// Returns the [`advice`] for all parameters of a query.
-pub fn advice_for_query(store: &str, query: &str) -> String {
+pub fn advice_for_query(store: &str, section: &dyn Keys, query: &str) -> String {
     let names = query.split('&').filter_map(|it| it.split('=').next());
-    names.map(|name| advice(store, name)).collect()
+    names.map(|name| advice(store, section, name)).collect()
 }
 
-/// Returns the key of the setting that a name resembles. A store's own section comes before the client's keys.
-pub fn setting(store: &str, name: &str) -> Option<String> {
+/// Returns the key of the setting that a name resembles. The store's own `section` comes before the client's keys.
+pub fn setting(store: &str, section: &dyn Keys, name: &str) -> Option<String> {
     let parameter = normalize(name);
     let is_synonym = |(_, names): &&(_, &str)| names.split_whitespace().any(|it| it == parameter);
     let parameter = match SYNONYMS.iter().find(is_synonym) {
@@ -164,19 +143,15 @@ pub fn setting(store: &str, name: &str) -> Option<String> {
         Some((name, _)) => name,
         None => &*parameter,
     };
-    for (section, names) in SETTINGS.iter().rev() {
-        for name in names.split_whitespace() {
-            let key = match *section {
-                "" => name.to_owned(),
-                section if section == store => format!("{section}.{name}"),
-                _ => break,
-            };
-            if parameter == normalize(name) || parameter == normalize(&key) {
-                return Some(key);
-            }
+    for own in section.keys() {
+        let key = format!("{store}.{}", own.name);
+        if parameter == normalize(&own.name) || parameter == normalize(&key) {
+            return Some(key);
         }
     }
-    None
+    let mut keys = CLIENT_KEYS.split_whitespace();
+    keys.find(|key| parameter == normalize(key))
+        .map(String::from)
 }
 
 /// Returns the letters and digits of `name` in lowercase, so that `sslMode` equals `ssl_mode`.
@@ -188,6 +163,16 @@ pub fn normalize(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backend::config::{Key, Range, Value};
+
+    /// A section with a single key.
+    struct Section(&'static str);
+
+    impl Keys for Section {
+        fn keys(&self) -> Vec<Key> {
+            vec![Key::new(self.0, Range::Text(""), Value::Unset, "")]
+        }
+    }
 
     #[test]
     fn advice_names_setting_similar_to_parameter() {
@@ -209,9 +194,17 @@ mod tests {
             ("postgres", "connection_limit", None),
             ("postgres", "…", None),
         ] {
-            assert_eq!(setting(store, parameter).as_deref(), key, "{parameter}");
+            let section = match store {
+                "redis" => Section("operation_timeout"),
+                _ => Section("schema"),
+            };
+            assert_eq!(
+                setting(store, &section, parameter).as_deref(),
+                key,
+                "{parameter}"
+            );
         }
-        let advice = advice("Postgres", "schema");
+        let advice = advice("Postgres", &Section("schema"), "schema");
         assert!(advice.contains("DISTLOCK_POSTGRES__SCHEMA"), "{advice}");
     }
 }

@@ -1,66 +1,42 @@
-//! The valid values of settings, shared by a store's builder and its section in a settings file.
+//! Validates the values that a store's builder has received.
 
 use std::{fmt, time::Duration};
 
+use super::config::{Key, Range, Value};
 use crate::Error;
 
 /// The prefix of keys and tables if none is set.
 pub const DEFAULT_PREFIX: &str = "distlock";
 
-/// A duration or a count, with its range and default.
-#[derive(Clone, Copy, Debug)]
-pub struct Setting<T> {
-    /// The name of the builder method and of the key.
-    pub name: &'static str,
-    /// The smallest valid value.
-    pub min: T,
-    /// The largest valid value.
-    pub max: T,
-    /// The value if it is not set.
-    pub default: T,
-    /// The description in the manual.
-    pub about: &'static str,
-}
-
-/// A value that an error message can show.
-pub trait Shown: PartialOrd + Copy {
-    /// Formats the value.
-    fn shown(self) -> String;
-}
-
-impl Shown for usize {
-    fn shown(self) -> String {
-        self.to_string()
-    }
-}
-
-impl Shown for Duration {
-    fn shown(self) -> String {
-        const DAY: u64 = 24 * 60 * 60;
-        match (self.as_secs(), self.subsec_nanos()) {
-            (seconds, 0) if seconds > DAY && seconds % DAY == 0 => {
-                format!("{} days", seconds / DAY)
-            }
-            _ => format!("{self:?}"),
-        }
-    }
-}
-
-impl<T: Shown> Setting<T> {
-    /// Checks that `value` is in the range.
+impl Key {
+    /// Checks a value that a builder has received.
     ///
     /// # Errors
     ///
     /// Names the setting, the value and the range.
-    pub fn check(&self, value: T) -> Result<(), OutOfRange> {
-        if value >= self.min && value <= self.max {
-            return Ok(());
-        }
-        let [value, min, max] = [value, self.min, self.max].map(T::shown);
-        let name = self.name;
+    pub fn check(&self) -> Result<(), OutOfRange> {
+        let [value, min, max] = match (&self.value, self.range) {
+            (&Value::Time(time), Range::Time(min, max, _)) if !(min..=max).contains(&time) => {
+                [time, min, max].map(format_time)
+            }
+            (&Value::Count(count), Range::Count(min, max)) if !(min..=max).contains(&count) => {
+                [count, min, max].map(|count| count.to_string())
+            }
+            (Value::Text(text), Range::Name(rule)) => return rule.check(&self.name, text),
+            _ => return Ok(()),
+        };
+        let name = &self.name;
         Err(OutOfRange(format!(
             "{name} is {value}; it must be between {min} and {max}"
         )))
+    }
+}
+
+fn format_time(time: Duration) -> String {
+    const DAY: u64 = 24 * 60 * 60;
+    match (time.as_secs(), time.subsec_nanos()) {
+        (seconds, 0) if seconds > DAY && seconds % DAY == 0 => format!("{} days", seconds / DAY),
+        _ => format!("{time:?}"),
     }
 }
 
@@ -118,17 +94,12 @@ mod tests {
 
     #[test]
     fn check_accepts_inclusive_range() {
-        let limit = Setting {
-            name: "limit",
-            min: Duration::from_millis(1),
-            max: Duration::from_secs(366 * 24 * 60 * 60),
-            default: Duration::from_secs(3),
-            about: "",
-        };
-        assert!(limit.check(limit.min).is_ok() && limit.check(limit.max).is_ok());
-        let error = limit.check(Duration::ZERO).unwrap_err();
+        let (min, max) = (Duration::from_millis(1), Duration::from_hours(366 * 24));
+        let check = |value: Duration| Key::new("limit", (min..=max).into(), value, "").check();
+        assert!(check(min).is_ok() && check(max).is_ok());
+        let error = check(Duration::ZERO).unwrap_err();
         let text = "limit is 0ns; it must be between 1ms and 366 days";
         assert_eq!(error.to_string(), text);
-        assert!(limit.check(limit.max * 2).is_err());
+        assert!(check(max * 2).is_err());
     }
 }

@@ -1,5 +1,7 @@
 //! Splits URLs with several hosts, which the `url` crate rejects, and prints URLs without secrets.
 
+use percent_encoding::percent_decode_str;
+
 /// The parts of `scheme://authority/path?query#fragment`, still percent-encoded.
 ///
 /// It has no `Debug`, because any part may contain a password.
@@ -118,18 +120,10 @@ pub fn split_port(address: &str) -> (&str, Option<&str>) {
 ///
 /// Fails if the result is not UTF-8.
 pub fn decode(text: &str) -> Result<String, &'static str> {
-    let mut chunks = text.split('%');
-    let mut bytes = Vec::from(chunks.next().unwrap_or_default());
-    for chunk in chunks {
-        let digits = chunk.get(..2).filter(|it| !it.starts_with('+'));
-        let (byte, rest) = match digits.and_then(|it| u8::from_str_radix(it, 16).ok()) {
-            Some(byte) => (byte, &chunk[2..]),
-            None => (b'%', chunk),
-        };
-        bytes.push(byte);
-        bytes.extend(rest.bytes());
-    }
-    String::from_utf8(bytes).map_err(|_| "a percent-encoded part is not UTF-8")
+    let decoded = percent_decode_str(text).decode_utf8();
+    decoded
+        .map(String::from)
+        .map_err(|_| "a percent-encoded part is not UTF-8")
 }
 
 /// Whether `url` has one of `schemes`, in any case.

@@ -73,7 +73,7 @@ pub async fn a_group_has_one_ticket(subject: &dyn Subject) {
     first.expect_grant().await;
     second.expect_grant().await;
     let ticket = first.expect_member().await;
-    assert_eq!((ticket.founder, ticket.holds), (first.claim.owner, 1));
+    assert_eq!((ticket.founder, ticket.holds), (Some(first.claim.owner), 1));
     first.expect_release().await;
     let later = second.expect_member().await;
     assert_eq!((later.token, later.founder), (ticket.token, ticket.founder));
@@ -84,7 +84,7 @@ pub async fn a_group_has_one_ticket(subject: &dyn Subject) {
     second.expect_grant().await;
     let next = second.expect_member().await;
     assert!(next.token > ticket.token);
-    assert_eq!(next.founder, second.claim.owner);
+    assert_eq!(next.founder, Some(second.claim.owner));
 }
 
 /// A queued reader that retries only after others have joined and the first member has released still gets the group's
@@ -96,7 +96,10 @@ pub async fn a_late_reader_gets_the_ticket_of_its_group(subject: &dyn Subject) {
     let writer = Actor::open(subject, &key, "writer").await.queueing();
     let late = reader(subject, &key, "late").await.queueing();
     let quick = reader(subject, &key, "quick").await;
-    let expected = (founder.expect_grant().await.token, founder.claim.owner);
+    let expected = (
+        founder.expect_grant().await.token,
+        Some(founder.claim.owner),
+    );
     writer.expect_position(1).await;
     late.expect_position(2).await;
     writer.release().await;
@@ -444,6 +447,30 @@ pub async fn a_reader_is_renewed(subject: &dyn Subject) {
     writer.expect_busy().await;
     guard.release().await.expect("the lock was held");
     writer.poll_for_grant().await;
+}
+
+/// `renew_all` takes holds in different modes, and returns the grant of each shared one. Clause 11.
+pub async fn a_batch_renews_readers_and_writers(subject: &dyn Subject) {
+    needs!(subject, Readers);
+    let handle = subject.open().await;
+    let (mut actors, mut expected) = (Vec::new(), Vec::new());
+    for mode in [Mode::READ, Mode::Exclusive, Mode::Exclusive, Mode::READ] {
+        let actor = Actor::on(&handle, &key("mixed-batch"), "holder").sharing(mode);
+        let grant = actor.expect_grant().await;
+        let founder = (!mode.is_exclusive()).then_some(actor.claim.owner);
+        assert_eq!(grant.founder, founder, "the founder of a grant in {mode:?}");
+        expected.push(Some(founder.map(|founder| (grant.token, Some(founder)))));
+        actors.push(actor);
+    }
+    actors[2].expect_release().await;
+    expected[2] = None;
+    let claims = Vec::from_iter(actors.iter().map(|actor| actor.claim.clone()));
+    let ticket = |renewal: Result<_, _>| match renewal.expect("a renewal") {
+        Renewal::Renewed { grant, .. } => Some(grant.map(|grant| (grant.token, grant.founder))),
+        Renewal::Gone { .. } => None,
+    };
+    let renewals = handle.renew_all(&claims).await;
+    assert_eq!(Vec::from_iter(renewals.into_iter().map(ticket)), expected);
 }
 
 /// `detach` and `attach` transfer a read lock to another client with the same mode and ticket. Clause 7.

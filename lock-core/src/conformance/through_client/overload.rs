@@ -266,10 +266,13 @@ pub async fn a_large_group_enters_renews_and_leaves(subject: &dyn Subject) {
     let readers: Vec<_> = readers.map(|it| it.expect("a read lock")).collect();
     let group = client.inspect_group(&key).await.expect("an inspection");
     assert_eq!(group.members.len(), READERS);
-    let claims = readers.iter().map(|it| (it.held().claim(), Mode::READ));
-    for renewal in client.store().renew_shared(&Vec::from_iter(claims)).await {
+    let claims = readers.iter().map(|it| it.held().claim());
+    for renewal in client.store().renew_all(&Vec::from_iter(claims)).await {
         let renewal = renewal.expect("a renewal");
-        assert!(matches!(renewal, crate::SharedRenewal::Renewed(_)));
+        assert!(matches!(
+            renewal,
+            crate::Renewal::Renewed { grant: Some(_), .. }
+        ));
     }
     for released in join_all(readers.into_iter().map(LockGuard::release)).await {
         released.expect("a release");

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    Asker, FencingToken, HoldId, LockKey, LostReason, OwnerId, Ttl,
+    Asker, FencingToken, HoldId, LockKey, LostReason, Mode, OwnerId, Ttl,
     metrics::Metrics,
     watchdog::held::{GrantInfo, HoldOptions},
 };
@@ -20,6 +20,7 @@ fn claim() -> Claim {
         key: LockKey::new("k").unwrap(),
         owner: OwnerId::random(),
         hold: HoldId::random(),
+        mode: Mode::Exclusive,
         ttl: ttl(30 * SECOND),
         queue: false,
         asker: Arc::new(Asker::new(None, "host".into(), 1).unwrap()),

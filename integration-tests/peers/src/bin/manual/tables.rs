@@ -1,19 +1,8 @@
 //! The Markdown tables.
 
-use lock_bench::{Kind, Metric::*, Scenario, Scenario::*};
+use lock_bench::{Kind, Metric::*, Scenario, Scenario::*, markdown_table};
 
 use crate::{Figure, Run, STORES, label, with_range};
-
-/// The first `labels` columns are text, and the others numbers.
-fn table(labels: usize, head: &[&str], rows: &[Vec<String>]) -> String {
-    let rule = "|---".repeat(labels) + &"|--:".repeat(head.len() - labels);
-    let rows = rows.iter().map(|row| format!("| {} |\n", row.join(" | ")));
-    format!(
-        "| {} |\n{rule}|\n{}",
-        head.join(" | "),
-        String::from_iter(rows)
-    )
-}
 
 /// Builds a table with a row for each contender that ran `scenario`.
 fn comparison(run: &Run, scenario: Scenario, columns: &[(&str, Figure)]) -> String {
@@ -31,9 +20,9 @@ fn comparison(run: &Run, scenario: Scenario, columns: &[(&str, Figure)]) -> Stri
             rows.push(row);
         }
     }
-    let mut head = vec!["Contender"];
-    head.extend(columns.iter().map(|(title, _)| *title));
-    table(1, &head, &rows)
+    let mut head = vec!["Contender".to_owned()];
+    head.extend(columns.iter().map(|(title, _)| (*title).to_owned()));
+    markdown_table(&head, &rows)
 }
 
 /// The task counts that identify the records of `Scenario::Latency` with 1 ms holds and with 5 ms holds.
@@ -134,5 +123,6 @@ pub(crate) fn headlines(run: &Run) -> String {
         let ours = with_range(run.get(store, "distlock", figure));
         vec![title.to_owned(), ours, best]
     });
-    table(1, &["Scenario", "distlock", "Best alternative"], &rows)
+    let head = ["Scenario", "distlock", "Best alternative"].map(str::to_owned);
+    markdown_table(&head, &rows)
 }

@@ -1,10 +1,21 @@
-//! Deserializes durations such as `30s`, for serde's `deserialize_with`.
+//! Units for declaring durations, and functions for serde's `deserialize_with` that read durations such as `30s`.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, de::Error};
 
 use crate::Wait;
+
+/// One millisecond.
+pub const MILLISECOND: Duration = Duration::from_millis(1);
+/// One second.
+pub const SECOND: Duration = Duration::from_secs(1);
+/// One minute.
+pub const MINUTE: Duration = Duration::from_mins(1);
+/// One hour.
+pub const HOUR: Duration = Duration::from_hours(1);
+/// 24 hours.
+pub const DAY: Duration = Duration::from_hours(24);
 
 /// Deserializes a duration.
 pub fn required<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {

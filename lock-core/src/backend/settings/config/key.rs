@@ -1,9 +1,15 @@
 //! A key of the settings, for validation and for the manual.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
 
 use super::StoreUrl;
-use crate::backend::{NameRule, Setting};
+use crate::{Wait, backend::NameRule};
+
+/// A struct of settings. [`declare_settings!`](crate::declare_settings) implements this trait.
+pub trait Keys {
+    /// Returns one key for each setting, with its current value.
+    fn keys(&self) -> Vec<Key>;
+}
 
 /// A setting with its valid values and its current value.
 #[derive(Clone, Debug)]
@@ -40,10 +46,30 @@ impl Range {
     pub fn is_string(self) -> bool {
         matches!(self, Self::Name(_) | Self::Text(_) | Self::Url)
     }
+
+    /// Adds keywords to a range of durations.
+    pub fn or(self, words: &'static [&'static str]) -> Self {
+        match self {
+            Self::Time(min, max, _) => Self::Time(min, max, words),
+            other => other,
+        }
+    }
+}
+
+impl From<RangeInclusive<Duration>> for Range {
+    fn from(range: RangeInclusive<Duration>) -> Self {
+        Self::Time(*range.start(), *range.end(), &[])
+    }
+}
+
+impl From<RangeInclusive<u64>> for Range {
+    fn from(range: RangeInclusive<u64>) -> Self {
+        Self::Count(*range.start(), *range.end())
+    }
 }
 
 /// The value of a key.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// No value.
     Unset,
@@ -68,35 +94,14 @@ impl Key {
         }
     }
 
-    /// Creates the key of a `bool`.
-    pub fn flag(name: &str, value: bool, about: &'static str) -> Self {
-        Self::word(name, &["false", "true"], value.into(), about)
-    }
-
-    /// Creates the key of an enum, whose variants are named `words`, in their order.
+    /// Creates the key of a `bool` or an enum, whose variants are named `words`, in their order.
     pub fn word(
         name: &str,
         words: &'static [&'static str],
         variant: usize,
         about: &'static str,
     ) -> Self {
-        Self::new(name, Range::Words(words), words[variant], about)
-    }
-}
-
-impl Setting<Duration> {
-    /// Returns the key of this setting.
-    pub fn key(&self, value: Duration) -> Key {
-        let range = Range::Time(self.min, self.max, &[]);
-        Key::new(self.name, range, value, self.about)
-    }
-}
-
-impl Setting<usize> {
-    /// Returns the key of this setting.
-    pub fn key(&self, value: u32) -> Key {
-        let range = Range::Count(self.min as u64, self.max as u64);
-        Key::new(self.name, range, value, self.about)
+        Self::new(name, Range::Words(words), words[variant].to_owned(), about)
     }
 }
 
@@ -112,15 +117,37 @@ impl From<u32> for Value {
     }
 }
 
-impl From<&str> for Value {
-    fn from(text: &str) -> Self {
-        Self::Text(text.to_owned())
+impl From<u64> for Value {
+    fn from(count: u64) -> Self {
+        Self::Count(count)
     }
 }
 
-impl From<&StoreUrl> for Value {
-    fn from(url: &StoreUrl) -> Self {
-        Self::Url(url.clone())
+impl From<Wait> for Value {
+    fn from(wait: Wait) -> Self {
+        match wait {
+            Wait::AtMost(limit) => Self::Time(limit),
+            Wait::No => Self::Text("none".to_owned()),
+            Wait::Forever => Self::Text("forever".to_owned()),
+        }
+    }
+}
+
+impl From<String> for Value {
+    fn from(text: String) -> Self {
+        Self::Text(text)
+    }
+}
+
+impl From<PathBuf> for Value {
+    fn from(path: PathBuf) -> Self {
+        Self::Text(path.display().to_string())
+    }
+}
+
+impl From<StoreUrl> for Value {
+    fn from(url: StoreUrl) -> Self {
+        Self::Url(url)
     }
 }
 

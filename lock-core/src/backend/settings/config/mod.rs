@@ -14,7 +14,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Deserializer};
 
-pub use key::{Key, Range, Value};
+pub use key::{Key, Keys, Range, Value};
 pub use target::{StoreUrl, Target, TlsConfig};
 
 use crate::backend::{
@@ -28,14 +28,11 @@ use crate::{DistributedLock, Error, Result};
 pub type Opening = Boxed<Result<Arc<dyn DistributedLock>>>;
 
 /// A store's section of the settings. Its default value opens a plain URL.
-pub trait StoreConfig {
+pub trait StoreConfig: Keys {
     /// Describes the store.
     fn descriptor(&self) -> Descriptor;
 
-    /// Returns one key for each field, with its current value. The caller checks the ranges.
-    fn keys(&self) -> Vec<Key>;
-
-    /// Checks rules that involve several keys.
+    /// Checks rules that involve several keys. The caller checks the ranges.
     ///
     /// # Errors
     ///
@@ -49,8 +46,8 @@ pub trait StoreConfig {
         None
     }
 
-    /// Returns the keys that take their value from `url` rather than from this section.
-    fn keys_in_url(&self, _url: &str) -> Vec<Key> {
+    /// Returns the keys that take their value from the URL rather than from this section.
+    fn keys_in_url(&self, _target: Target<'_>) -> Vec<Key> {
         Vec::new()
     }
 

@@ -4,7 +4,7 @@ use std::{fmt, path::PathBuf};
 
 use serde::Deserialize;
 
-use super::InvalidSetting;
+use super::{InvalidSetting, Range};
 use crate::backend::{DEFAULT_PREFIX, certificates::Certificates, url::redact};
 
 /// The store to open.
@@ -16,6 +16,8 @@ pub struct Target<'a> {
     pub prefix: &'a str,
     /// The `tls` section.
     pub tls: Option<&'a TlsConfig>,
+    /// The keys that override the URL's parameters even though they have their default values.
+    pub explicit_defaults: &'a [String],
 }
 
 impl<'a> Target<'a> {
@@ -25,6 +27,7 @@ impl<'a> Target<'a> {
             url,
             prefix: DEFAULT_PREFIX,
             tls: None,
+            explicit_defaults: &[],
         }
     }
 
@@ -38,17 +41,27 @@ impl<'a> Target<'a> {
     }
 }
 
-/// PEM files for TLS connections.
-#[derive(Clone, Debug, Default, Deserialize, PartialEq)]
-#[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
-pub struct TlsConfig {
-    /// The CA certificates to trust instead of the system roots; on Postgres and MySQL, in addition to them.
-    pub ca: Option<PathBuf>,
-    /// The client certificate.
-    pub certificate: Option<PathBuf>,
-    /// The private key for the client certificate.
-    pub key: Option<PathBuf>,
+crate::declare_settings! {
+    /// PEM files for TLS connections.
+    pub struct TlsConfig {
+        /// CA certificates to trust instead of the system roots; on Postgres and MySQL, in addition to them.
+        pub ca: Option<PathBuf> {
+            default: None,
+            string: Range::Text("PEM file"),
+        }
+
+        /// Client certificate.
+        pub certificate: Option<PathBuf> {
+            default: None,
+            string: Range::Text("PEM file"),
+        }
+
+        /// Private key for the client certificate.
+        pub key: Option<PathBuf> {
+            default: None,
+            string: Range::Text("PEM file"),
+        }
+    }
 }
 
 /// The URL of a store.

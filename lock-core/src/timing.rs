@@ -1,8 +1,19 @@
-//! Pauses between retries.
+//! The time limits that the client and the stores share, and the pauses between retries.
 
 use std::time::Duration;
 
 use crate::host::random_fraction;
+
+/// How long the first waiter has to claim a lock that became free, before the next one may.
+pub const CLAIM_WINDOW: Duration = Duration::from_secs(2);
+
+/// The longest outage after which the client still removes canceled waiters from the store's queue, and checks a held
+/// lock for the effect of an abandoned attempt.
+pub(crate) const MAX_OUTAGE: Duration = Duration::from_secs(600);
+
+/// How long a request may be unanswered before its connection is pinged, and a ping or a renewal before a
+/// replacement is opened.
+pub const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 
 /// Returns the pause after consecutive `failures`. It doubles from `first` up to `max`, with jitter so that clients
 /// that failed together do not retry together.

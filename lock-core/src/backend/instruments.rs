@@ -1,25 +1,8 @@
-//! Registers instruments with every enabled version of `metrics`, and counts the events that stores have in common.
-//!
-//! Read this file first; `fanout.rs` only forwards to both versions.
-
-#[cfg(feature = "metrics-0_25")]
-mod fanout;
+//! Counts the events that stores have in common.
 
 use metrics::counter;
 
-use crate::host::contain;
-
-/// Runs `create`, which describes and creates instruments. Any that are created elsewhere reach only `metrics` 0.24.
-pub(crate) fn register<T>(create: impl FnOnce() -> T) -> T {
-    #[cfg(feature = "metrics-0_25")]
-    return metrics::with_recorder(|old| {
-        metrics_0_25::with_recorder(|new| {
-            metrics::with_local_recorder(&fanout::Fanout(old, new), create)
-        })
-    });
-    #[cfg(not(feature = "metrics-0_25"))]
-    create()
-}
+use crate::{host::contain, instruments::register};
 
 /// Counts a new connection, for `requests` or to `listen`.
 pub fn connected(store: &'static str, purpose: &'static str) {
