@@ -118,7 +118,9 @@ async fn visit(locks: LockClient, shop: Shop) -> io::Result<distlock::Result<()>
     };
     shop.buy("rush").await?;
     // The item is sold even if the release fails: the lease then expires.
-    let _ = guard.release().await;
+    if let Err(error) = guard.release().await {
+        eprintln!("{error}");
+    }
     Ok(Ok(()))
 }
 

@@ -31,9 +31,9 @@ async fn items(db: &SqlitePool) -> sqlx::Result<i64> {
         .await
 }
 
-/// The fenced write of docs/recipes.md, without its casts, as the page says for SQLite.
+/// The fenced write of docs/fencing.md, without its casts, as the page says for SQLite.
 fn update() -> String {
-    let (_, section) = include_str!("../docs/recipes.md")
+    let (_, section) = include_str!("../docs/fencing.md")
         .split_once("## Fencing in SQL")
         .unwrap();
     let mut blocks = section.split("```sql\n");

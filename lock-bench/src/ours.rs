@@ -129,6 +129,10 @@ impl Contender for AsyncCommit {
 }
 
 fn open(client: LockClientBuilder, target: &Target) -> Result<Arc<dyn Locks>> {
+    // These locks protect nothing. The peers' sqlx 0.8 also limits their workspace to a SQLite that distlock refuses.
+    let client = distlock::Finding::RISKS
+        .into_iter()
+        .fold(client, |client, risk| client.allow(risk));
     let client = client.ttl(target.ttl).wait(Wait::Forever).build()?;
     Ok(adapt(client, &target.prefix))
 }

@@ -231,21 +231,9 @@ pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     let message = error.to_string();
     let root = iter::successors(error.source(), |cause| (*cause).source()).last();
     match root.map(ToString::to_string) {
-        Some(cause) if !is_repeated(&cause, &message) => format!("{message}: {cause}"),
+        Some(cause) if !message.contains(&cause) => format!("{message}: {cause}"),
         _ => message,
     }
-}
-
-/// Returns whether `message` already contains `cause`. A driver may prefix the server's message with an error code, and
-/// sqlx appends a line number from the server's source.
-fn is_repeated(cause: &str, message: &str) -> bool {
-    let words = cause.trim_end_matches(|c: char| c.is_ascii_digit());
-    let words = words.strip_suffix(" at line ").unwrap_or(cause);
-    let last = message.rsplit(": ").next().unwrap_or(message);
-    message.contains(words)
-        || words
-            .trim_end_matches(')')
-            .ends_with(last.trim_end_matches(')'))
 }
 
 #[cfg(test)]

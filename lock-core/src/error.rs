@@ -1,13 +1,14 @@
 //! The errors of the client and of the stores.
 
-use std::{convert::Infallible, error::Error as StdError, fmt, sync::Arc, time::Duration};
+use std::{convert::Infallible, error::Error as StdError, fmt, iter, sync::Arc, time::Duration};
 
 use crate::{Busy, Fenced, Holder, InvalidKey, InvalidTtl, LockKey, LostReason, OwnerId};
 
 /// An error from a [`LockClient`](crate::LockClient) or a [`LockGuard`](crate::LockGuard).
 ///
-/// Match on the variants, which are stable, rather than on messages. The
-/// [`source`](StdError::source) of an [`Error::Store`] is its [`StoreError`].
+/// Match on the variants, which are stable, rather than on messages. The message of an
+/// [`Error::Store`] includes that of its [`StoreError`], so its [`source`](StdError::source) is the
+/// first cause that adds to it. [`store_error`](Self::store_error) leads to all causes.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Error {
@@ -158,8 +159,23 @@ impl fmt::Display for Error {
 
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        self.store_error().map(|error| error as _)
+        let error = self.store_error()?;
+        let causes = iter::successors(error.source(), |cause| (*cause).source());
+        let repeated = causes.filter(|cause| is_repeated(&cause.to_string(), &error.message));
+        repeated.last().map_or(error.source(), StdError::source)
     }
+}
+
+/// Returns whether `message` already contains `cause`. A driver may prefix the server's message with an error code, and
+/// sqlx appends a line number from the server's source.
+fn is_repeated(cause: &str, message: &str) -> bool {
+    let words = cause.trim_end_matches(|c: char| c.is_ascii_digit());
+    let words = words.strip_suffix(" at line ").unwrap_or(cause);
+    let last = message.rsplit(": ").next().unwrap_or(message);
+    message.contains(words)
+        || words
+            .trim_end_matches(')')
+            .ends_with(last.trim_end_matches(')'))
 }
 
 impl From<InvalidKey> for Error {

@@ -177,6 +177,8 @@ impl Metrics {
             metrics: self.clone(),
             since,
             over: AtomicBool::new(false),
+            is_loss_counted: AtomicBool::new(false),
+            is_loss_ignored: AtomicBool::new(false),
         }
     }
 
@@ -260,6 +262,8 @@ pub(crate) struct HoldMetrics {
     /// When the request that got the lock was sent.
     pub(crate) since: Moment,
     over: AtomicBool,
+    is_loss_counted: AtomicBool,
+    is_loss_ignored: AtomicBool,
 }
 
 impl HoldMetrics {
@@ -277,10 +281,27 @@ impl HoldMetrics {
         was_held
     }
 
-    /// Counts a lost lock, unless the cause is a shutdown or only the release discovered the loss.
+    /// Records the loss of a lock, unless its release has begun. The release then reports the outcome.
     pub(crate) fn lost(&self, reason: LostReason, now: Moment) {
-        if self.ended(now)
-            && let Some(reason) = LOST.iter().position(|(known, _)| *known == reason)
+        if self.ended(now) {
+            self.count_loss(reason);
+        }
+    }
+
+    /// Keeps a loss out of the metrics and the warnings.
+    pub(crate) fn ignore_loss(&self) {
+        self.is_loss_ignored.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_loss_ignored(&self) -> bool {
+        self.is_loss_ignored.load(Ordering::Relaxed)
+    }
+
+    /// Counts the loss once, unless the cause is a shutdown.
+    pub(crate) fn count_loss(&self, reason: LostReason) {
+        if let Some(reason) = LOST.iter().position(|(known, _)| *known == reason)
+            && !self.is_loss_ignored()
+            && !self.is_loss_counted.swap(true, Ordering::Relaxed)
         {
             self.metrics.lost[reason].increment(1);
         }

@@ -75,6 +75,28 @@ async fn failing_attempts_warn_once_a_minute_per_client_and_log_recovery() {
 }
 
 #[tokio::test]
+async fn calls_with_short_waits_warn_of_outage_and_log_recovery() {
+    for wait in [Duration::ZERO, Duration::from_secs(1)] {
+        let (traces, _installed) = Traces::record();
+        let store = TestStore::new();
+        let client = store.client();
+        let counts_after = async |calls, pause| {
+            for _ in 0..calls {
+                tokio::spawn(client.lock("job").wait(wait).with(async |_| ()));
+                store.advance(Duration::from_secs(pause)).await;
+            }
+            ["keep failing", "has recovered"].map(|text| traces.text().matches(text).count())
+        };
+        store.set_reachable(false);
+        assert_eq!(counts_after(2, 100).await, [0, 0]);
+        assert_eq!(counts_after(2, 2).await, [0, 0]);
+        assert_eq!(counts_after(4, 2).await, [1, 0]);
+        store.set_reachable(true);
+        assert_eq!(counts_after(4, 2).await, [1, 1]);
+    }
+}
+
+#[tokio::test]
 async fn spans_have_key_owner_token_and_outcome() {
     let (traces, _installed) = Traces::record();
     let client = LockClient::new(Arc::new(MemoryLock::new()));

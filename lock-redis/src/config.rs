@@ -102,16 +102,16 @@ impl StoreConfig for RedisConfig {
 }
 
 impl RedisConfig {
-    /// Returns a builder with these settings, and with the URL's parameters in place of those that are not set.
+    /// Returns a builder with these settings, and with the URL's parameters in place of default values. A file that
+    /// spells out the defaults must not weaken a URL's guarantees.
     fn builder(&self, target: Target<'_>) -> Result<RedisLockBuilder> {
         let mut builder = RedisLockBuilder::from_url(target.url)?;
         let in_url = mem::replace(&mut builder.settings, self.clone());
-        let is_explicit = |key: &str| target.explicit_defaults.iter().any(|name| name == key);
         let defaults = Self::default();
-        if self.acks == defaults.acks && !is_explicit("redis.acks") {
+        if self.acks == defaults.acks {
             builder = builder.acks(in_url.acks);
         }
-        if self.max_ttl == defaults.max_ttl && !is_explicit("redis.max_ttl") {
+        if self.max_ttl == defaults.max_ttl {
             builder = builder.max_ttl(in_url.max_ttl);
         }
         Ok(builder)

@@ -12,8 +12,7 @@ use crate::RedisLockBuilder;
 lock_core::declare_settings! {
     /// The `redis` section of the settings, with the options of [`RedisLockBuilder`].
     ///
-    /// `acks` and `max_ttl` override the URL's parameters. If you fill or deserialize this struct yourself, a default value
-    /// counts as not set, and the URL's parameter applies.
+    /// `acks` and `max_ttl` override the URL's parameters, unless they have their default values.
     pub struct RedisConfig for RedisLockBuilder {
         /// Command timeout, including connecting.
         ///
@@ -49,7 +48,7 @@ lock_core::declare_settings! {
             setter: token_retention(Duration),
         }
 
-        /// Replica acknowledgments required per grant or renewal; overrides `?acks=`.
+        /// Replica acknowledgments required per grant or renewal; same as `?acks=`.
         ///
         /// A lock survives a failover to a replica that has acknowledged it. That is certain only if
         /// all replicas must acknowledge, in which case no lock can be acquired while one is
@@ -60,7 +59,7 @@ lock_core::declare_settings! {
             setter: acks(u32),
         }
 
-        /// Maximum TTL with Redlock, and how long a restarted server has no vote; overrides `?max_ttl=SECONDS`.
+        /// Maximum TTL with Redlock, and how long a restarted server has no vote; same as `?max_ttl=SECONDS`.
         ///
         /// A restarted server may have forgotten locks, so its grants do not count for this long. All
         /// clients must use the same value.

@@ -29,8 +29,7 @@
 //! compare-and-swap. The first shared lock applies `sharing.sql`, which adds `permits` and `permit_limit` to `waiters`
 //! (NULL if exclusive) and a `limits` table for `set_limit`.
 //!
-//! Clients from before `write_leases` and per-member release requests drop those fields when they update a group, in
-//! Postgres too. That is safe; docs/upgrading.md has the effects.
+//! A group that an earlier version wrote may lack `write_leases` and per-member release requests, in Postgres too.
 //!
 //! # Cleanup
 //!

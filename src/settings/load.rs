@@ -53,8 +53,9 @@ pub(super) enum Source {
 }
 
 /// Variables that the command line uses, and that are not settings.
-const NOT_SETTINGS: [&str; 6] = [
+const NOT_SETTINGS: [&str; 7] = [
     "key",
+    "item",
     "token",
     "owner",
     "outer",
@@ -167,10 +168,7 @@ pub(super) fn merge(
             merged.insert(key, value);
         }
     }
-    let mut config = value::deserialize(&merged).map_err(|error| with_origin(&error, &origins))?;
-    let in_urls = config.urls().flat_map(|url| config.keys_in_url(url));
-    let in_urls = in_urls.map(|key| key.name);
-    config.explicit_defaults = in_urls.filter(|name| merged.contains_key(name)).collect();
+    let config = value::deserialize(&merged).map_err(|error| with_origin(&error, &origins))?;
     if config.url.expose().is_empty() && !url_origins.is_empty() {
         origins.entry("url".to_owned()).or_insert(url_origins);
     }
@@ -224,7 +222,13 @@ impl Source {
         let section = name.split('.').next().unwrap_or(name);
         let store = keys::store_of_section(section);
         let is_section = name == "tls" || store.is_some_and(|store| store.name == name);
-        let what = if store.is_some_and(|store| store.defaults().is_none()) {
+        let what = if name.contains("://") || name.contains('@') {
+            // As with YAML's `{url:redis://…}`, which lacks a space. The message omits a possible password.
+            let origin = self.origin("url");
+            return Err(invalid(format!(
+                "a key contains a URL; write it as the value of `url` ({origin})"
+            )));
+        } else if store.is_some_and(|store| store.defaults().is_none()) {
             format!("the store is not compiled in; enable the feature `{section}`")
         } else if is_section && !matches!(value, Value::Section | Value::Null) {
             // The message omits the value, which may be a URL with a password.

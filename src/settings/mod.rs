@@ -211,9 +211,6 @@ macro_rules! define_config {
                     #[cfg(feature = $feature)]
                     pub $module: Option<$krate::config::$config>,
                 )*
-                /// The keys that a source has set to their defaults, and that override a parameter of a URL.
-                #[serde(skip)]
-                pub(self) explicit_defaults: Vec<String>,
             }
         }
 

@@ -95,12 +95,7 @@ impl LockConfig {
             store.is_some_and(|store| store.name == *name) && section.conflict_with(url).is_none()
         });
         (
-            Target {
-                url,
-                prefix,
-                tls,
-                explicit_defaults: &self.explicit_defaults,
-            },
+            Target { url, prefix, tls },
             section.map(|(_, section)| section),
         )
     }

@@ -111,6 +111,17 @@ fn load_accepts_quoted_numbers_and_common_words_for_flags() {
 }
 
 #[test]
+fn url_in_place_of_key_is_refused_without_its_password() {
+    for text in ["{url:redis://u:hunter2@h}", "url: {redis://u:hunter2@h}"] {
+        let error = load("l.yaml", text).unwrap_err().to_string();
+        assert!(
+            error.contains("`url`") && !error.contains("hunter2"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
 fn load_reads_toml_date_as_string() {
     let config = load("l.toml", "url = 'memory:'\nlabel = 2024-01-01").unwrap();
     assert_eq!(config.label.as_deref(), Some("2024-01-01"));

@@ -252,12 +252,13 @@ fn load_store_shows_settings_from_redis_url() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn redis_setting_overrides_url_even_with_default_value() {
+fn redis_setting_overrides_url_unless_it_has_default_value() {
     let url = ("DISTLOCK_URL", "redlock://a,b,c?acks=1&max_ttl=600");
     for (variable, expected) in [
-        (("DISTLOCK_REDIS__ACKS", "0"), ["0", "10m"]),
+        (("DISTLOCK_REDIS__ACKS", "0"), ["1", "10m"]),
         (("DISTLOCK_REDIS__ACKS", "2"), ["2", "10m"]),
-        (("DISTLOCK_REDIS__MAX_TTL", "1m"), ["1", "1m"]),
+        (("DISTLOCK_REDIS__MAX_TTL", "1m"), ["1", "10m"]),
+        (("DISTLOCK_REDIS__MAX_TTL", "2m"), ["1", "2m"]),
         (("DISTLOCK_REDIS__CLAIM_WINDOW", "1s"), ["1", "10m"]),
     ] {
         let in_force = crate::variables(&[url, variable])
@@ -269,8 +270,8 @@ fn redis_setting_overrides_url_even_with_default_value() {
     }
     let ttl = ("DISTLOCK_TTL", "5m");
     crate::variables(&[url, ttl]).load().unwrap();
-    let refused = crate::variables(&[url, ttl, ("DISTLOCK_REDIS__MAX_TTL", "1m")]).load();
-    assert!(error_of(refused).contains("at most `redis.max_ttl`, 60s"));
+    let refused = crate::variables(&[url, ttl, ("DISTLOCK_REDIS__MAX_TTL", "2m")]).load();
+    assert!(error_of(refused).contains("at most `redis.max_ttl`, 120s"));
 }
 
 #[tokio::test]

@@ -40,7 +40,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .with_graceful_shutdown(shutdown_signal())
         .await?;
     // Sales of buyers who have disconnected may still be running.
-    locks.drain(Duration::from_secs(5)).await;
+    let report = locks.drain(Duration::from_secs(5)).await;
+    if !report.is_clean() {
+        eprintln!("unclean shutdown: {report:?}");
+    }
     Ok(())
 }
 

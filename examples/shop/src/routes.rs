@@ -10,7 +10,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use distlock::{Busy, Error, LockClient};
+use distlock::{Busy, Error, LockClient, RunError};
 use metrics_exporter_prometheus::PrometheusHandle;
 
 use crate::{
@@ -54,20 +54,51 @@ async fn buy(State(shop): State<Arc<Shop>>, Path(item): Path<String>, _: String)
     // axum drops this handler when the buyer disconnects. The lock must not be released during a commit.
     let lock = shop.locks.lock(format!("shop/{item}")).wait(LOCK_WAIT);
     let sale =
-        lock.with_spawned(|guard| async move { shop.stock.sell(&item, &guard.ticket()).await });
+        lock.run_spawned(|guard| async move { shop.stock.sell(&item, &guard.ticket()).await });
     match sale.await {
-        Ok(Ok(Sale::Sold(left))) => page::message(&format!("Yours. {left} left.")).into_response(),
-        Ok(Ok(Sale::SoldOut)) => (StatusCode::GONE, page::message("Sold out.")).into_response(),
-        Ok(Ok(Sale::Unknown)) | Err(Error::InvalidKey(_)) => {
-            (StatusCode::NOT_FOUND, page::message("No such article.")).into_response()
-        }
-        Ok(Ok(Sale::Fenced)) | Err(Error::Lost { .. }) => retry_later(1),
-        Ok(Err(error)) => internal_error(&error),
-        Err(Error::Busy { busy, .. }) => retry_later(seconds(Some(&busy))),
-        Err(Error::Timeout { busy, .. }) => retry_later(seconds(busy.as_deref())),
-        Err(error) if error.is_retryable() => retry_later(5),
+        // The fence has decided whether a finished sale counts, even if the lock was lost afterward.
+        Ok(sale)
+        | Err(RunError::Lost {
+            finished: Some(sale),
+            ..
+        }) => sold(sale),
+        Err(RunError::NotAcquired(error)) => not_started(&error),
+        // The sale was canceled, possibly during its commit.
+        Err(error) => outcome_unknown(&error),
+    }
+}
+
+fn sold(sale: sqlx::Result<Sale>) -> Response {
+    match sale {
+        Ok(Sale::Sold(left)) => page::message(&format!("Yours. {left} left.")).into_response(),
+        Ok(Sale::SoldOut) => (StatusCode::GONE, page::message("Sold out.")).into_response(),
+        Ok(Sale::Unknown) => unknown_article(),
+        Ok(Sale::Fenced) => retry_later(1),
+        Ok(Sale::Uncertain(error)) => outcome_unknown(&error),
         Err(error) => internal_error(&error),
     }
+}
+
+/// Answers a buyer whose sale has not started, and who can therefore safely try again.
+fn not_started(error: &Error) -> Response {
+    match error {
+        Error::InvalidKey(_) => unknown_article(),
+        Error::Busy { busy, .. } => retry_later(seconds(Some(busy))),
+        Error::Timeout { busy, .. } => retry_later(seconds(busy.as_deref())),
+        _ if error.is_retryable() => retry_later(5),
+        _ => internal_error(error),
+    }
+}
+
+/// Answers a buyer whose sale may count. Clients and proxies may repeat a request after a 5xx status, so this has none.
+fn outcome_unknown(error: &dyn std::error::Error) -> Response {
+    eprintln!("{error}");
+    let text = "Your purchase was interrupted, and may have succeeded. Check your orders before you buy again.";
+    (StatusCode::CONFLICT, page::message(text)).into_response()
+}
+
+fn unknown_article() -> Response {
+    (StatusCode::NOT_FOUND, page::message("No such article.")).into_response()
 }
 
 /// Estimates how many seconds the queue will take.

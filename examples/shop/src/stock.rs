@@ -14,7 +14,7 @@ pub(crate) struct Article {
     pub(crate) left: i64,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) enum Sale {
     /// The sale succeeded, and this many items are left.
     Sold(i64),
@@ -23,6 +23,8 @@ pub(crate) enum Sale {
     Unknown,
     /// This process has lost the lock, and a later holder has already written.
     Fenced,
+    /// The commit has reported an error, but may have succeeded.
+    Uncertain(sqlx::Error),
 }
 
 const ARTICLES: [(&str, &str); 3] = [
@@ -78,7 +80,7 @@ impl Stock {
         rows.into_iter().map(article).collect()
     }
 
-    /// Sells one item: reads the stock, takes the payment and writes the stock back. Without the lock, this could
+    /// Sells one item: reads the stock, checks the order and writes the stock back. Without the lock, this could
     /// oversell.
     pub(crate) async fn sell(&self, id: &str, ticket: &Ticket) -> sqlx::Result<Sale> {
         let (token, owner) = (ticket.token.as_u64() as i64, ticket.owner.to_string());
@@ -100,7 +102,7 @@ impl Stock {
             Some(..=0) => return Ok(Sale::SoldOut),
             Some(left) => left - 1,
         };
-        take_payment().await;
+        check_order().await;
 
         let mut transaction = self.0.begin().await?;
         let written = sqlx::query(
@@ -121,8 +123,8 @@ impl Stock {
             .execute(&mut *transaction)
             .await?;
         // Commit while the lock is held, so that the next buyer sees this sale.
-        transaction.commit().await?;
-        Ok(Sale::Sold(left))
+        let committed = transaction.commit().await;
+        Ok(committed.map_or_else(Sale::Uncertain, |()| Sale::Sold(left)))
     }
 
     pub(crate) async fn is_reachable(&self) -> bool {
@@ -130,6 +132,7 @@ impl Stock {
     }
 }
 
-async fn take_payment() {
+/// Stands for work without side effects. A fenced sale is repeated, so take a payment only after the commit.
+async fn check_order() {
     tokio::time::sleep(Duration::from_millis(5)).await;
 }

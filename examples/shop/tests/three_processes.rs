@@ -15,6 +15,7 @@ use std::{
 };
 
 use integration_tests::{
+    claims::eventually,
     process::Process,
     servers::{etcd::EtcdCluster, postgres::PostgresServer, redis::RedisServer},
 };
@@ -33,13 +34,17 @@ struct Shop {
 
 impl Shop {
     fn start(locks: &str, stock: &str) -> Self {
+        // The others wait this long for the locks of a killed process.
+        Self::with_ttl(locks, stock, "2s")
+    }
+
+    fn with_ttl(locks: &str, stock: &str, ttl: &str) -> Self {
         let mut process = Process::start(
             Command::new(env!("CARGO_BIN_EXE_shop"))
                 .args(["--listen", "127.0.0.1:0", "--stock", stock])
                 .args(["--items", &ITEMS.to_string()])
                 .env("DISTLOCK_URL", locks)
-                // How long the others wait for the locks of the killed process.
-                .env("DISTLOCK_TTL", "2s")
+                .env("DISTLOCK_TTL", ttl)
                 .stdout(Stdio::piped()),
         );
         let output = process.child().stdout.take().unwrap();
@@ -82,6 +87,7 @@ async fn assert_sells_exact_stock(locks: &str, stock: &str) {
                         Ok(200) => drop(sold.fetch_add(1, SeqCst)),
                         Ok(410) => return,
                         Ok(503) => {}
+                        Ok(409) => drop(unanswered.fetch_add(1, SeqCst)),
                         Ok(other) => panic!("{other}"),
                         Err(error) => {
                             assert!(killed.load(SeqCst) && *shop == urls[0], "{error}");
@@ -200,6 +206,29 @@ async fn buyers_who_disconnect_cause_no_overselling() {
     let mut stock = AnyConnection::connect(&stock.url()).await.unwrap();
     let sales = sqlx::query_scalar::<_, i64>("SELECT COUNT(*) FROM sale");
     assert_eq!(sales.fetch_one(&mut stock).await.unwrap(), i64::from(ITEMS));
+}
+
+/// The store loses the lock during a sale, so only the release finds out.
+#[tokio::test(flavor = "multi_thread")]
+async fn committed_sale_is_confirmed_although_lock_was_lost() {
+    let directory = TempDir::new().unwrap();
+    let file = |name: &str| format!("sqlite://{}", directory.path().join(name).display());
+    let (locks, stock) = (file("locks.db"), file("stock.db") + "?mode=rwc");
+    let shop = Shop::with_ttl(&locks, &stock, "10m");
+    let locks = distlock::connect(&locks).await.unwrap();
+    sqlx::any::install_default_drivers();
+    let mut stock = AnyConnection::connect(&stock).await.unwrap();
+    let blocker = stock.begin_with("BEGIN IMMEDIATE").await.unwrap();
+
+    let url = format!("{}/buy/lamp", shop.url);
+    let buyer = thread::spawn(move || agent().post(url).send("").unwrap().status());
+    let is_released = async || locks.force_release("shop/lamp", None).await.unwrap();
+    eventually("the sale has its lock", is_released).await;
+    blocker.rollback().await.unwrap();
+
+    assert_eq!(buyer.join().unwrap(), 200);
+    let sales = sqlx::query_scalar::<_, i64>("SELECT COUNT(*) FROM sale");
+    assert_eq!(sales.fetch_one(&mut stock).await.unwrap(), 1);
 }
 
 #[test]

@@ -109,7 +109,7 @@ async fn connect_migrates_each_version_once_with_its_holder_and_waiters() {
         let log = old.server.log().split_off(before);
         let created = log.matches("CREATE OR REPLACE FUNCTION \"public\".distlock_run_v4(");
         assert_eq!(created.count(), usize::from(version < 4), "{log}");
-        assert!(!log.contains("ERROR"), "{log}");
+        assert!(!log.contains("ERROR:"), "{log}");
         old.assert_is_migrated().await;
     }
 }
@@ -124,7 +124,8 @@ async fn old_version_is_refused_until_schema_sql_has_run() {
             let error = old.connect(role, mode).await.unwrap_err();
             let error = error.store_error().unwrap();
             assert_eq!(error.kind(), StoreErrorKind::Permanent, "{error}");
-            let command = "psql --single-transaction -f lock-postgres/sql/schema.sql";
+            let command =
+                "psql -v ON_ERROR_STOP=1 --single-transaction -f lock-postgres/sql/schema.sql";
             assert!(error.to_string().contains(command), "{error}");
         }
         let log = old.server.log().split_off(before);
@@ -159,10 +160,44 @@ async fn function_of_another_role_is_refused() {
     old.server.sql(plant).await;
     let error = old.connect("postgres", SchemaMode::Ensure).await;
     let error = error.unwrap_err().store_error().unwrap().to_string();
-    assert!(error.contains("waiter_v4 does not belong"), "{error}");
+    assert!(
+        error.contains("does not own these functions: public.distlock_waiter_v4;"),
+        "{error}"
+    );
 
     old.server.sql("DROP FUNCTION distlock_waiter_v4").await;
     old.connect("postgres", SchemaMode::Ensure).await.unwrap();
+    old.assert_is_migrated().await;
+}
+
+#[tokio::test]
+async fn migration_never_calls_function_of_another_role() {
+    let plant =
+        "CREATE ROLE stranger; GRANT CREATE ON SCHEMA public TO stranger; SET ROLE stranger;
+        CREATE FUNCTION distlock_timeline_v2() RETURNS uuid LANGUAGE plpgsql
+            AS 'BEGIN RAISE WARNING ''called by %'', current_user; RETURN NULL; END'";
+    for server in [PostgresServer::start(), OldDatabase::start(1).await.server] {
+        server.sql(plant).await;
+        let error = PostgresLock::connect(&server.url()).await.unwrap_err();
+        assert!(error.to_string().contains("timeline_v2"), "{error}");
+        assert!(!server.log().contains("called by postgres"));
+    }
+}
+
+/// Requests would queue behind the file for as long as the dump lasts.
+#[tokio::test]
+async fn schema_sql_gives_up_behind_long_transaction() {
+    let old = OldDatabase::start(3).await;
+    let (mut dump, mut operator) = (old.server.admin().await, old.server.admin().await);
+    dump.execute("BEGIN; TABLE distlock_lock").await.unwrap();
+    operator
+        .execute("SET statement_timeout = '60s'")
+        .await
+        .unwrap();
+    let error = operator.execute(SCHEMA).await.unwrap_err();
+    assert!(error.to_string().contains("lock timeout"), "{error}");
+    dump.execute("COMMIT").await.unwrap();
+    operator.execute(SCHEMA).await.unwrap();
     old.assert_is_migrated().await;
 }
 
@@ -176,7 +211,10 @@ async fn new_tables_do_not_adopt_tell_v1_of_another_role() {
              CREATE FUNCTION distlock_tell_v1(process uuid, hold uuid) RETURNS void LANGUAGE sql AS ''",
         )
         .await;
-    let error = PostgresLock::connect(&server.url_of("app", "postgres")).await;
-    let error = error.unwrap_err().store_error().unwrap().to_string();
-    assert!(error.contains("distlock_tell_v1"), "{error}");
+    for role in ["app", "postgres"] {
+        let error = PostgresLock::connect(&server.url_of(role, "postgres")).await;
+        let error = error.unwrap_err().store_error().unwrap().to_string();
+        assert!(error.contains("distlock_tell_v1"), "{error}");
+    }
+    assert!(server.admin().await.execute(SCHEMA).await.is_err());
 }

@@ -149,11 +149,11 @@ async fn row_fence_accepts_only_newest_ticket() {
 /// The statements of the manual, with only the parameter types that every driver has.
 #[tokio::test]
 async fn sql_recipe_is_compatible_with_row_fence() {
-    let page = include_str!("../../../docs/recipes.md");
+    let page = include_str!("../../../docs/fencing.md");
     let blocks = page.split("```sql\n").skip(1);
     let blocks = blocks.map(|rest| rest.split("```").next().unwrap());
     let [alter, pass, write] = Vec::from_iter(blocks)[..] else {
-        panic!("expected three SQL blocks in docs/recipes.md");
+        panic!("expected three SQL blocks in docs/fencing.md");
     };
     let server = PostgresServer::start();
     let table = "CREATE TABLE stock (id bigint PRIMARY KEY, items bigint); INSERT INTO stock VALUES (42, 0)";

@@ -214,6 +214,10 @@ pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) claim: Claim,
 
+    /// Acquire any free one of this many locks, KEY/0, KEY/1 and so on, and set DISTLOCK_ITEM to its number
+    #[arg(long, value_name = "NUMBER", conflicts_with_all = ["shared", "limit", "permits", "owner"])]
+    pub(crate) any: Option<NonZeroU32>,
+
     /// How long to wait in the FIFO queue (default: forever)
     #[arg(short, long, alias = "timeout", value_name = "DURATION", value_parser = wait)]
     pub(crate) wait: Option<Wait>,
@@ -322,6 +326,7 @@ Command environment:
   The command inherits the caller's environment, plus DISTLOCK_KEY, DISTLOCK_TOKEN (the fencing
   token; send it with every write) and DISTLOCK_OWNER, which makes a nested `distlock run` on the
   same key reentrant. DISTLOCK_OUTER does the same for enclosing locks with other keys.
+  With --any, DISTLOCK_ITEM is the number of the item, and DISTLOCK_KEY is the key of its lock.
   DISTLOCK_URL is inherited, with a relative SQLite path made absolute. --store is not passed on.
 
 Signals and job control:

@@ -76,7 +76,7 @@ async fn acquire(
     }
     let guard = tokio::select! {
         guard = request.wait(wait).acquire() => guard?,
-        never = progress::show(client, &claim.key, owner, store.json) => match never {},
+        never = progress::show(client, &claim.key, Some(owner), store.json) => match never {},
     };
     Ok(guard)
 }

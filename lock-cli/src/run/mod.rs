@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use distlock::{Acquire, Error, LockClient, LockGuard, OwnerId, Wait};
+use distlock::{Error, LockClient, LockGuard, OwnerId, Wait};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -104,18 +104,18 @@ async fn acquire_and_run(
             signal = signals.next_terminating() => return Ok(128 + signal),
         },
     };
-    let acquire = request(&args, &client, owner, ttl, policy).wait(wait);
-    let guard = tokio::select! {
-        guard = acquire.acquire() => guard.map(Ok),
+    let acquired = tokio::select! {
+        acquired = acquire(&args, &client, owner, (ttl, wait), policy) => acquired.map(Ok),
         signal = signals.next_terminating() => Ok(Err(signal)),
-        never = progress::show(&client, key, owner, store.json) => match never {},
+        never = progress::show(&client, key, args.any.is_none().then_some(owner), store.json) => match never {},
     };
-    let code = match guard {
-        Ok(Ok(guard)) => {
+    let code = match acquired {
+        Ok(Ok(acquired)) => {
             let hold = async {
                 let ended =
-                    run_job(&guard, group, outer_locks, policy, &args, &mut signals).await?;
+                    run_job(&acquired, group, outer_locks, policy, &args, &mut signals).await?;
                 keyboard.command_interrupted = ended.was_interrupted;
+                let guard = acquired.guard;
                 let guard = match args.min_hold {
                     // Another instance must be able to run the job. A handoff has no `min_hold`.
                     Some(_) if !ended.has_started => client.attach(&guard.detach()?, None).await?,
@@ -132,21 +132,45 @@ async fn acquire_and_run(
     code
 }
 
-fn request(
+/// The lock under which the command runs.
+struct Acquired {
+    guard: LockGuard,
+    /// The number of the item, with `--any`.
+    item: Option<u32>,
+}
+
+/// Waits for the lock. With `--any`, the library creates the owner.
+async fn acquire(
     args: &Run,
     client: &LockClient,
     owner: OwnerId,
-    ttl: Duration,
+    (ttl, wait): (Duration, Wait),
     policy: Policy,
-) -> Acquire {
-    let mut acquire = args.claim.acquire(client, owner).ttl(ttl);
-    if let Some(limit) = policy.longest_hold() {
-        acquire = acquire.max_hold(limit);
+) -> distlock::Result<Acquired> {
+    // The two builders have these methods, but no common trait.
+    macro_rules! with_options {
+        ($builder:expr) => {{
+            let mut builder = $builder.ttl(ttl).wait(wait);
+            if let Some(limit) = policy.longest_hold() {
+                builder = builder.max_hold(limit);
+            }
+            if let Some(time) = args.min_hold {
+                builder = builder.min_hold(time);
+            }
+            builder
+        }};
     }
-    if let Some(time) = args.min_hold {
-        acquire = acquire.min_hold(time);
+    let Some(size) = args.any else {
+        let guard = with_options!(args.claim.acquire(client, owner)).await?;
+        return Ok(Acquired { guard, item: None });
+    };
+    let mut any = client.lock_any(&args.claim.key, size.get());
+    if let Some(label) = &args.claim.label {
+        any = any.label(label);
     }
-    acquire
+    let (item, guard) = with_options!(any).await?;
+    let item = Some(item);
+    Ok(Acquired { guard, item })
 }
 
 /// The connection timeout without `--wait`. It allows for a server that is still starting, but a wrong address
@@ -206,7 +230,7 @@ pub(crate) async fn connect(store: &Store, wait: Wait) -> Result<(LockClient, Wa
 }
 
 async fn run_job(
-    guard: &LockGuard,
+    Acquired { guard, item }: &Acquired,
     mut group: Group,
     outer_locks: OuterLocks,
     policy: Policy,
@@ -214,7 +238,8 @@ async fn run_job(
     signals: &mut Signals,
 ) -> Result<JobOutcome, Failure> {
     group.ready().map_err(cannot_start)?;
-    let environment = outer_locks.environment(guard.key(), guard.token(), guard.owner());
+    let mut environment = outer_locks.environment(guard.key(), guard.token(), guard.owner());
+    environment.extend(item.map(|item| ("DISTLOCK_ITEM", item.to_string())));
     let start = CommandSpec {
         command: &args.command,
         environment,

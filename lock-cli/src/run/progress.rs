@@ -25,19 +25,20 @@ const LOG_DELAY: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Shows the reason for the wait until the future is dropped. Warns of a likely deadlock if an ancestor process holds
-/// the lock.
+/// the lock. `owner` is `None` if the library creates it, so that the call cannot be reentrant.
 pub(crate) async fn show(
     client: &LockClient,
     key: &LockKey,
-    owner: OwnerId,
+    owner: Option<OwnerId>,
     json: bool,
 ) -> Infallible {
     const SPINNER_DELAY: Duration = Duration::from_millis(300);
     sleep(SPINNER_DELAY).await;
-    if let Ok(Some(LockInfo {
-        holder: Some(holder),
-        ..
-    })) = client.inspect(key).await
+    if owner.is_some()
+        && let Ok(Some(LockInfo {
+            holder: Some(holder),
+            ..
+        })) = client.inspect(key).await
         && is_ancestor(&holder.asker)
     {
         let asker = &holder.asker;
@@ -47,6 +48,7 @@ pub(crate) async fn show(
         );
         warn(json, what);
     }
+    let owner = owner.unwrap_or_else(OwnerId::random);
     if !json && io::stderr().is_terminal() {
         let spinner = Spinner::new();
         loop {

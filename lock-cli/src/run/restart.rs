@@ -6,8 +6,8 @@ use distlock::{LockClient, OwnerId, TermBackoff, Wait};
 use tokio::{signal::unix::SignalKind, time::sleep};
 
 use super::{
-    cannot_start, connect, job::Policy, keyboard::Keyboard, nested::OuterLocks,
-    process_group::Group, progress, release, request, run_job,
+    acquire, cannot_start, connect, job::Policy, keyboard::Keyboard, nested::OuterLocks,
+    process_group::Group, progress, release, run_job,
 };
 use crate::{
     args::Run,
@@ -75,12 +75,17 @@ impl Candidate<'_> {
         let (args, policy) = (self.args, self.policy);
         let group = Group::start().map_err(cannot_start)?;
         let owner = OwnerId::random();
-        let acquire = request(args, client, owner, self.ttl, policy).wait(Wait::Forever);
-        let progress = progress::show(client, &args.claim.key, owner, policy.json);
-        let guard = tokio::select! {
+        let acquire = acquire(args, client, owner, (self.ttl, Wait::Forever), policy);
+        let progress = progress::show(
+            client,
+            &args.claim.key,
+            args.any.is_none().then_some(owner),
+            policy.json,
+        );
+        let acquired = tokio::select! {
             biased;
             signal = stop.next() => return Ok(Next::Exit(128 + signal)),
-            guard = acquire.acquire() => guard?,
+            acquired = acquire => acquired?,
             never = progress => match never {},
         };
         // Signals to the standby, such as a SIGHUP to reload, are not meant for the new command.
@@ -89,13 +94,13 @@ impl Candidate<'_> {
         let elected = Instant::now();
         let outer_locks = self.outer_locks.clone();
         let signals = &mut self.forwarded;
-        let ended = run_job(&guard, group, outer_locks, policy, args, signals).await?;
+        let ended = run_job(&acquired, group, outer_locks, policy, args, signals).await?;
         let term = elected.elapsed();
         self.keyboard.command_interrupted = ended.was_interrupted;
         let cannot_start = [Kind::NotExecutable, Kind::NotFound].map(|kind| kind.exit_code(0));
         let is_final =
             !ended.is_over || ended.was_interrupted || cannot_start.contains(&ended.code);
-        let outcome = release(guard, ended, policy, &mut self.forwarded).await;
+        let outcome = release(acquired.guard, ended, policy, &mut self.forwarded).await;
         // Some daemons only dump their threads on SIGQUIT. If the term ended with a loss, an earlier SIGQUIT therefore
         // does not stop the restarts.
         let is_lost = outcome.as_ref().is_err_and(|it| it.kind() == Kind::Lost);

@@ -132,14 +132,14 @@ async fn try_one(one: Acquisition<'_>) -> (Acquisition<'_>, Result<LockGuard>) {
 }
 
 /// `min_hold` applies only once all locks are acquired.
-fn without_min_hold(mut guard: LockGuard) -> LockGuard {
+pub(super) fn without_min_hold(mut guard: LockGuard) -> LockGuard {
     guard.keeps_min_hold = false;
     guard
 }
 
 /// Releases locks within the time that `call` has left, so that a retry does not find them busy. Releases that take
 /// longer finish in the background.
-async fn release(guards: Vec<LockGuard>, call: &Acquisition<'_>) {
+pub(super) async fn release(guards: Vec<LockGuard>, call: &Acquisition<'_>) {
     let now = call.inner.clock.now();
     let limit = match call.deadlines.wait {
         Wait::No => call.deadlines.first_limit(now),

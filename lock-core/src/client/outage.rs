@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::{LockKey, Moment, StoreError, metrics::WARN_INTERVAL};
 
-/// How long a call's attempts must fail before the first warning. A reconnect takes less.
+/// How long attempts must fail before the first warning. A reconnect takes less.
 const WARN_AFTER: Duration = Duration::from_secs(5);
 
 /// The failures of all calls of a client.
@@ -21,6 +21,33 @@ pub(crate) struct OutageLog {
     failing_calls: AtomicUsize,
     has_warned: AtomicBool,
     next_warning: Mutex<Moment>,
+    /// The failures since the last answer to any call. Calls with short waits reveal an outage only together.
+    unanswered: Mutex<Failures>,
+    has_unanswered: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Failures {
+    first: Moment,
+    last: Moment,
+    count: u64,
+}
+
+impl OutageLog {
+    /// Records a failure, and returns since when no call has had an answer. Failures that are far apart are unrelated,
+    /// and two can be a coincidence.
+    fn unanswered_since(&self, sent: Moment, now: Moment) -> Moment {
+        let mut failures = self.unanswered.lock();
+        if !self.has_unanswered.swap(true, SeqCst) || sent.since(failures.last) > WARN_INTERVAL {
+            (failures.first, failures.count) = (sent, 0);
+        }
+        (failures.last, failures.count) = (now, failures.count + 1);
+        if failures.count > 2 {
+            failures.first
+        } else {
+            sent
+        }
+    }
 }
 
 /// The consecutive failures of one call.
@@ -41,7 +68,7 @@ impl<'a> FailureStreak<'a> {
             self.log.failing_calls.fetch_add(1, SeqCst);
             sent
         });
-        let failing_for = now.since(since);
+        let failing_for = now.since(since.min(self.log.unanswered_since(sent, now)));
         let mut next_warning = self.log.next_warning.lock();
         if failing_for >= WARN_AFTER && now >= *next_warning {
             *next_warning = now + WARN_INTERVAL;
@@ -54,7 +81,10 @@ impl<'a> FailureStreak<'a> {
     /// Records that the store has granted the lock or found it busy.
     pub(crate) fn answered(&mut self) {
         self.end();
-        // The first load avoids an atomic write in the common case.
+        // The loads avoid atomic writes in the common case.
+        if self.log.has_unanswered.load(SeqCst) {
+            self.log.has_unanswered.store(false, SeqCst);
+        }
         if self.log.has_warned.load(SeqCst)
             && self.log.failing_calls.load(SeqCst) == 0
             && self.log.has_warned.swap(false, SeqCst)

@@ -108,11 +108,11 @@ impl Majority {
             missing.extend(self.tickets.take_unfinished(claim, has_answered));
         }
         self.restore_now(claim, missing);
+        let current = agreed.map(|grant| grant.token);
+        let current = current.or_else(|| grants.iter().map(|grant| grant.token).min());
         let grant = agreed.or_else(|| self.disputed_grant(claim, grants));
         // A store with another token has an older or a later group, whose release request is not meant for this one.
-        let is_current = |(_, _, own): &&(_, _, Option<Grant>)| {
-            agreed.is_none_or(|agreed| own.is_some_and(|own| own.token == agreed.token))
-        };
+        let is_current = |(_, _, own): &&(_, _, Option<Grant>)| own.map(|own| own.token) == current;
         let shortest = held.iter().fold(ttl, |shortest, it| shortest.min(it.0));
         Ok(Renewal::Renewed {
             ttl: grant.map_or(shortest, |grant| grant.ttl),

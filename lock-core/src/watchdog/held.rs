@@ -3,7 +3,7 @@
 use std::{
     ops::Range,
     sync::{
-        Arc, OnceLock,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
@@ -69,6 +69,11 @@ pub(crate) struct Held {
     pub(crate) holding: HoldMetrics,
 }
 
+/// Acts on the loss of a lock, on whichever thread notices it. A shutdown is not reported.
+pub(crate) trait LossListener: Send + Sync {
+    fn lost(&self);
+}
+
 /// The state that few locks ever have, and that the others need no memory for.
 #[derive(Debug, Default)]
 struct RareState {
@@ -76,6 +81,7 @@ struct RareState {
     release_request: OnceLock<Arc<str>>,
     /// The error of the last automatic renewal, unless one has succeeded since.
     renewal_error: Mutex<Option<StoreError>>,
+    loss_listener: OnceLock<Weak<dyn LossListener>>,
 }
 
 /// How a lock is held, and its ticket. All members of a group have the same ticket.
@@ -169,6 +175,15 @@ impl Held {
 
     fn rare(&self) -> &RareState {
         self.rare.get_or_init(Box::default)
+    }
+
+    /// Sets the listener, unless there is one.
+    pub(crate) fn set_loss_listener(&self, listener: Weak<dyn LossListener>) {
+        self.rare().loss_listener.get_or_init(|| listener);
+    }
+
+    fn loss_listener(&self) -> Option<Arc<dyn LossListener>> {
+        self.rare.get()?.loss_listener.get()?.upgrade()
     }
 
     pub(crate) fn release_request(&self) -> Option<&str> {
@@ -420,12 +435,19 @@ impl Held {
     pub(super) fn report_loss(&self, reason: LostReason, now: Moment) {
         self.set_loss(reason);
         contain(|| self.holding.lost(reason, now));
+        if reason != LostReason::Closed
+            && let Some(listener) = self.loss_listener()
+        {
+            contain(|| listener.lost());
+        }
         self.notify();
         let (key, token, owner) = (&self.claim.key, self.token(), self.claim.owner);
         let error = self.renewal_error();
         contain(|| {
             if reason == LostReason::Closed {
                 tracing::debug!(%key, %token, "released by the client's shutdown");
+            } else if self.holding.is_loss_ignored() {
+                tracing::debug!(%key, %token, %reason, "position in a pool's queue lost");
             } else {
                 let renewal_error = error.map(tracing::field::display);
                 tracing::warn!(%key, %token, %owner, %reason, renewal_error, "lock lost");

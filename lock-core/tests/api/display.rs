@@ -43,6 +43,33 @@ fn error_display_has_key_and_reason() {
 }
 
 #[test]
+fn error_chain_has_each_cause_once() {
+    let chain = |message: &str, driver: &str| {
+        let driver = StoreError::transient(driver).with_source(io::Error::other("refused"));
+        let error = Error::Store {
+            operation: "connect",
+            key: None,
+            source: StoreError::transient(message).with_source(driver),
+        };
+        let layers =
+            std::iter::successors(Some(&error as &dyn std::error::Error), |it| (*it).source());
+        Vec::from_iter(layers.map(ToString::to_string)).join(" / ")
+    };
+    assert_eq!(
+        chain("no server: refused", "I/O: refused"),
+        "cannot connect: no server: refused"
+    );
+    assert_eq!(
+        chain("no server: I/O", "I/O"),
+        "cannot connect: no server: I/O / refused"
+    );
+    assert_eq!(
+        chain("no server", "I/O"),
+        "cannot connect: no server / I/O / refused"
+    );
+}
+
+#[test]
 fn finding_display_includes_consequence() {
     let weak = Finding::warning("clock", "it is late", "leases are long");
     assert_eq!(weak.to_string(), "it is late: leases are long");

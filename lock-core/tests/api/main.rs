@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod any;
 #[path = "../common/mod.rs"]
 mod common;
 mod debug;

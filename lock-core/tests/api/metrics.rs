@@ -239,6 +239,7 @@ async fn failures_and_losses_are_counted_exactly() {
         ("renewals_total{outcome=failed}", 2.0),
         ("renewals_total{outcome=gone}", 1.0),
         ("renewal_seconds{}", 3.0),
+        ("lost_total{reason=force_released}", 1.0),
         ("lost_total{reason=taken_over}", 1.0),
         ("lost_total{reason=max_hold}", 1.0),
         ("lost_total{reason=expired}", 1.0),
@@ -248,6 +249,19 @@ async fn failures_and_losses_are_counted_exactly() {
         ("releases_total{outcome=released}", 1.0),
     ]);
     assert_eq!(counts, exact);
+}
+
+#[tokio::test]
+async fn pool_counts_only_loss_of_item() {
+    let recorder = DebuggingRecorder::new();
+    let _installed = metrics::set_default_local_recorder(&recorder);
+    let store = lock_core::testing::TestStore::new();
+    let (_, guard) = store.client().lock_any("gpu", 1).await.unwrap();
+    store.lose("gpu").await;
+    store.lose("gpu/0").await;
+    assert!(guard.release().await.is_err());
+    let counts = nonzero_metrics(&recorder.snapshotter());
+    assert_eq!(counts["distlock_lost_total{reason=force_released}"], 1.0);
 }
 
 #[tokio::test]

@@ -39,13 +39,16 @@ fn claim() -> impl Strategy<Value = Claim> {
         any::<u128>(),
         ttl,
         any::<bool>(),
+        any::<Option<(std::num::NonZeroU32, std::num::NonZeroU32)>>(),
         asker,
     )
-        .prop_map(|(key, owner, hold, ttl, queue, asker)| Claim {
+        .prop_map(|(key, owner, hold, ttl, queue, shared, asker)| Claim {
             key: LockKey::new(key).unwrap(),
             owner: OwnerId::from_u128(owner),
             hold: HoldId::from_u128(hold),
-            mode: Mode::Exclusive,
+            mode: shared.map_or(Mode::Exclusive, |(permits, limit)| {
+                Mode::shared(permits, limit)
+            }),
             ttl: Ttl::from_millis(ttl).unwrap(),
             queue,
             asker,

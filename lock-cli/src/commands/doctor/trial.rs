@@ -60,6 +60,10 @@ pub(super) async fn run(client: &LockClient, rival: &LockClient, key: &LockKey) 
 fn finding(subject: &'static str, outcome: Outcome, meaning: &str) -> Finding {
     match outcome {
         Ok(what) => Finding::ok(subject, what),
+        // A store's message includes the driver's.
+        Err(error) if error.is::<distlock::StoreError>() => {
+            Finding::failure(subject, error.to_string(), meaning)
+        }
         Err(error) => Finding::failure(subject, with_causes(&*error), meaning),
     }
 }

@@ -16,8 +16,6 @@ pub struct Target<'a> {
     pub prefix: &'a str,
     /// The `tls` section.
     pub tls: Option<&'a TlsConfig>,
-    /// The keys that override the URL's parameters even though they have their default values.
-    pub explicit_defaults: &'a [String],
 }
 
 impl<'a> Target<'a> {
@@ -27,7 +25,6 @@ impl<'a> Target<'a> {
             url,
             prefix: DEFAULT_PREFIX,
             tls: None,
-            explicit_defaults: &[],
         }
     }
 
