@@ -61,15 +61,22 @@ async fn busy_error_downcasts_from_anyhow_in_handler() {
 }
 
 #[test]
-fn error_source_chain_keeps_repeated_messages() {
-    for cause in ["reset by peer", "no connection"] {
+fn anyhow_prints_each_cause_once_and_store_error_keeps_all() {
+    for (cause, printed) in [
+        (
+            "reset by peer",
+            "cannot connect: no connection: reset by peer",
+        ),
+        ("no connection", "cannot connect: no connection"),
+    ] {
         let error = anyhow::Error::from(Error::Store {
             operation: "connect",
             key: None,
             source: StoreError::transient("no connection").with_source(cause),
         });
-        let chain: Vec<_> = error.chain().collect();
-        assert!(chain[1].is::<StoreError>());
-        assert_eq!((chain.len(), chain[2].to_string()), (3, cause.to_owned()));
+        assert_eq!(format!("{error:#}"), printed);
+        let store_error = error.downcast_ref().and_then(Error::store_error).unwrap();
+        let source = std::error::Error::source(store_error).unwrap();
+        assert_eq!(source.to_string(), cause);
     }
 }

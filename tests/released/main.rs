@@ -1,7 +1,6 @@
 //! What earlier versions stored, and the documented settings, URLs and paths of the release.
 //!
-//! `.ci/api` compares the rest of the API, and `integration-tests/tests/mixed_versions` runs the release's examples. This
-//! program's required features are the released ones.
+//! `integration-tests/tests/mixed_versions` runs the release's examples. This program's required features are the released ones.
 
 #![allow(clippy::unwrap_used)]
 
