@@ -214,8 +214,14 @@ async fn late_grant_does_not_recreate_revoked_lease() {
         store.release(&held).await.unwrap();
         store.close().await.unwrap(); // revokes the lease
         let gate = proxy.faults().gate();
+        let is_revoked = time_to_live(&cluster, lease).await == -1;
         if !gate.is_closed() {
+            assert!(is_revoked);
             break;
+        }
+        if !is_revoked {
+            // The delayed message is part of the revocation, and a closing store leaves such a lease to expire.
+            cluster.admin().await.lease_revoke(lease).await.unwrap();
         }
         gate.open().await;
         // The server receives this write later.

@@ -106,6 +106,10 @@ async fn expired_lease_is_no_missed_turn() {
     let subject = fixture();
     for (key, mode) in [("mutex", Mode::Exclusive), ("semaphore", permit_of(1))] {
         let store = subject.open().await;
+        // Without a call that waits, the store would close its subscription before the second turn.
+        let (client, other) = (LockClient::new(store.clone()), format!("{key} other"));
+        let _other = client.acquire(other.clone()).await.unwrap();
+        let subscribed = tokio::spawn(client.lock(other).wait(4 * PATIENCE).acquire());
         let (held, expiring) = (with_ttl(claim(key), 30_000), with_ttl(queuing(key), 1_000));
         granted(&*store, &held).await;
         assert!(!is_granted(&*store, &expiring, mode).await);
@@ -127,6 +131,7 @@ async fn expired_lease_is_no_missed_turn() {
             busy.holder.is_some_and(|it| it.owner == waiters[1])
         })
         .await;
+        subscribed.abort();
     }
 }
 
