@@ -10,8 +10,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use lock_core::{
-    Attempt, Claim, Clock, DistributedLock, FencingToken, LockKey, MemoryLock, OwnerId, Ticket,
-    Ttl, backend::CLAIM_WINDOW,
+    Attempt, Claim, Clock, DistributedLock, FencingToken, LockKey, MemoryLock, Mode, OwnerId,
+    Ticket, Ttl, backend::CLAIM_WINDOW,
 };
 use parking_lot::Mutex;
 
@@ -108,6 +108,8 @@ impl KeyState {
         // Of the owner's requests, the lock admits only the one that is first in the queue.
         for request in &self.requests[&free.waiters[0].owner] {
             let claim = Claim {
+                // Redis reserves the lock exclusively, whatever the waiter has requested.
+                mode: Mode::Exclusive,
                 ttl: Ttl::new(CLAIM_WINDOW).expect("a valid TTL"),
                 queue: false,
                 ..request.clone()
