@@ -39,7 +39,13 @@ async fn restore(voters: Voters, known: Arc<Tickets>, claim: Claim, missing: Vec
         queue: false,
         ..claim
     };
+    let watch = known.watch_release(&claim);
     let finished = try_restore(&voters, &known, &claim, &missing).await;
+    if watch.is_released() {
+        // The votes may have arrived after the release. A later release comes after them.
+        return_votes(&voters, &claim, &missing).await;
+        return known.forget(&claim);
+    }
     known.restoration_ended(&claim, &missing, finished == missing.len());
 }
 
@@ -77,10 +83,7 @@ async fn try_restore(voters: &Voters, known: &Tickets, claim: &Claim, missing: &
         if claim.mode.is_exclusive() && may_be_reader(voters, claim).await {
             return 0;
         }
-        for &index in missing {
-            let release = voters[index].store.release(claim);
-            release.await.ok();
-        }
+        return_votes(voters, claim, missing).await;
     } else if let Some(ticket) = own_ticket(known, claim, &tickets, missing) {
         let kept = kept_tickets(&tickets, missing);
         let is_disputed =
@@ -108,6 +111,12 @@ async fn try_restore(voters: &Voters, known: &Tickets, claim: &Claim, missing: &
         }
     }
     finished
+}
+
+async fn return_votes(voters: &Voters, claim: &Claim, stores: &[usize]) {
+    for &index in stores {
+        voters[index].store.release(claim).await.ok();
+    }
 }
 
 /// Whether a store that has restored a hold with the ticket `own` may have completed a majority for `other`.

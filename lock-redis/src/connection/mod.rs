@@ -181,6 +181,11 @@ impl Connection {
         }
     }
 
+    /// Saves the round trip that would reveal that the server lacks `EVAL_RO`.
+    pub(crate) fn skip_eval_ro(&self) {
+        self.lacks_eval_ro.store(true, Ordering::Relaxed);
+    }
+
     /// Since Redis 7.0, a read-only user can run read-only scripts.
     async fn run_read_only(&self, script: &Lua, fill: Fill<'_>) -> Result<Reply, Failure> {
         let answer = if self.has_eval_ro.load(Ordering::Relaxed) {

@@ -224,7 +224,7 @@ impl SetupReplies {
             setting("no-appendfsync-on-rewrite"),
             setting("maxmemory-policy"),
         )?;
-        Ok(Self {
+        let replies = Self {
             hello,
             info,
             save,
@@ -233,7 +233,15 @@ impl SetupReplies {
             policy,
             acks: connection.server().acks(),
             is_node: connection.server().is_node(),
-        })
+        };
+        let version = replies
+            .setup()
+            .version()
+            .map(lock_core::backend::version_numbers);
+        if version.is_some_and(|version| version < [7, 0, 0]) {
+            connection.skip_eval_ro();
+        }
+        Ok(replies)
     }
 
     fn setup(&self) -> Setup<'_> {

@@ -313,6 +313,34 @@ fn vote_restored_during_downgrade_is_kept() {
     });
 }
 
+/// The release falls between the restoration's read and its write. The owner still reads, as it would after a downgrade.
+#[test]
+fn vote_restored_after_release_is_released_while_owner_reads() {
+    run(async || {
+        let (servers, writer) = (voters(), claim());
+        let reader = Claim {
+            hold: HoldId::random(),
+            ..writer.clone()
+        };
+        for server in &servers[..2] {
+            vote(server, &writer, Mode::Exclusive, 10).await;
+            vote(server, &reader, Mode::READ, 10).await;
+        }
+        let store = store(&servers);
+        // The first renewal is the holder's, and the second is the restoration's read.
+        let mut renewals = 0..;
+        servers[2].set_faults(move |it| {
+            let is_read = it.operation == Operation::Renew && renewals.next() == Some(1);
+            is_read.then_some(Fault::ReplyDelayed(100 * MS))
+        });
+        let _ = store.renew(&writer).await.unwrap();
+        sleep(50 * MS).await;
+        store.release(&writer).await.unwrap();
+        sleep(2 * SECOND).await;
+        assert_eq!(servers[2].view(&key()).members, []);
+    });
+}
+
 /// One server has missed the owner's release, and another one is down.
 #[test]
 fn try_acquire_succeeds_despite_own_stale_vote() {
