@@ -14,7 +14,7 @@ use std::{
 };
 
 use crate::{
-    Error, LockClient, LockGuard, LockKey, Mode, Result, RunError, StoreError, StoreErrorKind,
+    Error, LockClient, LockGuard, LockKey, Mode, Result, RunError, StoreError, StoreErrorKind, Ttl,
     Wait,
     acquire::{
         acquisition::Acquisition,
@@ -30,6 +30,9 @@ use crate::{
 /// The range of the pause after a search without a result.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(250);
+
+/// How long a call that dies during its search can block the pool.
+const MAX_TURN_TTL: Duration = Duration::from_secs(5);
 
 /// A builder for acquiring any free item of a pool, returned by [`LockClient::lock_any`].
 ///
@@ -152,7 +155,7 @@ impl AcquireAny {
         };
         match search.find_free().await {
             Ok((item, mut guard)) => {
-                permit.keeps_min_hold = true;
+                (guard.keeps_min_hold, permit.keeps_min_hold) = (true, true);
                 guard.keep_permit(permit);
                 Ok((item, guard))
             }
@@ -221,21 +224,30 @@ struct Search<'a> {
 
 impl Search<'_> {
     async fn find_free(&self) -> Result<(u32, LockGuard)> {
-        let queue = self.queue;
-        if self.is_turn_free().await {
-            match self.try_each().await? {
-                Ok(found) => return Ok(found),
-                Err(refusal) if self.is_over() => return Err(self.fail(refusal)),
-                Err(_) => {}
-            }
+        if !self.is_turn_free().await {
+            // As readers, the calls behind a search pass together, so the turn does not stay busy.
+            release(vec![self.take_turn(Mode::READ).await?], self.queue).await;
         }
-        let mut turn = self.start(self.turn.clone())?;
-        (turn.max_hold, turn.min_hold) = (None, Duration::ZERO);
-        (turn.first_ttl, turn.holds_others) = (turn.ttl, true);
-        let turn = for_order(turn.acquire(queue.inner.clock.now(), &mut None).await?);
+        match self.try_each().await? {
+            Ok(found) => return Ok(found),
+            Err(refusal) if self.is_over() => return Err(self.fail(refusal)),
+            Err(_) => {}
+        }
+        let turn = self.take_turn(Mode::Exclusive).await?;
         let found = self.poll().await;
-        release(vec![turn], queue).await;
+        release(vec![turn], self.queue).await;
         found
+    }
+
+    async fn take_turn(&self, mode: Mode) -> Result<LockGuard> {
+        let mut turn = self.start(self.turn.clone())?;
+        turn.ttl = turn.ttl.min(Ttl::new(MAX_TURN_TTL)?);
+        (turn.mode, turn.first_ttl, turn.holds_others) = (mode, turn.ttl, true);
+        (turn.max_hold, turn.min_hold) = (None, Duration::ZERO);
+        let guard = turn
+            .acquire(self.queue.inner.clock.now(), &mut None)
+            .await?;
+        Ok(for_order(guard))
     }
 
     /// Returns whether the store has confirmed that no earlier call still searches.
@@ -276,7 +288,7 @@ impl Search<'_> {
             let attempt = self.start(key_in(&self.queue.key, item)?)?;
             let next = (item + 1) % self.size;
             let refusal = match attempt.acquire_if_free().await {
-                Ok(guard) => return Ok(Ok((item, guard))),
+                Ok(guard) => return Ok(Ok((item, without_min_hold(guard)))),
                 Err(Error::Busy { .. }) if next != first => {
                     item = next;
                     continue;

@@ -78,6 +78,22 @@ async fn waiters_keep_order_while_item_is_locked_by_key() {
 }
 
 #[tokio::test]
+async fn caller_that_dies_during_search_blocks_pool_only_briefly() {
+    let store = TestStore::new();
+    let (other, doomed) = (store.client(), store.client());
+    let items = other.lock_all(["gpu/0", "gpu/1"]).await.unwrap();
+    let search = tokio::spawn(doomed.lock_any("gpu", 2).ttl(HOUR).wait(HOUR).acquire());
+    store.advance(SECOND).await;
+    store.set_client_reachable(&doomed, false);
+    search.abort();
+    items.release().await.unwrap();
+    let next = waiter(&store, 2).await;
+    assert!(!next.is_finished());
+    store.advance(10 * SECOND).await;
+    item_of(next).await;
+}
+
+#[tokio::test]
 async fn with_has_released_item_and_permit_when_it_returns() {
     let memory = MemoryLock::new();
     let store = Faulty::new(&memory);
