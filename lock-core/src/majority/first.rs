@@ -2,7 +2,10 @@
 
 use std::{future::pending, time::Duration};
 
-use futures_util::{FutureExt, StreamExt, future::ready, stream::FuturesUnordered};
+use futures_util::{
+    FutureExt, StreamExt,
+    stream::{self, FuturesUnordered},
+};
 
 use super::{Majority, answers::no_answer, voters::STRAGGLER_TIMEOUT};
 use crate::{
@@ -24,21 +27,26 @@ impl Majority {
         claim: &Claim,
         start: Option<usize>,
     ) -> Result<(usize, Attempt), StoreError> {
-        let mut order: Vec<_> = (0..self.voters.len()).collect();
+        let mut order = Vec::from_iter(0..self.voters.len());
         order.sort_by_cached_key(|index| (start != Some(*index), self.voters[*index].is_suspect()));
         let (begin, mut failure) = (Instant::now(), no_answer());
-        for index in order {
+        while !order.is_empty() {
+            let index = order.remove(0);
             let voter = &self.voters[index];
             let attempt = voter.begin_first_attempt();
             let answer = timeout(FIRST_ANSWER_TIMEOUT, voter.store.try_acquire(claim));
             let outpaced = async {
                 sleep((2 * STRAGGLER_TIMEOUT).saturating_sub(begin.elapsed())).await;
-                self.outpaced(index, &claim.key).boxed().await;
+                self.outpaced(index, &claim.key).boxed().await
             };
             let answer = tokio::select! {
                 biased;
                 answer = answer => answer.ok(),
-                () = outpaced => None,
+                silent = outpaced => {
+                    silent.iter().for_each(|it| self.voters[*it].set_silent());
+                    order.sort_by_key(|it| silent.contains(it));
+                    None
+                }
             };
             attempt.end(matches!(answer, Some(Ok(_))));
             match answer {
@@ -57,14 +65,24 @@ impl Majority {
 
     /// Returns once a majority has shown that the delay is due to the store `slow`, and not to this process or its
     /// network. A fixed timeout that is short enough for callers would move the queue whenever the client is busy.
-    async fn outpaced(&self, slow: usize, key: &LockKey) {
-        let (begin, majority) = (Instant::now(), self.voters.majority());
-        let others = self.voters.iter().enumerate().filter(|it| it.0 != slow);
-        let reads: FuturesUnordered<_> = others.map(|(_, it)| it.store.inspect(key)).collect();
-        let answers = reads.filter(|it| ready(it.is_ok())).take(majority);
-        if answers.count().await < majority {
-            return pending().await;
+    ///
+    /// The result lists the other stores that have been as slow, so that the caller need not wait for each in turn.
+    async fn outpaced(&self, slow: usize, key: &LockKey) -> Vec<usize> {
+        let (begin, mut answers) = (Instant::now(), 0);
+        let mut silent = Vec::from_iter((0..self.voters.len()).filter(|it| *it != slow));
+        let read = async |index: usize| (index, self.voters[index].store.inspect(key).await);
+        let mut reads: FuturesUnordered<_> = silent.iter().copied().map(read).collect();
+        while answers < self.voters.majority() {
+            let Some((index, reply)) = reads.next().await else {
+                return pending().await;
+            };
+            silent.retain(|it| *it != index);
+            answers += usize::from(reply.is_ok());
         }
-        sleep((begin.elapsed() * ROUND_TRIPS).max(STRAGGLER_TIMEOUT)).await;
+        let grace = sleep((begin.elapsed() * ROUND_TRIPS).max(STRAGGLER_TIMEOUT));
+        let stragglers = reads.chain(stream::pending()).take_until(grace);
+        let answered: Vec<_> = stragglers.map(|(index, _)| index).collect().await;
+        silent.retain(|it| !answered.contains(it));
+        silent
     }
 }

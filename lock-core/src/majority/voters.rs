@@ -83,6 +83,12 @@ impl Voter {
         FirstAttempt(self)
     }
 
+    /// Records that the store has not answered a read long after a majority has.
+    pub(super) fn set_silent(&self) {
+        self.set_suspect(true);
+        self.record(false);
+    }
+
     fn set_suspect(&self, is_suspect: bool) {
         *self.suspect_since.lock() = is_suspect.then(Instant::now);
     }

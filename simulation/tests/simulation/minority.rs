@@ -1,7 +1,7 @@
 //! When a minority of the voters fails, holders keep their locks and free locks stay available.
 
 use lock_core::{Mode, Wait};
-use simulation::{Fault, MS, Operation, SECOND, run, sleep, timeout};
+use simulation::{Engine, Fault, MS, Operation, SECOND, Server, run, sleep, timeout};
 
 use crate::support::spawn;
 use crate::voters::{TTL, claim, client, key, token_in, vote, voters};
@@ -17,6 +17,22 @@ fn unresponsive_first_server_delays_acquire_by_under_a_second() {
             drop(granted.expect("the lock is granted in time").unwrap());
         });
     }
+}
+
+#[test]
+fn second_unresponsive_server_of_five_adds_no_delay() {
+    run(async || {
+        let mut times = Vec::new();
+        for silent in [1, 2] {
+            let servers = ["s0", "s1", "s2", "s3", "s4"].map(|it| Server::new(it, Engine::Voter));
+            let locks = client(&servers);
+            for server in &servers[..silent] {
+                server.stop(Fault::RequestLost);
+            }
+            times.push(locks.acquire("k").await.unwrap().waited());
+        }
+        assert!(times[1] <= times[0] && times[0] < SECOND, "{times:?}");
+    });
 }
 
 #[test]
