@@ -95,7 +95,7 @@ async fn main(scenario: Scenario, wrapper: Wrapper) {
     let workers = (plan.processes * (plan.workers + 1)) as u32;
     let time_limit = workers * (12 * plan.ttl + 35 * SECOND);
     sleep_until(plan.recovered_at + up_to(plan.end - plan.recovered_at)).await;
-    // A fixed cap delays the calls behind a burst; see "What it costs" in docs/overload.md.
+    // A fixed cap delays the calls behind a burst; see "A fixed cap" in docs/overload.md.
     if plan.max_in_flight.is_none() {
         workload::expect_free_locks(&fleet);
     }

@@ -170,7 +170,7 @@ macro_rules! define_config {
                     range: 1..=u32::MAX as u64,
                 }
 
-                /// Maximum number of new lock requests in flight per client, for a rush on many locks. Excludes `strict_fifo`.
+                /// Fixed cap on new lock requests in flight per client; a rush needs none. Excludes `strict_fifo`.
                 pub max_in_flight: Option<u32> {
                     default: None,
                     range: 1..=u32::MAX as u64,

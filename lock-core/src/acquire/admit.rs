@@ -9,7 +9,7 @@ use crate::{
     Error, LockGuard, Moment, Result, StoreError, Wait,
     acquire::{acquisition::Acquisition, pending::PendingRequest},
     admission::{
-        AdmissionPermit, Call, InheritedPlace, Refusal, Slot, Turn,
+        AdmissionPermit, Call, Exemption, InheritedPlace, Limiter, Refusal, Sample, Slot, Turn,
         place::{Place, RequestKind},
     },
     client::{reentry::ReentryPermit, shutdown::Activity},
@@ -63,25 +63,43 @@ impl<'a> Applicant<'a, '_> {
         else {
             return Ok(());
         };
-        let now = call.inner.clock.now();
-        self.slot = if call.may_reenter || call.holds_others {
-            Some(limiter.bypass(now))
-        } else {
-            limiter.try_enter(call.deadlines.started, now)
+        let (has_rivals, is_contended) = self
+            .permit
+            .as_deref()
+            .map_or_default(AdmissionPermit::rivals);
+        let attempt = Sample {
+            started: call.deadlines.started,
+            time_limit: call.deadlines.first_limit(call.deadlines.started),
+            is_contended,
+            ..Sample::default()
         };
+        let exemption = if call.may_reenter || call.holds_others {
+            Exemption::Holder
+        } else if has_rivals && !call.mode.is_exclusive() {
+            Exemption::Group
+        } else {
+            Exemption::None
+        };
+        self.slot = limiter.try_enter(attempt, exemption);
         if self.slot.is_none() {
-            let end = self.owed_until.unwrap_or(call.deadlines.wait_end());
-            self.slot = Box::pin(async move {
-                let slot = pin!(limiter.enter(call.deadlines.started, &call.metrics));
-                call.until(end, slot).await
-            })
-            .await;
+            Box::pin(self.wait_for_slot(limiter, attempt)).await;
         }
-        match &mut self.slot {
-            Some(slot) => slot.measure(call.deadlines.first_limit(call.deadlines.started)),
-            None => return Err(self.fail()),
+        match self.slot {
+            Some(_) => Ok(()),
+            None => Err(self.fail()),
         }
-        Ok(())
+    }
+
+    /// Sets the slot, unless the call is out of time or the client closes.
+    async fn wait_for_slot(&mut self, limiter: &Arc<Limiter>, attempt: Sample) {
+        let call = self.call;
+        let end = self.owed_until.unwrap_or(call.deadlines.wait_end());
+        let entered = pin!(limiter.enter(attempt, &call.metrics));
+        if let Some((slot, poll_delay)) = call.until(end, entered).await {
+            self.slot = Some(slot);
+            // Without the limiter, the store would have answered while the future was not being polled.
+            self.owed_until = poll_delay.map(|delay| end + delay).or(self.owed_until);
+        }
     }
 
     /// Returns `None` if the call is out of time, or the client closes.

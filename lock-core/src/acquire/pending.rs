@@ -71,16 +71,6 @@ impl<'a> PendingRequest<'a> {
         self.attempts
     }
 
-    /// Counts the next attempt as in flight. Retries after a failure do not count, so that a failed shard does not use up
-    /// the limit.
-    fn take_slot(&mut self, now: Moment) -> Option<Slot> {
-        let limiter = self.inner.admission.limiter.as_ref()?;
-        let counts = self.place.request.is_none() && !self.place.attempt_in_flight;
-        self.slot
-            .take()
-            .or_else(|| counts.then(|| limiter.retry(now)))
-    }
-
     /// Whether the call has sent a request, or inherited one.
     pub(crate) fn has_begun(&self) -> bool {
         self.attempts > 0 || self.place.state != State::NothingToCancel
@@ -97,7 +87,8 @@ impl<'a> PendingRequest<'a> {
         now: Moment,
         own_limit: Duration,
     ) -> Result<Attempt, StoreError> {
-        let mut slot = self.take_slot(now);
+        let mut slot = self.slot.take();
+        let has_slot = slot.is_some();
         self.attempts += 1;
         if let Some(permit) = &mut self.permit {
             permit.sending();
@@ -147,6 +138,9 @@ impl<'a> PendingRequest<'a> {
             Err(error) => Err(error),
         };
         self.place.request = None;
+        if let Some(limiter) = self.inner.admission.limiter.as_ref().filter(|_| !has_slot) {
+            limiter.answered(&answer);
+        }
         if answer.is_ok() {
             self.failures.answered();
         }

@@ -1,226 +1,179 @@
-//! Sets the [limiter](super::limiter)'s limit on the attempts in flight.
+//! Sets the [limiter](super::limiter)'s window: how many first attempts a client may have in flight.
 //!
-//! There is no limit until the store is saturated. The sign of that is the *delay gradient*: behind a growing queue,
-//! replies keep getting slower. On a slower link the latency rises only once, and after a stall it falls. The limit then
-//! follows AIMD, as in TCP congestion control.
-//!
-//! Latency is measured in *rounds*: the fastest reply to a first attempt within a [`ROUND`]. A queue delays them all,
-//! whereas batching or a busy lock delays only some.
+//! As in TCP, the window starts small and grows with the replies. Once they show a queue at the store, it becomes a *limit*
+//! that follows AIMD. To one client of a fleet, a queue looks like a slow link, so the rules also consider whether the client
+//! is being called more than usual, and how the latency responds to the limit.
 //!
 //! | Rule | What it does |
 //! | --- | --- |
-//! | Gradient | A limit begins if the latency has risen [`RISES`] times, and calls fail or soon will. |
-//! | Abandonment | Abandoned attempts halve the limit while no reply is timely. That begins one only if it persists. |
-//! | Decrease | A round above the [target](Base::target) divides the limit by two to four. |
-//! | Increase | Any other round raises it, unless the latency is falling: twofold if there is no queue, or else slowly. |
-//! | Slower link | The target follows the lowest latency seen, or one that has been steady above it for a [`SILENCE`]. |
-//! | End | The limit ends once no call has waited for it [recently](RECENT). It [lingers](LINGER) while rounds show a queue. |
+//! | Usual rate | The window has room for twice the usual rate of calls, however slow the replies are. |
+//! | Slow start | Beyond that, it doubles with each round trip that shows no queue. |
+//! | Surge | A limit begins if calls exceed the usual rate, and a [nearby](NEARBY) store shows a queue. |
+//! | Gradient | It also begins if the latency keeps rising, and calls fail or soon will. |
+//! | Abandonment | Abandoned attempts lower the limit while no reply is timely. That begins one only if it persists. |
+//! | Decrease | A [round](ROUND) above the [target](Controller::target) divides the limit by two to four. |
+//! | Increase | Any other round raises it: twofold if there is no queue, or else slowly. |
+//! | Pacing | Below a limit of one, the client pauses between attempts, so that a large fleet can drain the queue. |
+//! | Slower link | A new limit ends if the latency stays level. Later, the target rises if no round has met it for [`LINGER`]. |
+//! | Busy lock | Slow attempts on a contended lock do not count while other locks get timely replies. |
+//! | End | The limit ends once it has been unneeded for as long as it was needed, within [`RECENT`] and [`LINGER`]. |
 //!
-//! Each rule has a test in the simulator's `admission/limiter.rs`.
+//! Each rule has a test in the simulator's `admission/`.
 
 use std::{mem, time::Duration};
 
-use crate::Moment;
+use super::{
+    baseline::Baseline,
+    latency::{Gradient, SlowTrips, TRIAL},
+};
+use crate::{Moment, host::random_fraction};
 
-/// The latency that is always acceptable. It leaves room for large batches and for a slow disk.
-const TOLERANCE: Duration = Duration::from_millis(50);
+/// Small enough for 100 clients that begin at once.
+const MIN_WINDOW: f64 = 4.0;
+const MIN_LIMIT: f64 = 1.0 / 16.0;
+
+/// The calls per second that count as usual even for an idle client, so that a burst to a distant store takes few round trips.
+const IDLE_RATE: f64 = 250.0;
+
+/// The latency that is always acceptable. A longer queue only delays the handovers of popular locks.
+const TOLERANCE: Duration = Duration::from_millis(15);
+
+/// Further away, batching and jitter vary the latency by more than a short queue does.
+const NEARBY: Duration = Duration::from_millis(12);
 
 /// A queue beyond this is too long for any wait, since the caller may have a deadline that the client does not know.
 const MAX_LATENCY: Duration = Duration::from_millis(500);
 
-/// How long a round lasts, from its first reply.
+/// How long a round lasts, from its first reply. Its latency is the median on a nearby store, and otherwise the lowest.
 const ROUND: Duration = Duration::from_millis(20);
 
-/// A slower link causes up to two rises, one for each direction.
+/// The rises that show a growing queue. Half as many do if calls exceed the usual rate.
 const RISES: u32 = 4;
-
-/// Attempts abandoned sooner than this reflect the caller's deadline, not the store's latency.
-const MIN_ABANDONED_LATENCY: Duration = Duration::from_millis(250);
-
-/// Longer than a stall that a store gets over by itself, and than a queue lasts once all clients limit their attempts.
-const SILENCE: Duration = Duration::from_secs(2);
-
-/// In a large fleet, a client has few rounds, and several in a row can meet a queue by chance.
-const STEADY_ROUNDS: u32 = 7;
 
 /// A client with at most this many attempts in flight is not the cause of saturation.
 const LIGHT_LOAD: usize = 2;
 
-const MIN_LIMIT: f64 = 1.0 / 8.0;
+/// Longer than a stall that a store gets over by itself.
+const SILENCE: Duration = Duration::from_secs(2);
 
-/// The longest that a limit lasts without a waiting call, if there is a queue. Otherwise one client after another would lose
-/// its limit during an overload, until those saturate the store. It has to end, because a slower link looks like a queue.
+/// Longer than one client of an overloaded fleet goes without a timely reply, or without needing its limit.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// How long a reply or a waiting call counts as recent.
 pub(super) const RECENT: Duration = Duration::from_secs(1);
 
-/// A first attempt that has ended.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Sample {
-    pub(super) sent: Moment,
-    /// Without a reply, this is a lower bound.
-    pub(super) latency: Duration,
-    pub(super) time_limit: Duration,
+/// A first attempt.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Sample {
+    /// When its call began.
+    pub(crate) started: Moment,
+    pub(crate) time_limit: Duration,
+    /// Whether the client already has a waiter in the store's queue for this lock.
+    pub(crate) is_contended: bool,
+    pub(crate) sent: Moment,
     /// The attempts in flight when it was sent.
-    pub(super) in_flight: usize,
+    pub(crate) in_flight: usize,
+    /// Without a reply, this is a lower bound.
+    pub(crate) latency: Duration,
 }
 
-/// The latest run of rising latencies.
-#[derive(Clone, Copy, Debug, Default)]
-struct Gradient {
-    rises: u32,
-    /// The latency of the last rise, and its time.
-    latency: Duration,
-    at: Moment,
-}
-
-impl Gradient {
-    fn observe(&mut self, latency: Duration, now: Moment) {
-        let is_over =
-            latency < self.latency * 3 / 4 || now > self.at + 3 * self.latency.max(TOLERANCE);
-        if is_over || latency > self.latency * 9 / 8 {
-            let rises = if is_over || latency < TOLERANCE {
-                0
-            } else {
-                self.rises + 1
-            };
-            *self = Self {
-                rises,
-                latency,
-                at: now,
-            };
-        }
-    }
-}
-
-/// The latency of the link without a queue.
-#[derive(Clone, Copy, Debug, Default)]
-struct Base {
-    latency: Option<Duration>,
-    /// The first of the latest rounds that were above the target and steady, with its time, and their number.
-    candidate: Option<(Duration, Moment, u32)>,
-}
-
-impl Base {
-    /// On an idle link, a reply can take three round trips if its request has to wait for other batches.
-    fn target(self) -> Duration {
-        TOLERANCE.max(3 * self.latency.unwrap_or_default())
-    }
-
-    /// Whether a latency is a quarter of the way to the target, or more. Clients that limit their attempts keep it there.
-    fn is_queued(self, latency: Duration) -> bool {
-        latency > (3 * self.latency.unwrap_or_default() + self.target()) / 4
-    }
-
-    /// The factor by which the latency may grow, or has to shrink.
-    fn headroom(self, sample: Sample) -> f64 {
-        self.target().div_duration_f64(sample.latency)
-    }
-
-    /// Under a limit, any latency that does not fall is steady: the limit would otherwise stay on a link with much jitter.
-    fn observe(&mut self, latency: Duration, is_limited: bool, now: Moment) -> Duration {
-        let mut base = self.latency.map_or(latency, |it| it.min(latency));
-        let is_steady =
-            |first: Duration| latency > first * 3 / 4 && (is_limited || latency < first * 3 / 2);
-        self.candidate = match self.candidate {
-            _ if latency <= self.target() => None,
-            Some((first, since, rounds)) if is_steady(first) => {
-                if rounds >= STEADY_ROUNDS && now > since + SILENCE {
-                    base = first.min(latency);
-                }
-                Some((first, since, rounds + 1))
-            }
-            _ => Some((latency, now, 1)),
-        };
-        *self.latency.insert(base)
-    }
-}
-
-/// Derives the limit from the latency. Callers pass the time.
+/// Derives the window from the replies. Callers pass the time.
 #[derive(Debug, Default)]
 pub(super) struct Controller {
-    limit: Option<f64>,
+    pub(super) limit: Option<f64>,
+    limited_since: Moment,
     /// Attempts that were sent earlier do not show the effect of the limit.
     changed_at: Moment,
-    /// The latency with which the limit began.
-    onset_latency: Duration,
-    base: Base,
+    /// When a call last waited for a slot or abandoned its attempt, or the limit was lowered.
+    needed_at: Moment,
+    waiters: usize,
+    pub(super) baseline: Baseline,
+    /// The store has answered an attempt that was sent at this time, or had none to answer.
+    served_until: Moment,
+    /// The attempts in flight with which the last reply without a queue was sent.
+    proven: usize,
     gradient: Gradient,
-    /// The fastest reply of the current round, and when that ends.
-    round: Option<(Sample, Moment)>,
-    last_latency: Duration,
+    slow_trips: SlowTrips,
+    round: Vec<Sample>,
+    /// The latency of the last round, and its time.
+    pub(super) last_round: (Duration, Moment),
     /// When a round was last timely, or the load was light. Without a limit, every round is timely.
     timely_at: Moment,
+    /// Until when the last reply for an uncontended lock shows that the store is not slow.
+    prompt_until: Moment,
     /// When the latest series of abandoned attempts began, and its last one.
     abandoned: (Moment, Moment),
-    /// When a call last waited for a slot.
-    needed_at: Moment,
-    /// When a round under a limit last showed a queue.
-    queued_at: Moment,
-    /// The first timely round under the current limit.
-    first_timely_at: Option<Moment>,
 }
 
 impl Controller {
-    pub(super) fn limit(&self) -> Option<f64> {
-        self.limit
-    }
-
-    pub(super) fn onset_latency(&self) -> Duration {
-        self.onset_latency
-    }
-
-    pub(super) fn remove_limit(&mut self) {
-        self.limit = None;
-    }
-
-    pub(super) fn end_pacing(&mut self, now: Moment) {
-        if self.limit.is_some_and(|limit| limit < 1.0) {
-            self.set(1.0, now);
+    pub(super) fn window(&self, now: Moment) -> f64 {
+        let usual = self.baseline.in_flight(now.since(self.served_until));
+        let idle = IDLE_RATE * self.baseline.latency().as_secs_f64();
+        match self.limit {
+            Some(limit) => limit.round().max(1.0),
+            None => MIN_WINDOW + 2.0 * usual.max(idle).max(self.proven as f64),
         }
+    }
+
+    /// The pause after an attempt with this `latency`. Without jitter, clients would keep queuing behind each other.
+    pub(super) fn pause(&self, latency: Duration) -> Option<Duration> {
+        let idle_share = 1.0 / self.limit.filter(|limit| *limit < 1.0)? - 1.0;
+        let mean = latency.min(self.last_round.0).mul_f64(idle_share);
+        Some(mean.min(MAX_LATENCY).mul_f64(0.5 + random_fraction()))
+    }
+
+    /// Records an attempt that is sent while no other is in flight.
+    pub(super) fn resumed(&mut self, now: Moment) {
+        self.proven *= usize::from(now < self.served_until + RECENT);
+        self.baseline.count(0.0, now);
+        self.served_until = now;
     }
 
     pub(super) fn answered(&mut self, sample: Sample, now: Moment) {
-        if sample.sent >= self.changed_at {
-            let (fastest, _) = self.round.get_or_insert((sample, now + ROUND));
-            if sample.latency < fastest.latency {
-                *fastest = sample;
-            }
+        (self.baseline).answered(sample.latency, self.last_round.0, now);
+        if sample.sent >= self.served_until && !self.is_queued(sample) {
+            self.proven = sample.in_flight;
         }
+        self.served_until = self.served_until.max(sample.sent);
+        let is_timely = sample.latency <= self.target();
+        if !sample.is_contended {
+            self.prompt_until = now + RECENT * u32::from(is_timely);
+        }
+        (self.round).extend((is_timely || now >= self.prompt_until).then_some(sample));
     }
 
     pub(super) fn abandoned(&mut self, sample: Sample, now: Moment) {
-        if sample.latency < MIN_ABANDONED_LATENCY.max(self.base.target())
-            || sample.sent < self.changed_at
-        {
+        // An earlier end reflects the caller's deadline, not the store's latency.
+        let slow = (3 * self.baseline.usual_latency).max(MAX_LATENCY / 2);
+        if sample.latency < slow || self.limit.is_some() && sample.sent < self.changed_at {
             return;
         }
-        self.base.candidate = None;
+        (self.slow_trips, self.needed_at) = (SlowTrips::default(), now);
         let (first, last) = self.abandoned;
         self.abandoned = (if now > last + RECENT { now } else { first }, now);
-        let silence = now.since(self.timely_at);
+        let persists = now > self.abandoned.0 + RECENT;
+        self.baseline.link_latency *= u32::from(!persists);
         // Where requests also wait for the server's own locks, the latency can be too noisy to show a gradient.
-        let keeps_failing =
-            now > self.abandoned.0 + RECENT && self.last_latency > self.base.target();
+        let keeps_failing = persists && self.last_round.0 > self.target().max(MAX_LATENCY / 10);
+        let silence = now.since(self.timely_at);
+        let is_saturated = self.gradient.rises >= RISES || keeps_failing || silence > SILENCE;
         match self.limit {
-            None if self.gradient.rises >= RISES || keeps_failing => {
-                self.begin(sample, self.base.headroom(sample), now)
-            }
-            None if silence > SILENCE => self.begin(sample, 0.5, now),
+            None if is_saturated && sample.in_flight > LIGHT_LOAD => self.decrease(sample, now),
             // If a later attempt was answered in time, only this one's lock or shard is stuck.
-            Some(limit) if silence > sample.latency / 2 => self.set(limit / 2.0, now),
+            Some(_) if silence > sample.latency / 2 => self.decrease(sample, now),
             _ => {}
         }
     }
 
-    pub(super) fn update(&mut self, in_flight: usize, has_waiters: bool, now: Moment) {
-        if let Some((fastest, _)) = self.round.take_if(|(_, end)| now >= *end) {
-            self.finish_round(fastest, now);
+    pub(super) fn update(&mut self, in_flight: usize, waiters: usize, now: Moment) {
+        self.waiters = waiters;
+        if (self.round.first()).is_some_and(|it| now >= it.sent + it.latency + ROUND) {
+            self.finish_round(now);
         }
-        if has_waiters {
+        let needed_for = self.needed_at.since(self.limited_since);
+        if waiters > 0 {
             self.needed_at = now;
-        } else if now >= self.needed_at + self.linger(now) {
+        } else if now >= self.needed_at + needed_for.clamp(RECENT, LINGER) {
             self.limit = None;
         }
         if self.limit.is_none() && in_flight <= LIGHT_LOAD {
@@ -228,65 +181,101 @@ impl Controller {
         }
     }
 
-    /// Jitter looks like a queue too. So a limit lingers only for as long as calls have waited for it while the store was
-    /// answering: that is long in an overload, and short after a stall.
-    fn linger(&self, now: Moment) -> Duration {
-        match self.first_timely_at {
-            Some(first) if now < self.queued_at + RECENT => {
-                self.needed_at.since(first).clamp(RECENT, LINGER)
-            }
-            _ => RECENT,
-        }
+    fn is_nearby(&self) -> bool {
+        self.baseline.latency() < NEARBY
     }
 
-    fn finish_round(&mut self, fastest: Sample, now: Moment) {
-        let (latency, base) = (
-            fastest.latency,
-            self.base
-                .observe(fastest.latency, self.limit.is_some(), now),
-        );
-        let headroom = self.base.headroom(fastest);
-        let is_falling = latency < mem::replace(&mut self.last_latency, latency) * 3 / 4;
-        let Some(limit) = self.limit else {
-            self.timely_at = now;
-            self.gradient.observe(latency, now);
-            // A waiter needs three round trips to get a lock, and the queue is longer by now.
-            let is_critical = latency > MAX_LATENCY.min(fastest.time_limit / 5);
-            if self.gradient.rises >= RISES && is_critical && headroom < 1.0 {
-                self.begin(fastest, headroom, now);
-            }
+    /// On an idle link, a reply can take three round trips if its request has to wait for other batches.
+    fn target(&self) -> Duration {
+        TOLERANCE.max(3 * self.baseline.latency())
+    }
+
+    /// Whether a reply shows a queue. A long wait can afford one that has room for all calls, and so keeps its FIFO order.
+    fn is_queued(&self, sample: Sample) -> bool {
+        let noise = match self.baseline.latency() {
+            base if self.is_nearby() => (10 * base).max(2 * TOLERANCE),
+            base => (5 * base).max(MAX_LATENCY * 2 / 3),
+        };
+        let affordable = MAX_LATENCY.min(sample.time_limit.saturating_sub(RECENT) / 8);
+        let has_room = self.waiters <= 2 * sample.in_flight.max(self.proven);
+        sample.latency > noise && (sample.latency > affordable || !has_room)
+    }
+
+    fn finish_round(&mut self, now: Moment) {
+        let mut round = mem::take(&mut self.round);
+        round.sort_unstable_by_key(|sample| sample.latency);
+        (self.slow_trips).observe(round[0].latency, self.target() / 2, now);
+        if self.limit.is_some() {
+            self.recognize_link(now);
+        }
+        round.retain(|sample| sample.sent >= self.changed_at);
+        let Some(&median) = round.get(round.len().saturating_sub(1) / 2) else {
             return;
         };
-        if self.base.is_queued(latency) {
-            // An idle client finishes its last round only with its next call.
-            self.queued_at = fastest.sent + latency;
-        }
-        if headroom < 1.0 {
-            return self.set(limit * headroom.clamp(0.25, 0.5), now);
+        let latency = if self.is_nearby() { median } else { round[0] }.latency;
+        let (previous, previous_at) = mem::replace(&mut self.last_round, (latency, now));
+        self.baseline.lower(latency);
+        let is_saturated = self.limit.is_none() && self.shows_saturation(round[0], median, now);
+        match self.limit {
+            Some(_) if latency > self.target() => return self.decrease(median, now),
+            // A queue has to drain completely, or clients that have only ever seen it would take it for their link.
+            Some(limit)
+                if median.in_flight as f64 >= limit / 3.0 && latency >= previous * 3 / 4 =>
+            {
+                // The slow step is less than proportional, so that the clients converge on equal shares.
+                let is_idle = latency < self.baseline.latency() * 5 / 4;
+                let step = if is_idle { limit } else { limit.sqrt() / 4.0 };
+                (self.limit, self.changed_at) = (Some(limit + step), now);
+            }
+            Some(_) => {}
+            None if is_saturated => self.decrease(median, now),
+            None if now > self.needed_at + RECENT && self.gradient.rises < RISES => {
+                self.baseline.follow(median.latency, now.since(previous_at));
+            }
+            None => {}
         }
         self.timely_at = now;
-        self.first_timely_at.get_or_insert(now);
-        // A queue has to drain completely, or clients that have only ever seen it would take it for their link.
-        if fastest.in_flight as f64 >= limit / 2.0 && !is_falling {
-            // The slow step is less than proportional, so that the clients converge on equal shares.
-            let step = if latency < base * 5 / 4 {
-                limit
-            } else {
-                limit.sqrt() / 4.0
-            };
-            self.set(limit + step, now);
+    }
+
+    fn recognize_link(&mut self, now: Moment) {
+        let has_drained = self.timely_at > self.limited_since;
+        if let Some(level) = (self.slow_trips.plateau(has_drained)).filter(|_| self.is_nearby()) {
+            self.baseline.link_latency = level;
+            self.limit.take_if(|_| !has_drained);
+        } else if let Some(lowest) = self
+            .slow_trips
+            .lowest()
+            .filter(|_| now > self.timely_at + LINGER)
+        {
+            self.baseline.link_latency = lowest;
         }
     }
 
-    fn begin(&mut self, sample: Sample, share: f64, now: Moment) {
-        if sample.in_flight > LIGHT_LOAD {
-            self.set(sample.in_flight as f64 * share.min(0.5), now);
-            (self.needed_at, self.gradient) = (now, Gradient::default());
-            (self.first_timely_at, self.onset_latency) = (None, sample.latency);
-        }
+    /// Records a round without a limit, and returns whether one has to begin.
+    fn shows_saturation(&mut self, fastest: Sample, median: Sample, now: Moment) -> bool {
+        self.gradient.observe(fastest.latency, now);
+        let (rises, usual) = (self.gradient.rises, self.baseline.in_flight(median.latency));
+        let is_surge = self.waiters > 0 || median.in_flight > LIGHT_LOAD + (2.0 * usual) as usize;
+        // A waiter needs three round trips to get a lock, and the queue is longer by now.
+        let is_critical = fastest.latency > MAX_LATENCY.min(median.time_limit / 5);
+        is_surge && self.is_queued(median) && (self.is_nearby() || rises >= RISES / 2)
+            || is_critical && rises >= RISES && median.in_flight > LIGHT_LOAD
     }
 
-    fn set(&mut self, limit: f64, now: Moment) {
-        (self.limit, self.changed_at, self.round) = (Some(limit.max(MIN_LIMIT)), now, None);
+    /// Lowers or begins the limit.
+    fn decrease(&mut self, sample: Sample, now: Moment) {
+        let share =
+            0.75 * (TOLERANCE.max(self.baseline.latency())).div_duration_f64(sample.latency);
+        let limit = match self.limit {
+            Some(limit) => limit * share.clamp(0.25, 0.5),
+            None => {
+                (self.limited_since, self.gradient) = (now, Gradient::default());
+                sample.in_flight as f64 * share.min(0.25)
+            }
+        };
+        // Long pauses would delay the replies that reveal a slower link.
+        let is_trial = now < self.limited_since + TRIAL;
+        let limit = limit.max(if is_trial { 0.5 } else { MIN_LIMIT });
+        (self.limit, self.changed_at, self.needed_at) = (Some(limit), now, now);
     }
 }

@@ -27,23 +27,22 @@ impl LimitReport {
         }
     }
 
-    /// `reply_time` is the latency with which the limit began.
-    pub(super) fn update(&mut self, limit: Option<f64>, reply_time: Duration, now: Moment) {
+    /// `reply_time` is set only while calls are giving up. A limit that merely paces a batch needs no warning.
+    pub(super) fn update(&mut self, limit: Option<f64>, reply_time: Option<Duration>, now: Moment) {
         // Clients with the same label share the gauge, so one without a limit leaves it alone.
         if mem::replace(&mut self.is_limited, limit.is_some()) || self.is_limited {
             self.metrics.set_adaptive_limit(limit.unwrap_or_default());
         }
-        match limit {
-            Some(limit) if !self.has_warned && now >= self.next_warning => {
+        match (limit, reply_time) {
+            (Some(limit), Some(reply_time)) if !self.has_warned && now >= self.next_warning => {
                 (self.has_warned, self.next_warning) = (true, now + WARN_INTERVAL);
                 tracing::warn!(
                     ?reply_time,
                     limit = %format_args!("{limit:.1}"),
-                    "the store replies slowly, so this client limits its attempts in flight and calls may time out; if \
-                     its load causes this, set max_in_flight"
+                    "the store replies slowly, so this client limits its attempts in flight and calls time out"
                 );
             }
-            None if mem::take(&mut self.has_warned) => {
+            (None, _) if mem::take(&mut self.has_warned) => {
                 tracing::info!("this client no longer limits its attempts in flight");
             }
             _ => {}

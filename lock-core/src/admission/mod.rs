@@ -17,11 +17,13 @@
 //!
 //! The watchdog frees the places of unpolled futures, so no call depends on another future of the application.
 //!
-//! Read [`window`] first for one lock, and [`limiter`] for the whole store.
+//! Read [`window`] first for one lock, and [`limiter`] and [`controller`] for the whole store.
 
 mod backlog;
+mod baseline;
 mod controller;
 mod gate;
+mod latency;
 mod limit_report;
 mod limiter;
 mod overload;
@@ -30,6 +32,7 @@ pub(crate) mod place;
 mod poll_probe;
 mod queued;
 mod refusal;
+mod slot;
 mod window;
 
 use std::{
@@ -44,10 +47,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(crate) use backlog::{Call, InheritedPlace};
+pub(crate) use controller::Sample;
 use gate::Gate;
-pub(crate) use limiter::{Limiter, Slot};
+pub(crate) use limiter::{Exemption, Limiter};
 pub(crate) use permit::{AdmissionPermit, Turn};
 pub(crate) use refusal::Refusal;
+pub(crate) use slot::Slot;
 
 use crate::{
     Busy, Clock, LockKey, Mode, Moment, OwnerId,
@@ -101,12 +106,18 @@ impl Ticks {
 }
 
 impl Admission {
-    pub(crate) fn new(limits: Limits, clock: Arc<dyn Clock>, metrics: Arc<Metrics>) -> Self {
+    pub(crate) fn new(
+        limits: Limits,
+        reply_time: Duration,
+        clock: Arc<dyn Clock>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
         Self {
             limiter: (!limits.strict_fifo).then(|| {
                 Arc::new(Limiter::new(
                     clock.clone(),
                     limits.max_in_flight,
+                    reply_time,
                     metrics.clone(),
                 ))
             }),

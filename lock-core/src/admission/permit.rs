@@ -85,6 +85,12 @@ impl<'a> AdmissionPermit<'a> {
         self.verdict.is_some()
     }
 
+    /// Returns whether the client has other calls for this lock, and whether any is in the store's queue.
+    pub(crate) fn rivals(&self) -> (bool, bool) {
+        let gates = &self.admission.state.lock().gates;
+        (gates.get(&self.key)).map_or_default(|gate| (gate.calls > 1, !gate.queued.is_empty()))
+    }
+
     /// Returns the probe in which the call's future must record every poll.
     pub(crate) fn poll_probe(&self) -> Arc<PollProbe> {
         self.call.poll_probe.clone()

@@ -157,13 +157,11 @@ impl LockClientBuilder {
         self
     }
 
-    /// Limits how many new lock requests this client has in flight, over all locks. By default there is
-    /// no limit until the store is saturated, and the minimum is 1.
+    /// Caps how many new lock requests this client has in flight, over all locks. The minimum is 1.
     ///
-    /// Set this if a rush on many locks can exceed what the store serves, as in a flash sale of many
-    /// items. For a nearby store, choose about 100 divided by the number of clients, but more than this
-    /// client's normal calls per second times the store's reply time in seconds. The client makes at
-    /// most `limit` new requests per reply time; further calls wait in the client, within their own wait.
+    /// A client adapts that number to the store by itself, so a rush needs no cap. Set one to bound this
+    /// client's share of a store that others use too. The client then makes at most `limit` new requests
+    /// per reply time, even if the store is idle; further calls wait in the client, within their own wait.
     ///
     /// Renewals, releases, reentrant acquisitions and a `lock_all` that holds a lock are never held
     /// back, and waiters in the store's queue do not count. The limit is suspended while the store
@@ -176,8 +174,7 @@ impl LockClientBuilder {
     /// # use std::sync::Arc;
     /// # use distlock::{LockClient, MemoryLock};
     /// # let store = Arc::new(MemoryLock::new());
-    /// // One of 25 instances.
-    /// let locks = LockClient::builder(store).max_in_flight(4).build()?;
+    /// let locks = LockClient::builder(store).max_in_flight(32).build()?;
     /// # Ok::<(), lock_core::Error>(())
     /// ```
     pub fn max_in_flight(mut self, limit: u32) -> Self {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::record::Record;
 use crate::{
     DistributedLock, Error, Result, Sharing,
+    host::Instant,
     store::offset::{OffsetDecorator, at_least},
 };
 
@@ -89,11 +90,11 @@ impl TokenOffset {
 ///
 /// Same as [`TokenOffset::apply_recorded`].
 pub async fn read_recorded_offset<S: DistributedLock>(store: S) -> Result<S> {
+    let sent = Instant::now();
     let recorded = read_record(&store).await?;
-    store
-        .capabilities()
-        .recorded_offset
-        .get_or_init(|| recorded);
+    let capabilities = store.capabilities();
+    capabilities.reply_time.record(sent.elapsed());
+    capabilities.recorded_offset.get_or_init(|| recorded);
     Ok(store)
 }
 

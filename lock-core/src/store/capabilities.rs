@@ -41,6 +41,10 @@ pub struct Capabilities {
     /// read through the open store.
     #[serde(skip)]
     pub(crate) recorded_offset: Arc<OnceLock<u64>>,
+    /// How long that read took, which tells a new client how far away the store is.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub reply_time: ReplyTime,
     /// Whether the store combines several others. The holder that it reports can then have another token than its guard.
     #[serde(skip)]
     pub(crate) is_combined: bool,
@@ -86,6 +90,7 @@ impl Capabilities {
             token_offset: 0,
             configured_offset: 0,
             recorded_offset: Arc::default(),
+            reply_time: ReplyTime::default(),
             is_combined: false,
             may_confirm_release_twice: false,
             clock_error: Duration::ZERO,
@@ -129,6 +134,28 @@ impl Capabilities {
                 .unwrap_or_else(|| Finding::from_warning(warning))
         };
         self.warnings.iter().map(finding).collect()
+    }
+}
+
+/// A measurement that all copies share. It does not make two stores' capabilities unequal.
+#[derive(Clone, Debug, Default, Eq)]
+pub struct ReplyTime(Arc<OnceLock<Duration>>);
+
+impl ReplyTime {
+    /// Keeps the first measurement.
+    pub fn record(&self, time: Duration) {
+        self.0.get_or_init(|| time);
+    }
+
+    /// Returns zero if no request was measured.
+    pub(crate) fn get(&self) -> Duration {
+        self.0.get().copied().unwrap_or_default()
+    }
+}
+
+impl PartialEq for ReplyTime {
+    fn eq(&self, _: &Self) -> bool {
+        true
     }
 }
 

@@ -158,6 +158,7 @@ impl Fixture {
                 metrics.clone(),
                 Arc::new(Admission::new(
                     Limits::default(),
+                    Duration::ZERO,
                     Arc::new(FrozenClock),
                     metrics.clone(),
                 )),

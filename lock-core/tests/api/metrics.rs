@@ -152,25 +152,21 @@ async fn local_waiters_and_shed_calls_are_counted() {
 
 #[tokio::test]
 async fn local_waiters_and_shed_total_count_calls_delayed_by_slow_store() {
-    let (store, clock) = (Faulty::new(&MemoryLock::new()), ManualClock::new());
-    let (client, snapshotter) = client(store.store(), |it| it.clock(Arc::new(clock.clone())));
+    let store = Faulty::new(&MemoryLock::new());
+    let (client, snapshotter) = client(store.store(), |it| it.clock(Arc::new(ManualClock::new())));
     store.faults.acquire.set(Fault::Hang);
     let mut calls = Vec::new();
-    for index in 0..18 {
-        if index == 8 {
-            // The last of eight attempts is abandoned after a long silence, which sets a limit of four.
-            clock.advance(3000 * MS);
-            calls.pop();
-        }
+    // A new client sends four attempts before it has a reply.
+    for index in 0..10 {
         // Every second call has a zero wait.
         let wait = Duration::from_secs(index % 2);
         let mut call = client.lock(index.to_string()).wait(wait).into_future();
         assert!(futures_util::poll!(&mut call).is_pending());
         calls.push(call);
     }
-    calls.truncate(15);
+    calls.truncate(8);
     let counts = nonzero_metrics(&snapshotter);
-    assert_eq!(counts["distlock_attempts_total{}"], 8.0 + 4.0);
+    assert_eq!(counts["distlock_attempts_total{}"], 4.0);
     assert_eq!(counts["distlock_local_waiters{}"], 4.0);
     assert_eq!(counts["distlock_shed_total{reason=overload}"], 2.0);
 }

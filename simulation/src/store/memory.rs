@@ -263,6 +263,8 @@ impl DistributedLock for MemoryStore {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = MemoryLock::new().capabilities();
         capabilities.in_order = true;
+        // Real stores measure this when they are opened.
+        capabilities.reply_time.record(2 * self.0.server.latency());
         capabilities
     }
 

@@ -1,16 +1,18 @@
 //! The limit on attempts in flight. A test's name begins with the rule that it covers, if any.
 
-use std::{cell::RefCell, pin::pin, rc::Rc, time::Duration};
+use std::{cell::RefCell, ops::Range, pin::pin, rc::Rc, time::Duration};
 
 use futures_util::{StreamExt, future::join_all, pending, poll, stream};
 use lock_core::{Error, LockClient, RunError, Wait};
 use simulation::{
     Fault, MS, Operation, SECOND, Server,
     load::{Arrivals, Callers, LatencyJump, Load, Lock},
-    now, run, sleep,
+    now,
+    random::between,
+    run, sleep,
 };
 
-use super::{assert_no_worse_than_fifo, callers, load, setup};
+use super::{assert_no_worse_than_fifo, callers, load, reporting::Observed, setup};
 use crate::support::{settle, spawn};
 
 /// A sale of 1,000 items on a store that can serve 1,000 buyers a second.
@@ -90,67 +92,75 @@ async fn burst_requests_sent(server: &Server, client: &LockClient) -> usize {
     server.requests(Operation::Acquire) - before
 }
 
-#[test]
-fn end_leaves_no_limit_after_an_overload() {
-    run(async || {
-        let (server, client) = setup(|it| it);
-        assert_eq!(burst_requests_sent(&server, &client).await, 1000);
-        sleep(SECOND).await;
-        saturate(&server, &client, 3).await;
-        sleep(3 * SECOND).await;
-        assert_eq!(burst_requests_sent(&server, &client).await, 1000);
-    });
+/// Whether a burst would meet the adaptive limit.
+async fn has_limit(it: &Observed) -> bool {
+    burst_requests_sent(&it.server, &it.client).await;
+    it.is_limited()
 }
 
-/// After an overload, makes one call at a time for `busy`, with `delay` added to each, and then none for `idle`.
-async fn is_limited_after(delay: Duration, busy: Duration, idle: Duration) -> bool {
-    let (server, client) = setup(|it| it);
-    saturate(&server, &client, 8).await;
+#[test]
+fn end_comes_sooner_after_a_shorter_overload() {
+    for (seconds, is_limited) in [(1, false), (8, true)] {
+        run(move || async move {
+            let it = Observed::new();
+            it.server.set_cost(2 * MS);
+            Buyers::start(&it.client, seconds);
+            sleep(seconds * SECOND + 5500 * MS).await;
+            assert_eq!(has_limit(&it).await, is_limited, "{seconds} s");
+        });
+    }
+}
+
+/// After an overload, makes one call at a time for `busy`, with a random `delay` added to each, and then none for `idle`.
+async fn is_limited_after(delay: Range<Duration>, busy: Duration, idle: Duration) -> bool {
+    let it = Observed::new();
+    saturate(&it.server, &it.client, 8).await;
     sleep(5 * SECOND).await;
-    server.set_cost(Duration::ZERO);
-    server.set_faults(move |_| Some(Fault::Delayed(delay)));
+    it.server.set_cost(Duration::ZERO);
+    it.server
+        .set_faults(move |_| Some(Fault::Delayed(between(delay.start, delay.end))));
     let end = now() + busy;
     while now() < end {
         sleep(30 * MS).await;
-        drop(client.acquire(format!("few/{:?}", now())).await.unwrap());
+        drop(it.client.acquire(format!("few/{:?}", now())).await.unwrap());
     }
     sleep(idle).await;
-    burst_requests_sent(&server, &client).await < 1000
+    has_limit(&it).await
 }
 
 /// Other clients keep the store saturated, while this one has room for all of its calls.
 #[test]
 fn end_waits_for_the_queue_to_drain() {
-    run(async || assert!(is_limited_after(25 * MS, 5 * SECOND, MS).await));
-    run(async || assert!(!is_limited_after(Duration::ZERO, 3 * SECOND, MS).await));
+    run(async || assert!(is_limited_after(25 * MS..50 * MS, 7 * SECOND, MS).await));
+    run(async || assert!(!is_limited_after(MS / 10..MS, 7 * SECOND, MS).await));
 }
 
 #[test]
 fn end_comes_on_a_link_that_stays_a_little_slower() {
-    run(async || assert!(!is_limited_after(25 * MS, 7 * SECOND, MS).await));
+    run(async || assert!(!is_limited_after(25 * MS..25 * MS, 12 * SECOND, MS).await));
 }
 
 #[test]
 fn end_comes_soon_after_a_stall_on_a_link_that_looks_queued() {
     run(async || {
-        let (server, client) = setup(|it| it);
+        let it = Observed::new();
         let stall = SECOND..5 * SECOND;
-        server.set_faults(move |_| match now() {
+        it.server.set_faults(move |_| match now() {
             now if now < stall.start => None,
             now => Some(Fault::Delayed(25 * MS + stall.end.saturating_sub(now))),
         });
         while now() < 8 * SECOND {
-            let call = client.lock(format!("few/{:?}", now())).wait(SECOND);
+            let call = it.client.lock(format!("few/{:?}", now())).wait(SECOND);
             spawn(async { drop(call.await) });
             sleep(50 * MS).await;
         }
-        assert_eq!(burst_requests_sent(&server, &client).await, 1000);
+        assert!(!has_limit(&it).await);
     });
 }
 
 #[test]
 fn end_comes_while_the_client_is_idle() {
-    run(async || assert!(!is_limited_after(25 * MS, 3 * SECOND, 1500 * MS).await));
+    run(async || assert!(!is_limited_after(25 * MS..50 * MS, 3 * SECOND, 6500 * MS).await));
 }
 
 #[test]
@@ -338,7 +348,7 @@ fn slower_link_with_much_jitter_becomes_the_base() {
         server.set_cost(Duration::ZERO);
         spawn(async move {
             loop {
-                server.set_latency(simulation::random::between(40 * MS, 110 * MS));
+                server.set_latency(between(40 * MS, 110 * MS));
                 sleep(100 * MS).await;
             }
         });

@@ -5,6 +5,7 @@ mod limiter;
 mod max_in_flight;
 mod reporting;
 mod rules;
+mod rush;
 
 use std::{cell::RefCell, rc::Rc};
 

@@ -6,9 +6,10 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use lock_core::LockClient;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
-use simulation::{SECOND, Server, run, sleep};
+use simulation::{MS, SECOND, Server, run, sleep};
 use tracing::{
     Dispatch,
     subscriber::{DefaultGuard, NoSubscriber, set_default},
@@ -30,9 +31,10 @@ impl io::Write for Log {
     }
 }
 
-struct Observed {
-    server: Server,
-    client: LockClient,
+/// A client whose log and metrics are recorded.
+pub(super) struct Observed {
+    pub(super) server: Server,
+    pub(super) client: LockClient,
     log: Log,
     metrics: Snapshotter,
     /// With a single dispatcher, the thread of another test could disable the events for all (`Rebuilder::JustOne` in
@@ -41,7 +43,7 @@ struct Observed {
 }
 
 impl Observed {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let (log, recorder) = (Log::default(), DebuggingRecorder::new());
         let writer = log.clone();
         let subscriber = tracing_subscriber::fmt()
@@ -68,12 +70,13 @@ impl Observed {
             log.lines().filter(has_words).count()
         };
         (
-            count(&["WARN", "max_in_flight", "reply_time=", "limit="]),
+            count(&["WARN", "limits its attempts", "reply_time=", "limit="]),
             count(&["INFO", "no longer limits"]),
         )
     }
 
-    fn is_limited(&self) -> bool {
+    /// Reads the gauge, which the client updates once a second, and as soon as a call has to wait.
+    pub(super) fn is_limited(&self) -> bool {
         let mut all = self.metrics.snapshot().into_vec().into_iter();
         let gauge = all.find(|it| it.0.key().name() == "distlock_adaptive_limit");
         gauge.unwrap().3 != DebugValue::Gauge(0.0.into())
@@ -100,5 +103,17 @@ fn flapping_limit_is_logged_once_a_minute() {
         sleep(60 * SECOND).await;
         it.overload().await;
         assert_eq!(it.events(), (2, 2));
+    });
+}
+
+#[test]
+fn limit_that_fails_no_call_is_not_logged() {
+    run(async || {
+        let it = Observed::new();
+        it.server.set_cost(2 * MS);
+        let batch = (0..2000).map(|item| it.client.acquire(format!("batch/{item}")));
+        assert!(join_all(batch).await.iter().all(Result::is_ok));
+        assert!(it.is_limited());
+        assert_eq!(it.events(), (0, 0));
     });
 }

@@ -1,0 +1,239 @@
+//! With the defaults, a rush on many locks keeps selling, and programs that do not rush are not held back.
+
+use std::{cell::Cell, rc::Rc, time::Duration};
+
+use futures_util::{StreamExt, future::join_all, poll, stream};
+use lock_core::{Error, LockClient, Wait};
+use simulation::{Engine, MS, Operation, SECOND, Server, now, random::below, run, sleep};
+
+use super::setup;
+use crate::support::{settle, spawn};
+
+/// How the calls of [`buy`] have ended.
+#[derive(Debug, Default)]
+struct Results {
+    grants: Cell<u32>,
+    timeouts: Cell<u32>,
+    errors: Cell<u32>,
+}
+
+impl Results {
+    fn failures(&self) -> u32 {
+        self.timeouts.get() + self.errors.get()
+    }
+}
+
+/// Makes `rate` calls a second for `time`, spread over the clients and 100,000 locks. Each waits for up to a second.
+async fn buy(clients: &[LockClient], rate: u32, time: Duration) -> Rc<Results> {
+    let (results, end) = (Rc::<Results>::default(), now() + time);
+    while now() < end {
+        let call = clients[below(clients.len())].lock(format!("item/{}", below(100_000)));
+        let results = results.clone();
+        spawn(async move {
+            let counter = match call.wait(SECOND).with(async |_| sleep(5 * MS).await).await {
+                Ok(()) => &results.grants,
+                Err(Error::Timeout { .. }) => &results.timeouts,
+                Err(_) => &results.errors,
+            };
+            counter.update(|count| count + 1);
+        });
+        sleep(SECOND / rate).await;
+    }
+    results
+}
+
+/// The store can serve 1,000 buyers a second, and 5,000 arrive. Every tenth client holds a lock with a short lease.
+fn assert_rush_keeps_selling(clients: usize, calm: Duration) {
+    run(move || async move {
+        let server = Server::new("store", Engine::Memory);
+        server.set_latency(MS / 10);
+        server.set_cost(MS / 2);
+        let clients = Vec::from_iter((0..clients).map(|_| LockClient::new(server.connect())));
+        let mut held = Vec::new();
+        for (index, client) in clients.iter().enumerate().step_by(10) {
+            held.push(
+                client
+                    .lock(format!("held/{index}"))
+                    .ttl(SECOND)
+                    .await
+                    .unwrap(),
+            );
+        }
+        buy(&clients, 100, calm).await;
+        let results = buy(&clients, 5000, 4 * SECOND).await;
+        let what = format!("{} clients after {calm:?}: {results:?}", clients.len());
+        assert!(results.grants.get() >= 3200, "{what}");
+        assert!(results.errors.get() < 20, "{what}");
+        assert!(held.iter().all(|guard| guard.is_held()), "{what}");
+    });
+}
+
+#[test]
+fn rush_from_the_first_call_keeps_selling_and_costs_no_held_lock() {
+    for clients in [4, 25, 100] {
+        assert_rush_keeps_selling(clients, Duration::ZERO);
+    }
+}
+
+#[test]
+fn rush_after_a_calm_period_keeps_selling_and_costs_no_held_lock() {
+    for clients in [4, 25, 100] {
+        assert_rush_keeps_selling(clients, 3 * SECOND);
+    }
+}
+
+/// Sent at once, the batch would fill the store's queue for four times the operation timeout.
+#[test]
+fn large_batch_takes_one_request_per_lock() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        server.set_cost(5 * MS);
+        let call = |item| client.lock(format!("{item}")).ttl(600 * SECOND).acquire();
+        let guards = join_all((0..4000).map(call)).await;
+        assert!(guards.iter().all(Result::is_ok));
+        assert_eq!(server.requests(Operation::Acquire), 4000);
+        assert!(now() < 24 * SECOND, "{:?}", now());
+    });
+}
+
+#[test]
+fn slow_start_sends_a_burst_to_an_idle_store_in_few_round_trips() {
+    for (latency, round_trips) in [(MS, 25), (40 * MS, 15)] {
+        run(move || async move {
+            let server = Server::new("store", Engine::Memory);
+            server.set_latency(latency);
+            let client = LockClient::new(server.connect());
+            let call = |item| spawn(client.lock(format!("{item}")).acquire());
+            let calls = Vec::from_iter((0..2000).map(call));
+            settle().await;
+            assert!(server.requests(Operation::Acquire) < 50);
+            assert!(join_all(calls).await.iter().flatten().all(Result::is_ok));
+            assert!(now() <= 2 * latency * round_trips, "{:?}", now());
+        });
+    }
+}
+
+#[test]
+fn usual_rate_is_not_held_back_when_the_link_slows_down() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let clients = [client.clone()];
+        spawn(async move { buy(&clients, 1000, 4 * SECOND).await });
+        sleep(SECOND).await;
+        server.set_latency(60 * MS);
+        for _ in 0..20 {
+            let guard = client.lock(format!("{:?}", now())).await.unwrap();
+            assert_eq!(guard.waited(), 120 * MS);
+        }
+    });
+}
+
+/// To the new client, its first replies look like those of a saturated store.
+#[test]
+fn slower_link_fails_no_call_of_a_new_client() {
+    for (rate, latency) in [(1000, 15 * MS), (300, 60 * MS)] {
+        run(move || async move {
+            let (server, client) = setup(|it| it);
+            server.set_latency(latency);
+            let results = buy(&[client], rate, 4 * SECOND).await;
+            assert_eq!(results.failures(), 0, "{latency:?}");
+        });
+    }
+}
+
+#[test]
+fn distant_store_fails_no_call_of_a_new_client() {
+    run(async || {
+        let server = Server::new("store", Engine::Memory);
+        server.set_latency(150 * MS);
+        let results = buy(&[LockClient::new(server.connect())], 400, 4 * SECOND).await;
+        assert_eq!(results.failures(), 0);
+    });
+}
+
+#[test]
+fn unpolled_waiters_of_a_slow_consumer_fail_no_other_call() {
+    run(async || {
+        let (_server, client) = setup(|it| it);
+        let consumer = client.clone();
+        spawn(async move {
+            sleep(SECOND).await;
+            let call = |item| consumer.lock(format!("job/{item}")).acquire();
+            let mut guards = stream::iter(0..300).map(call).buffer_unordered(300);
+            while let Some(_guard) = guards.next().await {
+                sleep(200 * MS).await;
+            }
+        });
+        assert_eq!(buy(&[client], 250, 5 * SECOND).await.failures(), 0);
+    });
+}
+
+/// Without the limiter, each reply would have arrived in time, and waited for its poll.
+#[test]
+fn unpolled_waiter_gets_its_lock_when_it_is_polled_after_its_deadline() {
+    run(async || {
+        let (_server, client) = setup(|it| it);
+        let call = |item| client.lock(format!("{item}")).wait(SECOND).into_future();
+        let mut calls = Vec::from_iter((0..100).map(call));
+        for call in &mut calls {
+            assert!(poll!(call).is_pending());
+        }
+        sleep(2 * SECOND).await;
+        assert!(join_all(calls).await.iter().all(Result::is_ok));
+    });
+}
+
+#[test]
+fn short_waits_go_before_a_batch_with_long_waits() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        server.set_cost(MS);
+        let call = |item| spawn(client.lock(format!("batch/{item}")).acquire());
+        let batch = Vec::from_iter((0..3000).map(call));
+        sleep(100 * MS).await;
+        let guard = client.lock("urgent").wait(SECOND).await.unwrap();
+        assert!(guard.waited() < 200 * MS, "{:?}", guard.waited());
+        assert!(join_all(batch).await.iter().flatten().all(Result::is_ok));
+    });
+}
+
+#[test]
+fn group_of_readers_does_not_wait_for_slow_start() {
+    run(async || {
+        let (_server, client) = setup(|it| it);
+        let readers = join_all((0..60).map(|_| client.read("k").acquire())).await;
+        assert!(readers.iter().all(Result::is_ok));
+        assert!(now() <= 4 * MS, "{:?}", now());
+    });
+}
+
+/// A record store serves one client's attempts on a lock one after the other, so they are slow however idle it is.
+#[test]
+fn busy_lock_does_not_keep_a_client_from_free_locks() {
+    run(async || {
+        let server = Server::new("records", Engine::Records(Duration::ZERO));
+        let client = LockClient::new(server.connect());
+        for _ in 0..300 {
+            let client = client.clone();
+            spawn(async move {
+                loop {
+                    let turn = client.lock("busy").wait(Wait::Forever);
+                    drop(turn.with(async |_| sleep(100 * MS).await).await);
+                }
+            });
+        }
+        for tick in 0..300 {
+            let is_slowing = (50..90).contains(&tick);
+            let latency = if is_slowing {
+                25.0 * 1.085_f64.powi(tick - 50)
+            } else {
+                10.0
+            };
+            server.set_latency(MS.mul_f64(latency));
+            let call = client.lock(format!("free/{tick}")).wait(5 * SECOND);
+            spawn(async { drop(call.await) });
+            sleep(100 * MS).await;
+        }
+        assert_eq!(buy(&[client], 10, 5 * SECOND).await.failures(), 0);
+    });
+}
