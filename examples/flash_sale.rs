@@ -30,8 +30,6 @@ const RUSH_BUYERS: u32 = 2_000;
 const RUSH_INTERVAL: Duration = Duration::from_millis(1);
 const RUSH_INSTANCES: usize = 4;
 const RUSH_WAIT: Duration = Duration::from_secs(1);
-/// About 100 requests in flight over all instances keep a nearby store fast, however many items a sale has.
-const MAX_IN_FLIGHT: u32 = 100 / RUSH_INSTANCES as u32;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -82,8 +80,7 @@ async fn rush(directory: &Path, store: &str) -> Result<()> {
     shop.set_stock(RUSH_BUYERS)?;
     let mut instances = Vec::new();
     for _ in 0..RUSH_INSTANCES {
-        let client = LockClient::builder(distlock::open(store).await?);
-        instances.push(client.max_in_flight(MAX_IN_FLIGHT).build()?);
+        instances.push(LockClient::new(distlock::open(store).await?));
     }
 
     let start = Instant::now();

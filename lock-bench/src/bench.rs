@@ -15,7 +15,7 @@ use crate::{
     Args, Error, Kind, Plan, Report, Result, Roster, Scenario, Target,
     plan::{Contention, LONG_TTL},
     probe::Probe,
-    record::{MANY_CLIENTS, MAX_IN_FLIGHT, MUTEX, set_ratios},
+    record::{MANY_CLIENTS, MUTEX, set_ratios},
     report::{FeatureRow, machine},
     scenario::{Participants, Results, Turn, in_turns},
     serve::runtime,
@@ -173,7 +173,7 @@ impl Bench {
             let contenders = (self.roster)(*kind);
             let libraries = contenders
                 .iter()
-                .filter(|one| ![MUTEX, MANY_CLIENTS, MAX_IN_FLIGHT].contains(&one.name()));
+                .filter(|one| ![MUTEX, MANY_CLIENTS].contains(&one.name()));
             report.features.extend(libraries.map(|one| FeatureRow {
                 store: *kind,
                 contender: one.name().to_owned(),

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::{
     Contender, Features, Held, Kind, Locks, Result, Scenario, Target, baseline,
-    record::{MANY_CLIENTS, MAX_IN_FLIGHT, MUTEX},
+    record::{MANY_CLIENTS, MUTEX},
 };
 
 /// Returns the baseline and the distlock contenders for a kind of store.
@@ -22,7 +22,6 @@ pub fn ours(kind: Kind) -> Vec<Box<dyn Contender>> {
     }
     all.push(Box::new(Variant(kind, MUTEX, Scenario::Semaphore)));
     all.push(Box::new(Variant(kind, MANY_CLIENTS, Scenario::Rush)));
-    all.push(Box::new(Variant(kind, MAX_IN_FLIGHT, Scenario::RushMany)));
     all
 }
 
@@ -71,7 +70,7 @@ impl Contender for Distlock {
     }
 }
 
-/// distlock under another name. It runs in only one scenario, with a different workload or setting.
+/// distlock under another name. It runs in only one scenario, with a different workload.
 struct Variant(Kind, &'static str, Scenario);
 
 #[async_trait]
@@ -89,12 +88,7 @@ impl Contender for Variant {
     }
 
     async fn open(&self, target: &Target) -> Result<Arc<dyn Locks>> {
-        let mut client = LockClient::builder(distlock::open(&target.url).await?);
-        if self.1 == MAX_IN_FLIGHT {
-            // The manual's advice, for the sale's four clients.
-            client = client.max_in_flight(25);
-        }
-        open(client, target)
+        Distlock(self.0).open(target).await
     }
 }
 

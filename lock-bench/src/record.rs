@@ -169,12 +169,9 @@ pub(crate) const MUTEX: &str = "distlock-mutex";
 /// The name of distlock in a flash sale over many clients.
 pub(crate) const MANY_CLIENTS: &str = "distlock-many-clients";
 
-/// The name of distlock with `max_in_flight`.
-pub(crate) const MAX_IN_FLIGHT: &str = "distlock-max-in-flight";
-
 /// Whether a contender is distlock, with any settings.
 pub(crate) fn is_ours(name: &str) -> bool {
-    ["distlock", ASYNC_COMMIT, MUTEX, MANY_CLIENTS, MAX_IN_FLIGHT].contains(&name)
+    ["distlock", ASYNC_COMMIT, MUTEX, MANY_CLIENTS].contains(&name)
 }
 
 #[cfg(test)]

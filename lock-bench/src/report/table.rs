@@ -348,7 +348,7 @@ pub(super) fn describe_scenario(scenario: Scenario) -> &'static str {
             "Buyers arrive at a fixed rate at four clients, wait up to 1 s for one lock, and hold it for 5 ms; distlock-many-clients has 100 new clients. In the calm sale, eight buyers take turns and never give up."
         }
         Scenario::RushMany => {
-            "Buyers arrive at a fixed rate at four clients, choose one of 1,000 locks by Zipf's law, wait up to 1 s for it, and hold it for 5 ms; distlock-max-in-flight sets max_in_flight to 25."
+            "Buyers arrive at a fixed rate at four clients, choose one of 1,000 locks by Zipf's law, wait up to 1 s for it, and hold it for 5 ms."
         }
         Scenario::Readers => {
             "Tasks acquire and release read locks on one key; the baseline has a key for each task."

@@ -24,12 +24,12 @@ const ONE_ITEM_SALE: Sale = Sale {
     window: ms(5000),
     wait: ms(1000),
 };
-/// As long as the simulator's sales. The errors include those of the first seconds, before the clients limit their attempts.
+/// As long as the simulator's sales.
 const MANY_ITEMS_SALE: Sale = Sale {
     window: ms(25_000),
     ..ONE_ITEM_SALE
 };
-/// The many-item sale with [`FLEET`] clients, which set `max_in_flight`.
+/// The many-item sale with [`FLEET`] clients.
 const FLEET_SALE: Sale = ONE_ITEM_SALE;
 const FLEET: usize = 25;
 const CALM_WINDOW: Duration = ms(3000);
@@ -95,7 +95,7 @@ pub(crate) fn run(options: &Options) -> ExitCode {
 #[tokio::main]
 async fn check_one_item(options: &Options, store: Deployment) -> Verdict {
     let servers = start_servers(store);
-    let shop = open_shop(&connect(options, &servers, 100, None).await, WORK).await;
+    let shop = open_shop(&connect(options, &servers, 100).await, WORK).await;
     let few = Shop {
         clients: shop.clients[..4].to_vec(),
         work: WORK,
@@ -120,17 +120,12 @@ async fn check_one_item(options: &Options, store: Deployment) -> Verdict {
 #[tokio::main]
 async fn check_many_items(options: &Options, store: Deployment, clients: usize) -> Verdict {
     let name = format!("{store:?}, many items, {clients} clients");
-    let (sale, max_in_flight, max_errors) = match clients {
-        // As docs/overload.md recommends.
-        FLEET => (
-            FLEET_SALE,
-            Some(100 / FLEET as u32),
-            MAX_FLEET_ERROR_PERCENT,
-        ),
-        _ => (MANY_ITEMS_SALE, None, MAX_ERROR_PERCENT),
+    let (sale, max_errors) = match clients {
+        FLEET => (FLEET_SALE, MAX_FLEET_ERROR_PERCENT),
+        _ => (MANY_ITEMS_SALE, MAX_ERROR_PERCENT),
     };
     let servers = start_servers(store);
-    let clients = connect(options, &servers, clients, max_in_flight).await;
+    let clients = connect(options, &servers, clients).await;
     let shop = open_shop(&clients, WORK).await;
     let keys = (0..FREE_BUYERS).map(|buyer| format!("free/{buyer}"));
     let free = shop.calm(keys, CALM_WINDOW).await?;
@@ -170,19 +165,11 @@ async fn check_many_items(options: &Options, store: Deployment, clients: usize) 
     Ok(passed & check(last / best >= 0.5, "less than half of the best rate"))
 }
 
-async fn connect(
-    options: &Options,
-    servers: &Servers,
-    count: usize,
-    max_in_flight: Option<u32>,
-) -> Vec<LockClient> {
+async fn connect(options: &Options, servers: &Servers, count: usize) -> Vec<LockClient> {
     let mut clients = Vec::new();
     for _ in 0..count {
         let store = connected(async || distlock::open(&servers.url()).await).await;
-        let builder = match max_in_flight.filter(|_| !options.strict_fifo) {
-            Some(limit) => LockClient::builder(store).max_in_flight(limit),
-            None => LockClient::builder(store).strict_fifo(options.strict_fifo),
-        };
+        let builder = LockClient::builder(store).strict_fifo(options.strict_fifo);
         clients.push(builder.build().expect("valid options"));
     }
     clients

@@ -70,7 +70,6 @@ fn label(contender: &str) -> &str {
     match contender {
         "floor" => "baseline",
         "distlock-many-clients" => "distlock, 100 clients",
-        "distlock-max-in-flight" => "distlock, `max_in_flight = 25`",
         POLLED => "distributed-lock-redis, polled",
         other => other,
     }

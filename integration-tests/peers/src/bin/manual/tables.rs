@@ -10,7 +10,6 @@ fn comparison(run: &Run, scenario: Scenario, columns: &[(&str, Figure)]) -> Stri
     for (store, name) in STORES {
         for contender in run.contenders(store, scenario) {
             let mut row = vec![match contender {
-                "distlock" if scenario == RushMany => format!("**{name}: distlock, defaults**"),
                 "distlock" => format!("**{name}: distlock**"),
                 other => label(other).to_owned(),
             }];
