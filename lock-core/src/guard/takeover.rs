@@ -55,7 +55,13 @@ impl<'a> Takeover<'a> {
             (_, true) => u32::from(is_reentrant),
             (_, false) => return Err(handoff.lost(LostReason::TakenOver)),
         };
-        let holds = handoff.count_holds(&self.claim, inner).await?;
+        let mut holds = handoff.count_holds(&self.claim, inner).await?;
+        if holds > max_holds && may_confirm_twice {
+            // The extra hold may be the detached one, if a store has missed its release or applied a late copy of its attempt.
+            // Releasing it again removes no other call's hold, so the new count proves as much as the first.
+            self.release_detached().await?;
+            holds = handoff.count_holds(&self.claim, inner).await?;
+        }
         if holds > max_holds {
             return Err(handoff.lost(LostReason::TakenOver));
         }
