@@ -46,6 +46,7 @@ const MAX_LATENCY: Duration = Duration::from_millis(500);
 
 /// How long a round lasts, from its first reply. Its latency is the median on a nearby store, and otherwise the lowest.
 const ROUND: Duration = Duration::from_millis(20);
+const MAX_SAMPLES: usize = 256;
 
 /// The rises that show a growing queue. Half as many do if calls exceed the usual rate.
 const RISES: u32 = 4;
@@ -139,7 +140,9 @@ impl Controller {
         if !sample.is_contended {
             self.prompt_until = now + RECENT * u32::from(is_timely);
         }
-        (self.round).extend((is_timely || now >= self.prompt_until).then_some(sample));
+        if self.round.len() < MAX_SAMPLES && (is_timely || now >= self.prompt_until) {
+            self.round.push(sample);
+        }
     }
 
     pub(super) fn abandoned(&mut self, sample: Sample, now: Moment) {
@@ -168,7 +171,10 @@ impl Controller {
     pub(super) fn update(&mut self, in_flight: usize, waiters: usize, now: Moment) {
         self.waiters = waiters;
         if (self.round.first()).is_some_and(|it| now >= it.sent + it.latency + ROUND) {
-            self.finish_round(now);
+            let mut round = mem::take(&mut self.round);
+            self.finish_round(&mut round, now);
+            round.clear();
+            self.round = round;
         }
         let needed_for = self.needed_at.since(self.limited_since);
         if waiters > 0 {
@@ -201,8 +207,7 @@ impl Controller {
         sample.latency > noise && (sample.latency > affordable || !has_room)
     }
 
-    fn finish_round(&mut self, now: Moment) {
-        let mut round = mem::take(&mut self.round);
+    fn finish_round(&mut self, round: &mut Vec<Sample>, now: Moment) {
         round.sort_unstable_by_key(|sample| sample.latency);
         (self.slow_trips).observe(round[0].latency, self.target() / 2, now);
         if self.limit.is_some() {

@@ -48,6 +48,11 @@ fn renewals_beside_releases_reuse_handles() {
     run(async || {
         let server = Server::new("s", Engine::Memory);
         let client = LockClient::new(server.connect());
+        // A client sends calls without waiting for replies only at its usual rate.
+        for number in 0..100 {
+            drop(client.acquire(format!("usual/{number}")).await.unwrap());
+            sleep(8 * MS).await;
+        }
         server.set_faults(|request| match request.operation {
             Operation::Acquire => Some(Fault::Slow(1500 * MS)),
             Operation::Release => Some(Fault::Slow(6 * MS)),
