@@ -70,6 +70,7 @@ impl<'a> Applicant<'a, '_> {
         let attempt = Sample {
             started: call.deadlines.started,
             time_limit: call.deadlines.first_limit(call.deadlines.started),
+            has_long_wait: call.deadlines.has_long_wait(),
             is_contended,
             ..Sample::default()
         };

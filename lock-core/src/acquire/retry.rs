@@ -42,6 +42,11 @@ impl Deadlines {
         }
     }
 
+    /// Whether the call can afford to let others go first for a second.
+    pub(super) fn has_long_wait(self) -> bool {
+        !self.is_short() && self.wait_end() > self.started + 3 * SHORT_WAIT
+    }
+
     /// Whether the call is owed one full attempt at each lock, even after its wait has elapsed.
     pub(super) fn is_short(self) -> bool {
         match self.wait {

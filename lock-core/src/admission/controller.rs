@@ -7,12 +7,13 @@
 //! | Rule | What it does |
 //! | --- | --- |
 //! | Usual rate | The window has room for twice the usual rate of calls, however slow the replies are. |
-//! | Slow start | Beyond that, it doubles with each round trip that shows no queue. |
+//! | Slow start | Beyond that, it doubles with each round trip that shows no queue, or grows faster if those are long. |
 //! | Surge | A limit begins if calls exceed the usual rate, and a [nearby](NEARBY) store shows a queue. |
 //! | Gradient | It also begins if the latency keeps rising, and calls fail or soon will. |
 //! | Abandonment | Abandoned attempts lower the limit while no reply is timely. That begins one only if it persists. |
 //! | Decrease | A [round](ROUND) above the [target](Controller::target) divides the limit by two to four. |
 //! | Increase | Any other round raises it: twofold if there is no queue, or else slowly. |
+//! | Tolerance | The target is higher unless the client's locks are popular; see [`Tolerance`]. |
 //! | Pacing | Below a limit of one, the client pauses between attempts, so that a large fleet can drain the queue. |
 //! | Slower link | A new limit ends if the latency stays level. Later, the target rises if no round has met it for [`LINGER`]. |
 //! | Busy lock | Slow attempts on a contended lock do not count while other locks get timely replies. |
@@ -25,6 +26,7 @@ use std::{mem, time::Duration};
 use super::{
     baseline::Baseline,
     latency::{Gradient, SlowTrips, TRIAL},
+    tolerance::{MIN_TOLERANCE, Tolerance},
 };
 use crate::{Moment, host::random_fraction};
 
@@ -35,8 +37,8 @@ const MIN_LIMIT: f64 = 1.0 / 16.0;
 /// The calls per second that count as usual even for an idle client, so that a burst to a distant store takes few round trips.
 const IDLE_RATE: f64 = 250.0;
 
-/// The latency that is always acceptable. A longer queue only delays the handovers of popular locks.
-const TOLERANCE: Duration = Duration::from_millis(15);
+/// A single reply below this is no sign of a queue.
+const NOISE: Duration = Duration::from_millis(100);
 
 /// Further away, batching and jitter vary the latency by more than a short queue does.
 const NEARBY: Duration = Duration::from_millis(12);
@@ -69,6 +71,7 @@ pub(crate) struct Sample {
     /// When its call began.
     pub(crate) started: Moment,
     pub(crate) time_limit: Duration,
+    pub(crate) has_long_wait: bool,
     /// Whether the client already has a waiter in the store's queue for this lock.
     pub(crate) is_contended: bool,
     pub(crate) sent: Moment,
@@ -76,6 +79,7 @@ pub(crate) struct Sample {
     pub(crate) in_flight: usize,
     /// Without a reply, this is a lower bound.
     pub(crate) latency: Duration,
+    pub(crate) is_refused: bool,
 }
 
 /// Derives the window from the replies. Callers pass the time.
@@ -95,6 +99,7 @@ pub(super) struct Controller {
     proven: usize,
     gradient: Gradient,
     slow_trips: SlowTrips,
+    tolerance: Tolerance,
     round: Vec<Sample>,
     /// The latency of the last round, and its time.
     pub(super) last_round: (Duration, Moment),
@@ -110,9 +115,19 @@ impl Controller {
     pub(super) fn window(&self, now: Moment) -> f64 {
         let usual = self.baseline.in_flight(now.since(self.served_until));
         let idle = IDLE_RATE * self.baseline.latency().as_secs_f64();
+        // The longer a round trip takes, the fewer of them a call can wait for.
+        let distance = self.baseline.usual_latency.div_duration_f64(ROUND);
+        let growth = distance.clamp(
+            2.0,
+            if self.tolerance.has_free_locks() {
+                8.0
+            } else {
+                2.0
+            },
+        );
         match self.limit {
             Some(limit) => limit.round().max(1.0),
-            None => MIN_WINDOW + 2.0 * usual.max(idle).max(self.proven as f64),
+            None => MIN_WINDOW + (2.0 * usual).max(growth * idle.max(self.proven as f64)),
         }
     }
 
@@ -131,12 +146,13 @@ impl Controller {
     }
 
     pub(super) fn answered(&mut self, sample: Sample, now: Moment) {
+        self.tolerance.answered(sample, self.limit);
         (self.baseline).answered(sample.latency, self.last_round.0, now);
         if sample.sent >= self.served_until && !self.is_queued(sample) {
             self.proven = sample.in_flight;
         }
         self.served_until = self.served_until.max(sample.sent);
-        let is_timely = sample.latency <= self.target();
+        let is_timely = sample.latency <= self.timely();
         if !sample.is_contended {
             self.prompt_until = now + RECENT * u32::from(is_timely);
         }
@@ -157,7 +173,7 @@ impl Controller {
         let persists = now > self.abandoned.0 + RECENT;
         self.baseline.link_latency *= u32::from(!persists);
         // Where requests also wait for the server's own locks, the latency can be too noisy to show a gradient.
-        let keeps_failing = persists && self.last_round.0 > self.target().max(MAX_LATENCY / 10);
+        let keeps_failing = persists && self.last_round.0 > self.timely().max(MAX_LATENCY / 10);
         let silence = now.since(self.timely_at);
         let is_saturated = self.gradient.rises >= RISES || keeps_failing || silence > SILENCE;
         match self.limit {
@@ -191,15 +207,19 @@ impl Controller {
         self.baseline.latency() < NEARBY
     }
 
-    /// On an idle link, a reply can take three round trips if its request has to wait for other batches.
+    /// The latency of a timely reply. Even on an idle link, a request may have to wait for two other batches.
+    fn timely(&self) -> Duration {
+        MIN_TOLERANCE.max(3 * self.baseline.latency())
+    }
+
     fn target(&self) -> Duration {
-        TOLERANCE.max(3 * self.baseline.latency())
+        self.timely().max(self.tolerance.get())
     }
 
     /// Whether a reply shows a queue. A long wait can afford one that has room for all calls, and so keeps its FIFO order.
     fn is_queued(&self, sample: Sample) -> bool {
         let noise = match self.baseline.latency() {
-            base if self.is_nearby() => (10 * base).max(2 * TOLERANCE),
+            base if self.is_nearby() => (10 * base).max(NOISE).max(self.tolerance.get()),
             base => (5 * base).max(MAX_LATENCY * 2 / 3),
         };
         let affordable = MAX_LATENCY.min(sample.time_limit.saturating_sub(RECENT) / 8);
@@ -209,7 +229,7 @@ impl Controller {
 
     fn finish_round(&mut self, round: &mut Vec<Sample>, now: Moment) {
         round.sort_unstable_by_key(|sample| sample.latency);
-        (self.slow_trips).observe(round[0].latency, self.target() / 2, now);
+        (self.slow_trips).observe(round[0].latency, self.timely() / 2, now);
         if self.limit.is_some() {
             self.recognize_link(now);
         }
@@ -222,13 +242,17 @@ impl Controller {
         self.baseline.lower(latency);
         let is_saturated = self.limit.is_none() && self.shows_saturation(round[0], median, now);
         match self.limit {
-            Some(_) if latency > self.target() => return self.decrease(median, now),
+            Some(_) if latency > self.target() => {
+                self.tolerance.exceeded();
+                return self.decrease(median, now);
+            }
             // A queue has to drain completely, or clients that have only ever seen it would take it for their link.
             Some(limit)
                 if median.in_flight as f64 >= limit / 3.0 && latency >= previous * 3 / 4 =>
             {
                 // The slow step is less than proportional, so that the clients converge on equal shares.
-                let is_idle = latency < self.baseline.latency() * 5 / 4;
+                let slack = self.tolerance.get() - MIN_TOLERANCE;
+                let is_idle = latency < (self.baseline.latency() * 5 / 4).max(slack / 2);
                 let step = if is_idle { limit } else { limit.sqrt() / 4.0 };
                 (self.limit, self.changed_at) = (Some(limit + step), now);
             }
@@ -239,7 +263,9 @@ impl Controller {
             }
             None => {}
         }
-        self.timely_at = now;
+        if self.limit.is_none() || latency <= self.timely() {
+            self.timely_at = now;
+        }
     }
 
     fn recognize_link(&mut self, now: Moment) {
@@ -247,10 +273,10 @@ impl Controller {
         if let Some(level) = (self.slow_trips.plateau(has_drained)).filter(|_| self.is_nearby()) {
             self.baseline.link_latency = level;
             self.limit.take_if(|_| !has_drained);
-        } else if let Some(lowest) = self
-            .slow_trips
-            .lowest()
-            .filter(|_| now > self.timely_at + LINGER)
+        } else if let Some(lowest) = self.slow_trips.lowest()
+            && now > self.timely_at + LINGER
+            // In between, it may be the queue that the tolerance allows.
+            && !(NOISE..self.target()).contains(&lowest)
         {
             self.baseline.link_latency = lowest;
         }
@@ -270,7 +296,7 @@ impl Controller {
     /// Lowers or begins the limit.
     fn decrease(&mut self, sample: Sample, now: Moment) {
         let share =
-            0.75 * (TOLERANCE.max(self.baseline.latency())).div_duration_f64(sample.latency);
+            0.75 * (MIN_TOLERANCE.max(self.baseline.latency())).div_duration_f64(sample.latency);
         let limit = match self.limit {
             Some(limit) => limit * share.clamp(0.25, 0.5),
             None => {
@@ -279,7 +305,7 @@ impl Controller {
             }
         };
         // Long pauses would delay the replies that reveal a slower link.
-        let is_trial = now < self.limited_since + TRIAL;
+        let is_trial = now < self.limited_since + TRIAL || self.tolerance.may_rise();
         let limit = limit.max(if is_trial { 0.5 } else { MIN_LIMIT });
         (self.limit, self.changed_at, self.needed_at) = (Some(limit), now, now);
     }

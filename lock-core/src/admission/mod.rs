@@ -33,6 +33,7 @@ mod poll_probe;
 mod queued;
 mod refusal;
 mod slot;
+mod tolerance;
 mod window;
 
 use std::{

@@ -16,7 +16,7 @@ use super::{
     controller::Sample,
     limiter::{Limiter, Outcome, outcome},
 };
-use crate::{Moment, StoreError};
+use crate::{Attempt, Moment, StoreError};
 
 /// An attempt in flight. Dropping it before [`send`](Self::send) returns means that its call has given up.
 #[derive(Debug)]
@@ -26,6 +26,7 @@ pub(crate) struct Slot {
     poll_delay: Duration,
     has_waited: bool,
     outcome: Outcome,
+    is_refused: bool,
 }
 
 impl Slot {
@@ -40,14 +41,15 @@ impl Slot {
             poll_delay: Duration::ZERO,
             has_waited,
             outcome: None,
+            is_refused: false,
         }
     }
 
     /// Awaits the attempt's `request`, and records its outcome.
-    pub(crate) async fn send<T>(
+    pub(crate) async fn send(
         &mut self,
-        mut request: Pin<&mut impl Future<Output = Result<T, StoreError>>>,
-    ) -> Result<T, StoreError> {
+        mut request: Pin<&mut impl Future<Output = Result<Attempt, StoreError>>>,
+    ) -> Result<Attempt, StoreError> {
         let waker = Waker::from(self.attempt.clone());
         let reply = poll_fn(|context| {
             self.attempt.task.register(context.waker());
@@ -56,6 +58,7 @@ impl Slot {
         })
         .await;
         self.outcome = outcome(&reply);
+        self.is_refused = matches!(reply, Ok(Attempt::Busy(_)));
         reply
     }
 }
@@ -65,6 +68,7 @@ impl Drop for Slot {
         self.poll_delay += self.attempt.take_wakeup(WakeState::Ended);
         let (mut state, mut sample) = (self.attempt.limiter.current(), self.attempt.sample);
         sample.latency = state.now.since(sample.sent).saturating_sub(self.poll_delay);
+        sample.is_refused = self.is_refused;
         if self.has_waited && self.outcome.is_none() {
             // FIFO order has admitted the call too late.
             state.gave_up(sample.started);
@@ -94,10 +98,13 @@ enum WakeState {
 impl AttemptWaker {
     /// Changes the state to `next`, and returns a lower bound on how long the attempt has been woken.
     fn take_wakeup(&self, next: WakeState) -> Duration {
-        let WakeState::Woken(update) = mem::replace(&mut *self.state.lock(), next) else {
+        let mut wake_state = self.state.lock();
+        let WakeState::Woken(update) = mem::replace(&mut *wake_state, next) else {
             return Duration::ZERO;
         };
+        // Another wakeup must not count the attempt before this one is subtracted.
         self.limiter.state.lock().woken.add(self.sample.sent, -1);
+        drop(wake_state);
         let since = |at: &Moment| self.limiter.clock.now().since(*at);
         update.get().map_or(Duration::ZERO, since)
     }

@@ -15,6 +15,9 @@ use simulation::{
 use super::{assert_no_worse_than_fifo, callers, load, reporting::Observed, setup};
 use crate::support::{settle, spawn};
 
+/// The queue that a client accepts at the store while its locks are free.
+const FREE_TOLERANCE: Duration = Duration::from_millis(200);
+
 /// A sale of 1,000 items on a store that can serve 1,000 buyers a second.
 fn sale(clients: usize, rate: u32, lock: Lock) -> Load {
     Load {
@@ -105,7 +108,7 @@ fn end_comes_sooner_after_a_shorter_overload() {
             let it = Observed::new();
             it.server.set_cost(2 * MS);
             Buyers::start(&it.client, seconds);
-            sleep(seconds * SECOND + 5500 * MS).await;
+            sleep(seconds * SECOND + 4500 * MS).await;
             assert_eq!(has_limit(&it).await, is_limited, "{seconds} s");
         });
     }
@@ -131,7 +134,7 @@ async fn is_limited_after(delay: Range<Duration>, busy: Duration, idle: Duration
 /// Other clients keep the store saturated, while this one has room for all of its calls.
 #[test]
 fn end_waits_for_the_queue_to_drain() {
-    run(async || assert!(is_limited_after(25 * MS..50 * MS, 7 * SECOND, MS).await));
+    run(async || assert!(is_limited_after(200 * MS..600 * MS, 7 * SECOND, MS).await));
     run(async || assert!(!is_limited_after(MS / 10..MS, 7 * SECOND, MS).await));
 }
 
@@ -258,7 +261,7 @@ fn decrease_lowers_limit_when_store_slows_down() {
         server.set_cost(20 * MS);
         sleep(2 * SECOND).await;
         let longest = buyers.next_second().await.into_iter().flatten().max();
-        assert!(longest.unwrap() < 200 * MS, "{longest:?}");
+        assert!(longest.unwrap() < 2 * FREE_TOLERANCE, "{longest:?}");
     });
 }
 
@@ -566,7 +569,7 @@ fn newest_first_serves_new_calls_without_starving_long_waits() {
             results
                 .iter()
                 .flatten()
-                .filter(|waited| **waited < 200 * MS)
+                .filter(|waited| **waited < 2 * FREE_TOLERANCE)
                 .count()
                 > 200
         );
@@ -656,6 +659,6 @@ fn run_once_fails_instead_of_skipping_a_job_whose_request_was_not_sent() {
             }
         }
         assert!(shed > 1000, "{shed}");
-        assert!(now() - start < 5200 * MS);
+        assert!(now() - start < 5 * SECOND + 2 * FREE_TOLERANCE);
     });
 }

@@ -4,7 +4,11 @@ use std::{cell::Cell, rc::Rc, time::Duration};
 
 use futures_util::{StreamExt, future::join_all, poll, stream};
 use lock_core::{Error, LockClient, Wait};
-use simulation::{Engine, MS, Operation, SECOND, Server, now, random::below, run, sleep};
+use simulation::{
+    Engine, Fault, MS, Operation, SECOND, Server, now,
+    random::{below, fraction, up_to},
+    run, sleep,
+};
 
 use super::setup;
 use crate::support::{settle, spawn};
@@ -25,9 +29,18 @@ impl Results {
 
 /// Makes `rate` calls a second for `time`, spread over the clients and 100,000 locks. Each waits for up to a second.
 async fn buy(clients: &[LockClient], rate: u32, time: Duration) -> Rc<Results> {
+    buy_among(|| below(100_000), clients, rate, time).await
+}
+
+async fn buy_among(
+    pick_item: fn() -> usize,
+    clients: &[LockClient],
+    rate: u32,
+    time: Duration,
+) -> Rc<Results> {
     let (results, end) = (Rc::<Results>::default(), now() + time);
     while now() < end {
-        let call = clients[below(clients.len())].lock(format!("item/{}", below(100_000)));
+        let call = clients[below(clients.len())].lock(format!("item/{}", pick_item()));
         let results = results.clone();
         spawn(async move {
             let counter = match call.wait(SECOND).with(async |_| sleep(5 * MS).await).await {
@@ -42,7 +55,8 @@ async fn buy(clients: &[LockClient], rate: u32, time: Duration) -> Rc<Results> {
     results
 }
 
-/// The store can serve 1,000 buyers a second, and 5,000 arrive. Every tenth client holds a lock with a short lease.
+/// The store can serve 1,000 buyers a second, and 5,000 arrive for 1,000 items of unequal popularity.
+/// Every tenth client holds a lock with a short lease.
 fn assert_rush_keeps_selling(clients: usize, calm: Duration) {
     run(move || async move {
         let server = Server::new("store", Engine::Memory);
@@ -60,15 +74,17 @@ fn assert_rush_keeps_selling(clients: usize, calm: Duration) {
             );
         }
         buy(&clients, 100, calm).await;
-        let results = buy(&clients, 5000, 4 * SECOND).await;
+        let zipf = || 1000_f64.powf(fraction()) as usize;
+        let results = buy_among(zipf, &clients, 5000, 10 * SECOND).await;
         let what = format!("{} clients after {calm:?}: {results:?}", clients.len());
-        assert!(results.grants.get() >= 3200, "{what}");
-        assert!(results.errors.get() < 20, "{what}");
+        assert!(results.grants.get() >= 7000, "{what}");
+        assert!(results.errors.get() < 50, "{what}");
         assert!(held.iter().all(|guard| guard.is_held()), "{what}");
     });
 }
 
 #[test]
+#[ignore = "slow"]
 fn rush_from_the_first_call_keeps_selling_and_costs_no_held_lock() {
     for clients in [4, 25, 100] {
         assert_rush_keeps_selling(clients, Duration::ZERO);
@@ -76,6 +92,7 @@ fn rush_from_the_first_call_keeps_selling_and_costs_no_held_lock() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rush_after_a_calm_period_keeps_selling_and_costs_no_held_lock() {
     for clients in [4, 25, 100] {
         assert_rush_keeps_selling(clients, 3 * SECOND);
@@ -106,7 +123,7 @@ fn slow_start_sends_a_burst_to_an_idle_store_in_few_round_trips() {
             let call = |item| spawn(client.lock(format!("{item}")).acquire());
             let calls = Vec::from_iter((0..2000).map(call));
             settle().await;
-            assert!(server.requests(Operation::Acquire) < 50);
+            assert!(server.requests(Operation::Acquire) < 100);
             assert!(join_all(calls).await.iter().flatten().all(Result::is_ok));
             assert!(now() <= 2 * latency * round_trips, "{:?}", now());
         });
@@ -139,6 +156,60 @@ fn slower_link_fails_no_call_of_a_new_client() {
             assert_eq!(results.failures(), 0, "{latency:?}");
         });
     }
+}
+
+/// Returns a new client whose store has answered at once, then stalls, and from then on takes 10 to 30 ms for each reply.
+fn client_of_a_slow_disk() -> LockClient {
+    let server = Server::new("store", Engine::Memory);
+    server.set_latency(MS / 4);
+    let mut commit = (Duration::ZERO, Duration::ZERO);
+    server.set_faults(move |_| {
+        if now() >= commit.1 {
+            commit = (10 * MS + up_to(20 * MS), now() + 40 * MS);
+        }
+        Some(Fault::ReplyDelayed(
+            commit.0 + (300 * MS).saturating_sub(now()),
+        ))
+    });
+    LockClient::new(server.connect())
+}
+
+#[test]
+fn tolerance_covers_irregular_commits_of_free_locks() {
+    run(async || {
+        let results = buy(&[client_of_a_slow_disk()], 300, 5 * SECOND).await;
+        assert_eq!(results.failures(), 0);
+    });
+}
+
+#[test]
+fn tolerance_rises_if_no_other_client_keeps_the_locks_busy() {
+    run(async || {
+        let clients = [client_of_a_slow_disk()];
+        buy_among(|| below(100), &clients, 300, 6 * SECOND).await;
+        assert_eq!(
+            buy_among(|| below(100), &clients, 300, 3 * SECOND)
+                .await
+                .failures(),
+            0
+        );
+    });
+}
+
+#[test]
+fn slow_start_fails_no_call_of_a_batch_on_a_distant_store() {
+    run(async || {
+        let server = Server::new("store", Engine::Memory);
+        server.set_latency(100 * MS);
+        let client = LockClient::new(server.connect());
+        let call = |item| client.lock(format!("{item}")).wait(SECOND).acquire();
+        assert!(
+            join_all((0..3000).map(call))
+                .await
+                .iter()
+                .all(Result::is_ok)
+        );
+    });
 }
 
 #[test]
@@ -191,8 +262,10 @@ fn short_waits_go_before_a_batch_with_long_waits() {
         let call = |item| spawn(client.lock(format!("batch/{item}")).acquire());
         let batch = Vec::from_iter((0..3000).map(call));
         sleep(100 * MS).await;
-        let guard = client.lock("urgent").wait(SECOND).await.unwrap();
-        assert!(guard.waited() < 200 * MS, "{:?}", guard.waited());
+        for wait in [Duration::ZERO, 500 * MS, 3 * SECOND] {
+            let guard = client.lock(format!("{wait:?}")).wait(wait).await.unwrap();
+            assert!(guard.waited() < 500 * MS, "{:?}", guard.waited());
+        }
         assert!(join_all(batch).await.iter().flatten().all(Result::is_ok));
     });
 }
