@@ -26,7 +26,7 @@ use std::{mem, time::Duration};
 use super::{
     baseline::Baseline,
     latency::{Gradient, SlowTrips, TRIAL},
-    tolerance::{MIN_TOLERANCE, Tolerance},
+    tolerance::{MIN_TOLERANCE, NOISE, Tolerance},
 };
 use crate::{Moment, host::random_fraction};
 
@@ -36,9 +36,6 @@ const MIN_LIMIT: f64 = 1.0 / 16.0;
 
 /// The calls per second that count as usual even for an idle client, so that a burst to a distant store takes few round trips.
 const IDLE_RATE: f64 = 250.0;
-
-/// A single reply below this is no sign of a queue.
-const NOISE: Duration = Duration::from_millis(100);
 
 /// Further away, batching and jitter vary the latency by more than a short queue does.
 const NEARBY: Duration = Duration::from_millis(12);
@@ -219,7 +216,7 @@ impl Controller {
     /// Whether a reply shows a queue. A long wait can afford one that has room for all calls, and so keeps its FIFO order.
     fn is_queued(&self, sample: Sample) -> bool {
         let noise = match self.baseline.latency() {
-            base if self.is_nearby() => (10 * base).max(NOISE).max(self.tolerance.get()),
+            base if self.is_nearby() => (10 * base).max(self.tolerance.noise(sample.in_flight)),
             base => (5 * base).max(MAX_LATENCY * 2 / 3),
         };
         let affordable = MAX_LATENCY.min(sample.time_limit.saturating_sub(RECENT) / 8);

@@ -10,8 +10,11 @@ use super::controller::Sample;
 /// The tolerance in a rush on popular locks.
 pub(super) const MIN_TOLERANCE: Duration = Duration::from_millis(15);
 
+/// The longest commit of a slow disk.
+pub(super) const NOISE: Duration = Duration::from_millis(100);
+
 /// In a fleet, other clients keep the locks busy, so a client seldom gets this many slow grants in a row.
-const STREAK: u32 = 16;
+const STREAK: u32 = 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Tolerance {
@@ -31,13 +34,20 @@ impl Tolerance {
         }
     }
 
+    /// The latency from which a single reply is a sign of a queue, if it was sent beside `in_flight` attempts.
+    pub(super) fn noise(&self, in_flight: usize) -> Duration {
+        let is_rush = !self.has_free_locks() && in_flight >= 32;
+        self.get()
+            .max(if is_rush { 2 * MIN_TOLERANCE } else { NOISE })
+    }
+
     pub(super) fn has_free_locks(&self) -> bool {
         self.refused_share < 0.05
     }
 
     /// Whether a few more replies may raise the tolerance.
     pub(super) fn may_rise(&self) -> bool {
-        self.streak >= STREAK / 2
+        self.streak >= STREAK * 2 / 5
     }
 
     pub(super) fn answered(&mut self, sample: Sample, limit: Option<f64>) {
@@ -45,7 +55,7 @@ impl Tolerance {
         let is_slow_grant = !sample.is_refused && sample.latency > MIN_TOLERANCE * 3 / 5;
         self.streak = match limit {
             Some(_) if self.streak == STREAK => STREAK,
-            Some(..1.0) if is_slow_grant => self.streak + 1,
+            Some(limit) if is_slow_grant && (limit < 1.0 || self.may_rise()) => self.streak + 1,
             _ => 0,
         };
     }
