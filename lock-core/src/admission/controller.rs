@@ -15,7 +15,7 @@
 //! | Increase | Any other round raises it: twofold if there is no queue, or else slowly. |
 //! | Tolerance | The target is higher unless the client's locks are popular; see [`Tolerance`]. |
 //! | Pacing | Below a limit of one, the client pauses between attempts, so that a large fleet can drain the queue. |
-//! | Slower link | A new limit ends if the latency stays level. Later, the target rises if no round has met it for [`LINGER`]. |
+//! | Slower link | A new limit ends if the latency stays level. Later, the target rises if no round is timely for [`LINGER`]. |
 //! | Busy lock | Slow attempts on a contended lock do not count while other locks get timely replies. |
 //! | End | The limit ends once it has been unneeded for as long as it was needed, within [`RECENT`] and [`LINGER`]. |
 //!
