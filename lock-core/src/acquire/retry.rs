@@ -42,7 +42,7 @@ impl Deadlines {
         }
     }
 
-    /// Whether the call can afford to let others go first for a second.
+    /// Whether the call can afford to wait behind a batch.
     pub(super) fn has_long_wait(self) -> bool {
         !self.is_short() && self.wait_end() > self.started + 3 * SHORT_WAIT
     }

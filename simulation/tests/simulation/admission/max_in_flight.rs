@@ -101,9 +101,8 @@ fn max_in_flight_gives_timeout_or_store_error_but_never_busy() {
         let (server, client) = with_limit_of_one();
         server.set_latency(50 * MS);
         fill_slot(&client).await;
-        // A short wait goes before the calls of the last second that can wait long.
-        sleep(SECOND).await;
-        let waited = client.lock("a").wait(SECOND).await.unwrap_err();
+        // A shorter wait would take turns with those calls.
+        let waited = client.lock("a").wait(4 * SECOND).await.unwrap_err();
         assert!(matches!(waited, Error::Timeout { .. }), "{waited}");
         let tries = (0..200).map(|index| client.try_acquire(format!("b{index}")));
         let errors = Vec::from_iter(join_all(tries).await.into_iter().filter_map(Result::err));

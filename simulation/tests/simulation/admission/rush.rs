@@ -255,18 +255,38 @@ fn unpolled_waiter_gets_its_lock_when_it_is_polled_after_its_deadline() {
 }
 
 #[test]
-fn short_waits_go_before_a_batch_with_long_waits() {
+fn turns_serve_short_waits_beside_a_batch_of_any_age() {
+    for max_in_flight in [1, u32::MAX] {
+        run(move || async move {
+            let server = Server::new("store", Engine::Memory);
+            server.set_cost(MS);
+            let client = LockClient::builder(server.connect()).max_in_flight(max_in_flight);
+            let client = client.build().unwrap();
+            let call = |item| spawn(client.lock(format!("batch/{item}")).acquire());
+            let batch = Vec::from_iter((0..8000).map(call));
+            for pause in [100 * MS, 2 * SECOND] {
+                sleep(pause).await;
+                for wait in [Duration::ZERO, 500 * MS, 3 * SECOND] {
+                    let guard = client.lock(format!("{wait:?}")).wait(wait).await.unwrap();
+                    assert!(guard.waited() < 500 * MS, "{:?}", guard.waited());
+                }
+            }
+            assert!(join_all(batch).await.iter().flatten().all(Result::is_ok));
+        });
+    }
+}
+
+#[test]
+fn turns_serve_a_long_wait_beside_a_batch_of_short_ones() {
     run(async || {
         let (server, client) = setup(|it| it);
         server.set_cost(MS);
-        let call = |item| spawn(client.lock(format!("batch/{item}")).acquire());
-        let batch = Vec::from_iter((0..3000).map(call));
-        sleep(100 * MS).await;
-        for wait in [Duration::ZERO, 500 * MS, 3 * SECOND] {
-            let guard = client.lock(format!("{wait:?}")).wait(wait).await.unwrap();
-            assert!(guard.waited() < 500 * MS, "{:?}", guard.waited());
+        for item in 0..2500 {
+            spawn(client.lock(format!("{item}")).wait(3 * SECOND).acquire());
         }
-        assert!(join_all(batch).await.iter().flatten().all(Result::is_ok));
+        sleep(100 * MS).await;
+        let waited = client.acquire("k").await.unwrap().waited();
+        assert!(waited < 500 * MS, "{waited:?}");
     });
 }
 
