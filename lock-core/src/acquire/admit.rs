@@ -285,6 +285,7 @@ impl<'a> Acquisition<'a> {
     ) -> Result<Box<AdmissionPermit<'a>>> {
         let call = Call {
             started: self.deadlines.started,
+            has_long_wait: self.deadlines.has_long_wait(),
             mode: self.mode,
             owner: self.owner,
             lookup_by: self.deadlines.lookup_by(now),

@@ -18,6 +18,7 @@ use crate::{Mode, Moment, OwnerId};
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) started: Moment,
+    pub(crate) has_long_wait: bool,
     pub(crate) mode: Mode,
     /// An explicit owner, which may already hold the lock in another process.
     pub(crate) owner: Option<OwnerId>,

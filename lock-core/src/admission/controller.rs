@@ -96,7 +96,7 @@ pub(super) struct Controller {
     proven: usize,
     gradient: Gradient,
     slow_trips: SlowTrips,
-    tolerance: Tolerance,
+    pub(super) tolerance: Tolerance,
     round: Vec<Sample>,
     /// The latency of the last round, and its time.
     pub(super) last_round: (Duration, Moment),
@@ -143,7 +143,7 @@ impl Controller {
     }
 
     pub(super) fn answered(&mut self, sample: Sample, now: Moment) {
-        self.tolerance.answered(sample, self.limit);
+        self.tolerance.answered(sample, self.limit, now);
         (self.baseline).answered(sample.latency, self.last_round.0, now);
         if sample.sent >= self.served_until && !self.is_queued(sample) {
             self.proven = sample.in_flight;

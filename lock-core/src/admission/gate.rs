@@ -120,6 +120,14 @@ impl Gate {
         self.window.vacate(id)
     }
 
+    /// Returns the last reported length of the store's queue, if this client has a waiter in it and `call` is likely to mind.
+    /// A pool of workers does not.
+    pub(super) fn queue_in_the_way(&self, call: &Call) -> Option<u32> {
+        let is_urgent = !call.has_long_wait || self.window.is_overloaded();
+        let busy = self.last_refusal.as_ref()?.0.as_busy()?;
+        (is_urgent && !self.queued.is_empty()).then_some(busy.queued)
+    }
+
     pub(super) fn granted(&mut self) {
         self.has_granted = true;
         self.last_refusal.take_if(|last| last.0.is_failure());

@@ -157,6 +157,7 @@ impl Admission {
             Ok(self.change(key, gate, now, |gate| gate.arrive(id, &call, now)))
         };
         self.plan_tick(ticks, key, gate);
+        self.report_queue(key, gate, &call, now);
         // Dropping a permit locks the state, so unlock it before creating one.
         drop(state);
         let call = Call { is_holder, ..call };
@@ -168,6 +169,14 @@ impl Admission {
             call,
             verdict?,
         )))
+    }
+
+    /// Tells the limiter about the queue that `call` meets, which shows whether the lock is popular.
+    fn report_queue(&self, key: &LockKey, gate: &Gate, call: &Call, now: Moment) {
+        if let Some((limiter, length)) = self.limiter.as_ref().zip(gate.queue_in_the_way(call)) {
+            let tolerance = &mut limiter.state.lock().control.tolerance;
+            tolerance.observe_queue(key, length as usize, gate.queued.len(), now);
+        }
     }
 
     /// How many locks the client is acquiring.

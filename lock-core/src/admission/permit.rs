@@ -209,6 +209,7 @@ impl<'a> AdmissionPermit<'a> {
         let rank = self.with_gate(|gate, now| {
             let rank = gate.queued.insert(self.id.1, old, position, &signals);
             gate.refused(Refusal::Busy(busy.clone()), now);
+            (self.admission).report_queue(&self.key, gate, &self.call, now);
             if old.is_none() {
                 // Without a queue in the store, only this client's own waiters are known.
                 let own = busy.position.map_or(gate.queued.len() as u32, |_| 0);

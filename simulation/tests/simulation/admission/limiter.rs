@@ -284,6 +284,26 @@ fn pacing_keeps_throughput_with_100_clients() {
 
 /// The rush ends while replies are slow. As on a real link, the latency then stays a little above its minimum.
 #[test]
+fn pacing_is_not_reported_as_a_silent_store() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let buyers = saturate(&server, &client, 10).await;
+        server.set_faults(|_| Some(Fault::ReplyDelayed(between(400 * MS, 900 * MS))));
+        sleep(2 * SECOND).await;
+        for _ in 0..4 {
+            for error in buyers
+                .next_second()
+                .await
+                .into_iter()
+                .filter_map(Result::err)
+            {
+                assert!(matches!(error, Error::Timeout { .. }), "{error}");
+            }
+        }
+    });
+}
+
+#[test]
 fn pacing_ends_after_a_lull() {
     run(async || {
         let (server, client) = setup(|it| it);
@@ -526,6 +546,22 @@ fn outage_during_overload_returns_store_error_promptly() {
         let start = now();
         client.try_acquire("k").await.unwrap_err();
         assert_eq!(now() - start, 200 * MS);
+    });
+}
+
+#[test]
+fn outage_ends_when_the_errors_give_way_to_silence() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        saturate(&server, &client, 10).await;
+        server.set_faults(|_| Some(Fault::Refused));
+        sleep(500 * MS).await;
+        server.set_faults(|_| Some(Fault::ReplyLost));
+        sleep(2 * SECOND).await;
+        let before = server.requests(Operation::Acquire);
+        sleep(2 * SECOND).await;
+        let sent = server.requests(Operation::Acquire) - before;
+        assert!(sent < 100, "{sent} requests for 1,000 calls");
     });
 }
 

@@ -183,9 +183,44 @@ fn tolerance_covers_irregular_commits_of_free_locks() {
 }
 
 #[test]
+fn tolerance_covers_irregular_commits_if_calls_collide() {
+    run(async || {
+        let results = buy_among(|| below(400), &[client_of_a_slow_disk()], 1000, 4 * SECOND).await;
+        assert_eq!(results.failures(), 0);
+    });
+}
+
+/// Keeps a long queue on a lock, of calls with this `wait`.
+fn keep_queue(client: &LockClient, key: &'static str, wait: Duration) {
+    for _ in 0..16 {
+        let client = client.clone();
+        spawn(async move {
+            loop {
+                let turn = client.lock(key).wait(wait);
+                drop(turn.with(async |_| sleep(5 * MS).await).await);
+            }
+        });
+    }
+}
+
+#[test]
+fn tolerance_covers_irregular_commits_beside_pools_and_one_popular_lock() {
+    run(async || {
+        let clients = [client_of_a_slow_disk()];
+        keep_queue(&clients[0], "pool/1", 60 * SECOND);
+        keep_queue(&clients[0], "pool/2", 60 * SECOND);
+        keep_queue(&clients[0], "popular", SECOND);
+        let results = buy_among(|| below(400), &clients, 1000, 4 * SECOND).await;
+        assert_eq!(results.failures(), 0);
+    });
+}
+
+#[test]
 fn tolerance_rises_if_no_other_client_keeps_the_locks_busy() {
     run(async || {
         let clients = [client_of_a_slow_disk()];
+        // A brief rush on two locks lowers it.
+        buy_among(|| below(2), &clients, 300, SECOND).await;
         buy_among(|| below(100), &clients, 300, 6 * SECOND).await;
         assert_eq!(
             buy_among(|| below(100), &clients, 300, 3 * SECOND)
