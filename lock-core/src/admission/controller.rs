@@ -216,7 +216,7 @@ impl Controller {
     /// Whether a reply shows a queue. A long wait can afford one that has room for all calls, and so keeps its FIFO order.
     fn is_queued(&self, sample: Sample) -> bool {
         let noise = match self.baseline.latency() {
-            base if self.is_nearby() => (10 * base).max(self.tolerance.noise(sample.in_flight)),
+            base if self.is_nearby() => (10 * base).max(self.tolerance.get().max(NOISE)),
             base => (5 * base).max(MAX_LATENCY * 2 / 3),
         };
         let affordable = MAX_LATENCY.min(sample.time_limit.saturating_sub(RECENT) / 8);

@@ -24,12 +24,16 @@ const POPULAR_QUEUE: usize = 8;
 /// How long a long queue is remembered.
 const MEMORY: Duration = Duration::from_secs(3);
 
+/// How many replies count as recent.
+const HORIZON: u32 = 32;
+
 #[derive(Debug, Default)]
 pub(super) struct Tolerance {
     /// The last lock that had a long queue, and until when that is remembered.
     long_queue: Option<(LockKey, Moment)>,
-    /// Set while long queues show that locks are popular.
-    popular_until: Option<Moment>,
+    /// The replies since that queue was seen.
+    replies: u32,
+    has_popular_locks: bool,
     /// A moving average of whether attempts are refused.
     refused_share: f64,
     /// The slow grants in a row while the client pauses between its attempts, up to [`STREAK`].
@@ -46,15 +50,8 @@ impl Tolerance {
         }
     }
 
-    /// The latency from which a single reply is a sign of a queue, if it was sent beside `in_flight` attempts.
-    pub(super) fn noise(&self, in_flight: usize) -> Duration {
-        let is_rush = !self.has_free_locks() && in_flight >= 32;
-        self.get()
-            .max(if is_rush { 2 * MIN_TOLERANCE } else { NOISE })
-    }
-
     pub(super) fn has_free_locks(&self) -> bool {
-        self.popular_until.is_none() || self.refused_share < 0.05
+        !self.has_popular_locks || self.refused_share < 0.05
     }
 
     /// Whether a few more replies may raise the tolerance.
@@ -68,17 +65,21 @@ impl Tolerance {
             return;
         }
         let last = self.long_queue.replace((key.clone(), now + MEMORY));
-        // One client of a large fleet would take too long to meet a second queue.
-        let is_large_fleet = length > POPULAR_QUEUE * own;
-        if is_large_fleet || last.is_some_and(|(last, until)| last != *key && now < until) {
-            self.popular_until = Some(now + MEMORY);
-        }
+        let is_second = last.is_some_and(|(last, until)| last != *key && now < until);
+        // If each client of a large fleet waited for a second queue, the store would delay renewals in the meantime.
+        self.has_popular_locks |= is_second || length > POPULAR_QUEUE * own;
+        self.replies = 0;
     }
 
     pub(super) fn answered(&mut self, sample: Sample, limit: Option<f64>, now: Moment) {
-        // Under a limit, a client can go long without joining such a queue.
-        (self.popular_until).take_if(|until| now >= *until && limit.is_none());
-        self.refused_share += (f64::from(sample.is_refused) - self.refused_share) / 32.0;
+        self.replies = self.replies.saturating_add(1);
+        // A client that pauses can go long without joining a queue.
+        if limit.is_none() || self.replies >= HORIZON {
+            self.long_queue.take_if(|(_, until)| now >= *until);
+            self.has_popular_locks &= self.long_queue.is_some();
+        }
+        self.refused_share +=
+            (f64::from(sample.is_refused) - self.refused_share) / f64::from(HORIZON);
         let is_slow_grant = !sample.is_refused && sample.latency > MIN_TOLERANCE * 3 / 5;
         self.streak = match limit {
             Some(_) if self.streak == STREAK => STREAK,
