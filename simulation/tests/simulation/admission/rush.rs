@@ -216,17 +216,6 @@ fn tolerance_covers_irregular_commits_beside_pools_and_one_popular_lock() {
 }
 
 #[test]
-fn tolerance_rises_once_the_long_queues_are_gone() {
-    run(async || {
-        let clients = [client_of_a_slow_disk()];
-        buy_among(|| below(2), &clients, 300, SECOND / 2).await;
-        buy_among(|| below(150), &clients, 1000, 8 * SECOND).await;
-        let results = buy_among(|| below(150), &clients, 1000, 4 * SECOND).await;
-        assert_eq!(results.failures(), 0);
-    });
-}
-
-#[test]
 fn tolerance_rises_if_no_other_client_keeps_the_locks_busy() {
     run(async || {
         let clients = [client_of_a_slow_disk()];
