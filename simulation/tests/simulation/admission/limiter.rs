@@ -282,7 +282,6 @@ fn pacing_keeps_throughput_with_100_clients() {
     assert_sale_throughput(100, 3000, Lock::Exclusive);
 }
 
-/// The rush ends while replies are slow. As on a real link, the latency then stays a little above its minimum.
 #[test]
 fn pacing_is_not_reported_as_a_silent_store() {
     run(async || {
@@ -291,18 +290,16 @@ fn pacing_is_not_reported_as_a_silent_store() {
         server.set_faults(|_| Some(Fault::ReplyDelayed(between(400 * MS, 900 * MS))));
         sleep(2 * SECOND).await;
         for _ in 0..4 {
-            for error in buyers
-                .next_second()
-                .await
-                .into_iter()
-                .filter_map(Result::err)
-            {
+            let results = buyers.next_second().await;
+            assert!(results.iter().any(Result::is_err), "no call is held back");
+            for error in results.into_iter().filter_map(Result::err) {
                 assert!(matches!(error, Error::Timeout { .. }), "{error}");
             }
         }
     });
 }
 
+/// The rush ends while replies are slow. As on a real link, the latency then stays a little above its minimum.
 #[test]
 fn pacing_ends_after_a_lull() {
     run(async || {

@@ -1,9 +1,9 @@
 //! With the defaults, a rush on many locks keeps selling, and programs that do not rush are not held back.
 
-use std::{cell::Cell, rc::Rc, time::Duration};
+use std::{cell::Cell, convert::identity, rc::Rc, time::Duration};
 
 use futures_util::{StreamExt, future::join_all, poll, stream};
-use lock_core::{Error, LockClient, Wait};
+use lock_core::{Error, LockClient, LockClientBuilder, Wait};
 use simulation::{
     Engine, Fault, MS, Operation, SECOND, Server, now,
     random::{below, fraction, up_to},
@@ -291,12 +291,10 @@ fn unpolled_waiter_gets_its_lock_when_it_is_polled_after_its_deadline() {
 
 #[test]
 fn turns_serve_short_waits_beside_a_batch_of_any_age() {
-    for max_in_flight in [1, u32::MAX] {
+    for configure in [identity, |it: LockClientBuilder| it.max_in_flight(1)] {
         run(move || async move {
-            let server = Server::new("store", Engine::Memory);
+            let (server, client) = setup(configure);
             server.set_cost(MS);
-            let client = LockClient::builder(server.connect()).max_in_flight(max_in_flight);
-            let client = client.build().unwrap();
             let call = |item| spawn(client.lock(format!("batch/{item}")).acquire());
             let batch = Vec::from_iter((0..8000).map(call));
             for pause in [100 * MS, 2 * SECOND] {
