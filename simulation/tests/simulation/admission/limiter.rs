@@ -1,6 +1,13 @@
 //! The limit on attempts in flight. A test's name begins with the rule that it covers, if any.
 
-use std::{cell::RefCell, ops::Range, pin::pin, rc::Rc, time::Duration};
+use std::{
+    cell::RefCell,
+    ops::Range,
+    pin::pin,
+    rc::Rc,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use futures_util::{StreamExt, future::join_all, pending, poll, stream};
 use lock_core::{Error, LockClient, RunError, Wait};
@@ -296,6 +303,30 @@ fn pacing_is_not_reported_as_a_silent_store() {
                 assert!(matches!(error, Error::Timeout { .. }), "{error}");
             }
         }
+    });
+}
+
+#[test]
+fn pacing_does_not_hide_a_store_that_falls_silent_during_a_pause() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        saturate(&server, &client, 20).await;
+        let last_reply = Arc::new(Mutex::new(now()));
+        let due = last_reply.clone();
+        server.set_faults(move |request| {
+            let delay = between(400 * MS, 900 * MS);
+            if request.operation == Operation::Acquire {
+                let mut due = due.lock().unwrap();
+                *due = (now() + delay).max(*due);
+            }
+            Some(Fault::ReplyDelayed(delay))
+        });
+        sleep(3 * SECOND).await;
+        server.set_faults(|_| Some(Fault::RequestLost));
+        let last_reply = *last_reply.lock().unwrap();
+        sleep(last_reply.saturating_sub(now()) + 20 * MS).await;
+        let error = client.lock("k").wait(3 * SECOND).await.unwrap_err();
+        assert!(matches!(error, Error::Store { .. }), "{error}");
     });
 }
 

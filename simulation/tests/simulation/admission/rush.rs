@@ -160,12 +160,16 @@ fn slower_link_fails_no_call_of_a_new_client() {
 
 /// Returns a new client whose store has answered at once, then stalls, and from then on takes 10 to 30 ms for each reply.
 fn client_of_a_slow_disk() -> LockClient {
+    client_with_commits_of(10 * MS, 30 * MS)
+}
+
+fn client_with_commits_of(shortest: Duration, longest: Duration) -> LockClient {
     let server = Server::new("store", Engine::Memory);
     server.set_latency(MS / 4);
     let mut commit = (Duration::ZERO, Duration::ZERO);
     server.set_faults(move |_| {
         if now() >= commit.1 {
-            commit = (10 * MS + up_to(20 * MS), now() + 40 * MS);
+            commit = (shortest + up_to(longest - shortest), now() + 40 * MS);
         }
         Some(Fault::ReplyDelayed(
             commit.0 + (300 * MS).saturating_sub(now()),
@@ -211,6 +215,17 @@ fn tolerance_covers_irregular_commits_beside_pools_and_one_popular_lock() {
         keep_queue(&clients[0], "pool/2", 60 * SECOND);
         keep_queue(&clients[0], "popular", SECOND);
         let results = buy_among(|| below(400), &clients, 1000, 4 * SECOND).await;
+        assert_eq!(results.failures(), 0);
+    });
+}
+
+#[test]
+fn tolerance_rises_once_the_long_queues_are_gone() {
+    run(async || {
+        let clients = [client_with_commits_of(5 * MS, 120 * MS)];
+        buy_among(|| below(2), &clients, 300, SECOND).await;
+        buy_among(|| below(400), &clients, 400, 15 * SECOND).await;
+        let results = buy_among(|| below(400), &clients, 400, 5 * SECOND).await;
         assert_eq!(results.failures(), 0);
     });
 }
