@@ -15,6 +15,7 @@
 //! | Increase | Any other round raises it: twofold if there is no queue, or else slowly. |
 //! | Tolerance | The target is higher unless the client's locks are popular; see [`Tolerance`]. |
 //! | Pacing | Below a limit of one, the client pauses between attempts, so that a large fleet can drain the queue. |
+//! | Recovery | Pacing ends at once if a store that was slow or silent for seconds answers as if idle. |
 //! | Slower link | A new limit ends if the latency stays level. Later, the target rises if no round is timely for [`LINGER`]. |
 //! | Busy lock | Slow attempts on a contended lock do not count while other locks get timely replies. |
 //! | End | The limit ends once it has been unneeded for as long as it was needed, within [`RECENT`] and [`LINGER`]. |
@@ -54,7 +55,7 @@ const RISES: u32 = 4;
 const LIGHT_LOAD: usize = 2;
 
 /// Longer than a stall that a store gets over by itself.
-const SILENCE: Duration = Duration::from_secs(2);
+pub(super) const SILENCE: Duration = Duration::from_secs(2);
 
 /// Longer than one client of an overloaded fleet goes without a timely reply, or without needing its limit.
 const LINGER: Duration = Duration::from_secs(5);
@@ -242,6 +243,9 @@ impl Controller {
             Some(_) if latency > self.target() => {
                 self.tolerance.exceeded();
                 return self.decrease(median, now);
+            }
+            Some(..1.0) if latency < self.timely() / 2 && now > self.timely_at + SILENCE => {
+                (self.limit, self.changed_at) = (Some(MIN_WINDOW), now);
             }
             // A queue has to drain completely, or clients that have only ever seen it would take it for their link.
             Some(limit)

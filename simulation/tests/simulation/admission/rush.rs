@@ -273,6 +273,40 @@ fn distant_store_fails_no_call_of_a_new_client() {
 }
 
 #[test]
+fn store_that_falls_silent_during_a_batch_gives_store_errors() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        server.set_latency(10 * MS);
+        let call = |item| spawn(client.lock(format!("{item}")).wait(3 * SECOND).acquire());
+        let batch = Vec::from_iter((0..2000).map(call));
+        sleep(50 * MS).await;
+        server.set_faults(|_| Some(Fault::RequestLost));
+        let results = join_all(batch).await.into_iter().flatten();
+        let errors = Vec::from_iter(results.filter_map(Result::err));
+        assert!(errors.len() > 1000);
+        for error in errors {
+            assert!(matches!(error, Error::Store { .. }), "{error}");
+        }
+    });
+}
+
+#[test]
+fn recovery_follows_a_long_silence_within_a_second() {
+    run(async || {
+        let server = Server::new("store", Engine::Memory);
+        server.set_latency(25 * MS);
+        let clients = [LockClient::new(server.connect())];
+        buy(&clients, 200, SECOND).await;
+        server.set_faults(|_| Some(Fault::RequestLost));
+        buy(&clients, 200, 8 * SECOND).await;
+        server.set_faults(|_| None);
+        buy(&clients, 200, SECOND).await;
+        let results = buy(&clients, 200, 4 * SECOND).await;
+        assert_eq!(results.failures(), 0);
+    });
+}
+
+#[test]
 fn unpolled_waiters_of_a_slow_consumer_fail_no_other_call() {
     run(async || {
         let (_server, client) = setup(|it| it);
