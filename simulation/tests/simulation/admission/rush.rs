@@ -55,14 +55,23 @@ async fn buy_among(
     results
 }
 
-/// The store can serve 1,000 buyers a second, and 5,000 arrive for 1,000 items of unequal popularity.
-/// Every tenth client holds a lock with a short lease.
+/// Returns clients of a store that can serve 1,000 buyers a second.
+fn fleet(clients: usize) -> Vec<LockClient> {
+    let server = Server::new("store", Engine::Memory);
+    server.set_latency(MS / 10);
+    server.set_cost(MS / 2);
+    Vec::from_iter((0..clients).map(|_| LockClient::new(server.connect())))
+}
+
+/// Picks one of 1,000 items of unequal popularity.
+fn zipf() -> usize {
+    1000_f64.powf(fraction()) as usize
+}
+
+/// Five times as many buyers arrive as the store can serve. Every tenth client holds a lock with a short lease.
 fn assert_rush_keeps_selling(clients: usize, calm: Duration) {
     run(move || async move {
-        let server = Server::new("store", Engine::Memory);
-        server.set_latency(MS / 10);
-        server.set_cost(MS / 2);
-        let clients = Vec::from_iter((0..clients).map(|_| LockClient::new(server.connect())));
+        let clients = fleet(clients);
         let mut held = Vec::new();
         for (index, client) in clients.iter().enumerate().step_by(10) {
             held.push(
@@ -74,7 +83,6 @@ fn assert_rush_keeps_selling(clients: usize, calm: Duration) {
             );
         }
         buy(&clients, 100, calm).await;
-        let zipf = || 1000_f64.powf(fraction()) as usize;
         let results = buy_among(zipf, &clients, 5000, 10 * SECOND).await;
         let what = format!("{} clients after {calm:?}: {results:?}", clients.len());
         assert!(results.grants.get() >= 7000, "{what}");
@@ -100,6 +108,20 @@ fn rush_after_a_calm_period_keeps_selling_and_costs_no_held_lock() {
 }
 
 /// Sent at once, the batch would fill the store's queue for four times the operation timeout.
+/// No client is ever called much more than usual, and the queue grows so slowly that it could be the link.
+#[test]
+fn rush_that_builds_up_slowly_keeps_selling() {
+    run(async || {
+        let clients = fleet(25);
+        for rate in (500..2000).step_by(100) {
+            buy_among(zipf, &clients, rate, SECOND).await;
+        }
+        let results = buy_among(zipf, &clients, 2000, 5 * SECOND).await;
+        assert!(results.grants.get() >= 3500, "{results:?}");
+        assert_eq!(results.errors.get(), 0);
+    });
+}
+
 #[test]
 fn large_batch_takes_one_request_per_lock() {
     run(async || {
