@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | Usual rate | The window has room for twice the usual rate of calls, however slow the replies are. |
 //! | Slow start | Beyond that, it doubles with each round trip that shows no queue, or grows faster if those are long. |
-//! | Surge | A limit begins if calls exceed the usual rate or locks are popular, and a [nearby](NEARBY) store shows a queue. |
+//! | Surge | A limit begins if calls exceed the usual rate, and a [nearby](NEARBY) store shows a queue. |
 //! | Gradient | It also begins if the latency keeps rising, and calls fail or soon will. |
 //! | Abandonment | Abandoned attempts lower the limit while no reply is timely. That begins one only if it persists. |
 //! | Decrease | A [round](ROUND) above the [target](Controller::target) divides the limit by two to four. |
@@ -289,9 +289,7 @@ impl Controller {
     fn shows_saturation(&mut self, fastest: Sample, median: Sample, now: Moment) -> bool {
         self.gradient.observe(fastest.latency, now);
         let (rises, usual) = (self.gradient.rises, self.baseline.in_flight(median.latency));
-        let is_surge = self.waiters > 0
-            || median.in_flight > LIGHT_LOAD + (2.0 * usual) as usize
-            || !self.tolerance.has_free_locks();
+        let is_surge = self.waiters > 0 || median.in_flight > LIGHT_LOAD + (2.0 * usual) as usize;
         // A waiter needs three round trips to get a lock, and the queue is longer by now.
         let is_critical = fastest.latency > MAX_LATENCY.min(median.time_limit / 5);
         is_surge && self.is_queued(median) && (self.is_nearby() || rises >= RISES / 2)

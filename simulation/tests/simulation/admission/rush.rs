@@ -169,6 +169,30 @@ fn usual_rate_is_not_held_back_when_the_link_slows_down() {
 
 /// To the new client, its first replies look like those of a saturated store.
 #[test]
+fn usual_rate_is_not_held_back_when_the_link_slows_down_beside_popular_locks() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        server.set_latency(MS / 2);
+        let clients = [client.clone()];
+        spawn(async move {
+            for step in 0.. {
+                if step % 7 == 0 {
+                    for call in 0..24 {
+                        let turn = client.lock(format!("{}", call % 2)).wait(2 * SECOND);
+                        spawn(turn.with(async |_| sleep(30 * MS).await));
+                    }
+                }
+                if step > 14 {
+                    server.set_latency(52 * MS + up_to(23 * MS));
+                }
+                sleep(150 * MS).await;
+            }
+        });
+        assert_eq!(buy(&clients, 200, 8 * SECOND).await.failures(), 0);
+    });
+}
+
+#[test]
 fn slower_link_fails_no_call_of_a_new_client() {
     for (rate, latency) in [(1000, 15 * MS), (300, 60 * MS)] {
         run(move || async move {
