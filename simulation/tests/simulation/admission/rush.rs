@@ -175,7 +175,7 @@ fn usual_rate_is_not_held_back_when_the_link_slows_down_beside_popular_locks() {
         server.set_latency(MS / 2);
         let clients = [client.clone()];
         spawn(async move {
-            for step in 0.. {
+            for step in 0..60 {
                 if step % 7 == 0 {
                     for call in 0..24 {
                         let turn = client.lock(format!("{}", call % 2)).wait(2 * SECOND);
