@@ -159,7 +159,8 @@ impl DistributedLock for SqliteLock {
     async fn close(&self) -> Result<(), StoreError> {
         self.closed.store(true, Ordering::Release);
         self.waiters.forget(self.handle);
-        let (writer, reader) = tokio::join!(self.writer.close(), self.reader.close());
-        writer.and(reader)
+        // One at a time: SQLite deletes the side files only if no other connection is still open (`sqlite3WalClose` in its source).
+        let writer = self.writer.close().await;
+        writer.and(self.reader.close().await)
     }
 }

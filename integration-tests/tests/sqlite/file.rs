@@ -252,6 +252,17 @@ async fn corrupt_file_is_permanent_error() {
     granted(&store, &claim_for(key.as_str(), 1000)).await;
 }
 
+/// SQLite keeps the side files if two connections close at the same time, since each finds the other still open.
+#[tokio::test]
+async fn close_deletes_the_side_files() {
+    let file = TempDb::new();
+    for round in 0..300 {
+        file.store().await.close().await.unwrap();
+        let files = std::fs::read_dir(file.0.path()).unwrap().count();
+        assert_eq!(files, 1, "round {round}");
+    }
+}
+
 /// Closing any descriptor of the file drops all of the process's SQLite locks on it. The next process to exit would
 /// then delete the write-ahead log while it is in use.
 #[tokio::test]
