@@ -42,29 +42,34 @@ async fn restore(voters: Voters, known: Arc<Tickets>, claim: Claim, missing: Vec
     let watch = known.watch_release(&claim);
     let finished = try_restore(&voters, &known, &claim, &missing).await;
     if watch.is_released() {
-        // The votes may have arrived after the release. A later release comes after them.
-        return_votes(&voters, &claim, &missing).await;
+        // Restored votes may have arrived after the release. Without any, this could overtake a release that needs the answer.
+        if finished.is_some() {
+            return_votes(&voters, &claim, &missing).await;
+        }
         return known.forget(&claim);
     }
-    known.restoration_ended(&claim, &missing, finished == missing.len());
+    known.restoration_ended(&claim, &missing, finished == Some(missing.len()));
 }
 
 /// Acquires a hold again in the `missing` stores, where the lock is free. Returns how many of them are known to have
-/// the hold with its ticket.
+/// the hold with its ticket, or `None` if the restoration could not begin.
 ///
 /// That takes no vote from another owner, and the missing stores are a minority, so it cannot recreate a lock
 /// that was released meanwhile.
 ///
 /// A store may grant the hold with a larger token, which a second request replaces. One request would not do: if it
 /// arrived after a later grant, it would bring back a token below that grant's.
-async fn try_restore(voters: &Voters, known: &Tickets, claim: &Claim, missing: &[usize]) -> usize {
+async fn try_restore(
+    voters: &Voters,
+    known: &Tickets,
+    claim: &Claim,
+    missing: &[usize],
+) -> Option<usize> {
     let read_tickets = || voters.ask_with_stragglers(|_, store| ticket_in(store, claim));
     let tickets = read_tickets().await;
-    let Some(ticket) = own_ticket(known, claim, &tickets, missing) else {
-        return 0;
-    };
+    let ticket = own_ticket(known, claim, &tickets, missing)?;
     if !known.begin_restoration(claim, missing) {
-        return 0;
+        return None;
     }
     let mut restored = Vec::new();
     for &index in missing.iter().filter(|it| tickets.by_store[**it].is_ok()) {
@@ -81,7 +86,7 @@ async fn try_restore(voters: &Voters, known: &Tickets, claim: &Claim, missing: &
     if tickets.leaves_no_majority(tickets.given().filter(|it| it.is_none()).count()) {
         // A concurrent downgrade also makes an exclusive renewal fail, but the holder may count the restored votes.
         if claim.mode.is_exclusive() && may_be_reader(voters, claim).await {
-            return 0;
+            return Some(0);
         }
         return_votes(voters, claim, missing).await;
     } else if let Some(ticket) = own_ticket(known, claim, &tickets, missing) {
@@ -110,7 +115,7 @@ async fn try_restore(voters: &Voters, known: &Tickets, claim: &Claim, missing: &
             }
         }
     }
-    finished
+    Some(finished)
 }
 
 async fn return_votes(voters: &Voters, claim: &Claim, stores: &[usize]) {

@@ -240,6 +240,29 @@ fn vote_restored_after_release_is_released() {
     });
 }
 
+/// The second server has the hold, but its vote was not received. The release needs its answer once the first has lost the hold.
+#[test]
+fn restoration_that_restores_nothing_does_not_overtake_release() {
+    for delay in 0..80 {
+        run(move || async move {
+            let servers = voters();
+            servers.iter().for_each(|it| it.set_latency(5 * MS));
+            let locks = client(&servers);
+            servers[1].set_faults(|_| Some(Fault::Reset));
+            let guard = locks.read("k").await.unwrap();
+            servers[1].set_faults(|_| None);
+            sleep(150 * MS).await;
+            // After a failed attempt, the first server is no longer the last to get a reader's release.
+            servers[0].wipe(20 * MS, 5 * SECOND);
+            let other = locks.clone();
+            spawn(async move { other.lock("other").with(async |_| ()).await });
+            sleep(delay * MS).await;
+            let released = guard.release().await;
+            assert!(released.is_ok(), "after {delay} ms: {released:?}");
+        });
+    }
+}
+
 /// The holder renews while the forced release has reached only some of the servers.
 #[test]
 fn renewals_do_not_undo_forced_release() {
