@@ -535,6 +535,23 @@ fn valid_for_uses_shorter_lease_of_two_stores() {
     });
 }
 
+/// The first read of the record after the switch takes several round trips, which together last longer than the lease.
+#[test]
+fn slow_read_of_the_switch_does_not_cost_a_reader_its_lock() {
+    run(async || {
+        let [new, old] = servers();
+        let locks = client(&connect_both(&new, &old).await);
+        let guard = locks.lock("k").shared().ttl(5 * SECOND).await.unwrap();
+        new.set_faults(|it| (it.operation == Operation::Inspect).then_some(Fault::Slow(SECOND)));
+        let operator = open_both(new.connect(), old.connect()).await;
+        // The switch is recorded, and then reports the reader that spans it.
+        let spanned = operator.switch_tokens().await;
+        assert!(operator.is_switched().await.unwrap(), "{spanned:?}");
+        sleep(30 * SECOND).await;
+        guard.release().await.unwrap();
+    });
+}
+
 #[test]
 fn renew_and_release_need_both_stores() {
     for index in 0..2 {
