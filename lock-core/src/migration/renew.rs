@@ -1,6 +1,8 @@
 //! Renewing a lock in both stores. It is lost if either has lost it.
 
-use futures_util::future::{OptionFuture, join_all, join3, try_join};
+use std::pin::pin;
+
+use futures_util::future::{Either, OptionFuture, join, join_all, select, try_join};
 
 use super::{Both, acquire::combine, marker::Tokens, side::Side};
 use crate::{
@@ -11,24 +13,23 @@ impl Both {
     pub(super) async fn renew_both(&self, claims: &[Claim]) -> Vec<Result<Renewal, StoreError>> {
         // Only a result with a ticket depends on the record of the switch.
         let has_shared = claims.iter().any(|claim| !claim.mode.is_exclusive());
-        let tokens = OptionFuture::from(has_shared.then(|| self.tokens_in_time(claims)));
-        let (new, old, tokens) =
-            join3(self.new.renew(claims), self.old.renew(claims), tokens).await;
-        let tokens = tokens.flatten();
+        let renewals = pin!(join(self.new.renew(claims), self.old.renew(claims)));
+        let tokens = pin!(OptionFuture::from(has_shared.then(|| self.tokens())));
+        let ((new, old), tokens) = match select(tokens, renewals).await {
+            Either::Left((tokens, renewals)) => (renewals.await, tokens),
+            Either::Right((renewed, tokens)) if is_renewal() => {
+                // The first read after a switch takes up to six round trips, which must not cost the lease. Without it, the
+                // holder keeps its ticket. An upgrade in this process, which changes the ticket, has completed that read.
+                let ttl = claims.iter().map(|claim| claim.ttl.as_duration()).min();
+                let tokens = timeout(ttl.unwrap_or_default() / 5, tokens).await;
+                (renewed, tokens.unwrap_or_default())
+            }
+            Either::Right((renewed, tokens)) => (renewed, tokens.await),
+        };
         let results = claims.iter().zip(new.into_iter().zip(old));
         let results = results
             .map(|(claim, (new, old))| self.merge_renewals(claim, new, old, tokens.as_ref()));
         join_all(Vec::from_iter(results)).await
-    }
-
-    /// Returns which tokens apply, unless waiting for that would put a lease at risk. The holder then keeps its ticket.
-    ///
-    /// The first read after a switch takes up to six round trips. An upgrade, which changes the ticket, has completed that read.
-    async fn tokens_in_time(&self, claims: &[Claim]) -> Option<Result<Tokens, StoreError>> {
-        match claims.iter().map(|claim| claim.ttl.as_duration()).min() {
-            Some(ttl) if is_renewal() => timeout(ttl / 3, self.tokens()).await.ok(),
-            _ => Some(self.tokens().await),
-        }
     }
 
     async fn merge_renewals(
