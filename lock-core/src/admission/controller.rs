@@ -105,8 +105,6 @@ pub(super) struct Controller {
     timely_at: Moment,
     /// Until when the last reply for an uncontended lock shows that the store is not slow.
     prompt_until: Moment,
-    /// Until when the last reply that took longer than any commit shows that the store is slow.
-    slow_until: Moment,
     /// When the latest series of abandoned attempts began, and its last one.
     abandoned: (Moment, Moment),
 }
@@ -153,9 +151,6 @@ impl Controller {
         }
         self.served_until = self.served_until.max(sample.sent);
         let is_timely = sample.latency <= self.timely();
-        if !is_timely && sample.latency > NOISE {
-            self.slow_until = now + 2 * RECENT;
-        }
         if !sample.is_contended {
             self.prompt_until = now + RECENT * u32::from(is_timely);
         }
@@ -204,11 +199,6 @@ impl Controller {
         if self.limit.is_none() && in_flight <= LIGHT_LOAD {
             self.timely_at = now;
         }
-    }
-
-    /// Whether the long queues of popular locks may be what slows the store down. The usual rate of calls is enough for that.
-    pub(super) fn is_strained(&self, now: Moment) -> bool {
-        now < self.slow_until && !self.tolerance.has_free_locks()
     }
 
     fn is_nearby(&self) -> bool {

@@ -54,7 +54,6 @@ pub(crate) use limiter::{Exemption, Limiter};
 pub(crate) use permit::{AdmissionPermit, Turn};
 pub(crate) use refusal::Refusal;
 pub(crate) use slot::Slot;
-use tolerance::POPULAR_QUEUE;
 
 use crate::{
     Busy, Clock, LockKey, Mode, Moment, OwnerId,
@@ -172,16 +171,11 @@ impl Admission {
         )))
     }
 
-    /// Tells the limiter about the queue that `call` meets, which shows whether the lock is popular. On a slow store,
-    /// the client stops adding to such a queue.
-    fn report_queue(&self, key: &LockKey, gate: &mut Gate, call: &Call, now: Moment) {
+    /// Tells the limiter about the queue that `call` meets, which shows whether the lock is popular.
+    fn report_queue(&self, key: &LockKey, gate: &Gate, call: &Call, now: Moment) {
         if let Some((limiter, length)) = self.limiter.as_ref().zip(gate.queue_in_the_way(call)) {
-            let (control, length) = (&mut limiter.state.lock().control, length as usize);
-            (control.tolerance).observe_queue(key, length, gate.queued.len(), now);
-            let may_time_out = call.mode.is_exclusive() && !call.has_long_wait;
-            if may_time_out && length >= POPULAR_QUEUE && control.is_strained(now) {
-                gate.window.strained(now);
-            }
+            let tolerance = &mut limiter.state.lock().control.tolerance;
+            tolerance.observe_queue(key, length as usize, gate.queued.len(), now);
         }
     }
 

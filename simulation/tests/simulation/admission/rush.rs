@@ -107,6 +107,7 @@ fn rush_after_a_calm_period_keeps_selling_and_costs_no_held_lock() {
     }
 }
 
+/// Sent at once, the batch would fill the store's queue for four times the operation timeout.
 /// No client is ever called much more than usual, and the queue grows so slowly that it could be the link.
 #[test]
 fn rush_that_builds_up_slowly_keeps_selling() {
@@ -121,23 +122,6 @@ fn rush_that_builds_up_slowly_keeps_selling() {
     });
 }
 
-/// The clients are not called more than before, but now for few locks, and each request costs the store more.
-#[test]
-fn slow_store_gives_no_errors_when_the_usual_calls_turn_to_popular_locks() {
-    run(async || {
-        let server = Server::new("store", Engine::Memory);
-        server.set_latency(MS / 10);
-        server.set_cost(MS / 2);
-        let clients = Vec::from_iter((0..25).map(|_| LockClient::new(server.connect())));
-        buy(&clients, 900, 2 * SECOND).await;
-        server.set_cost(MS * 9 / 10);
-        let results = buy_among(|| zipf() % 30, &clients, 900, 8 * SECOND).await;
-        assert!(results.grants.get() >= 1700, "{results:?}");
-        assert_eq!(results.errors.get(), 0);
-    });
-}
-
-/// Sent at once, the batch would fill the store's queue for four times the operation timeout.
 #[test]
 fn large_batch_takes_one_request_per_lock() {
     run(async || {
@@ -183,54 +167,31 @@ fn usual_rate_is_not_held_back_when_the_link_slows_down() {
     });
 }
 
-/// Makes a burst of calls for two locks about once a second.
-fn keep_bursting(client: &LockClient) {
-    let client = client.clone();
-    spawn(async move {
-        loop {
-            for call in 0..24 {
-                let turn = client.lock(format!("{}", call % 2)).wait(2 * SECOND);
-                spawn(turn.with(async |_| sleep(30 * MS).await));
-            }
-            sleep(1050 * MS).await;
-        }
-    });
-}
-
+/// To the new client, its first replies look like those of a saturated store.
 #[test]
 fn usual_rate_is_not_held_back_when_the_link_slows_down_beside_popular_locks() {
     run(async || {
         let (server, client) = setup(|it| it);
         server.set_latency(MS / 2);
-        keep_bursting(&client);
+        let clients = [client.clone()];
         spawn(async move {
-            sleep(2250 * MS).await;
-            loop {
-                server.set_latency(52 * MS + up_to(23 * MS));
+            for step in 0..60 {
+                if step % 7 == 0 {
+                    for call in 0..24 {
+                        let turn = client.lock(format!("{}", call % 2)).wait(2 * SECOND);
+                        spawn(turn.with(async |_| sleep(30 * MS).await));
+                    }
+                }
+                if step > 14 {
+                    server.set_latency(52 * MS + up_to(23 * MS));
+                }
                 sleep(150 * MS).await;
             }
         });
-        assert_eq!(buy(&[client], 200, 8 * SECOND).await.failures(), 0);
+        assert_eq!(buy(&clients, 200, 8 * SECOND).await.failures(), 0);
     });
 }
 
-/// If each burst went to the store at once, it would begin a limit that the disk never satisfies.
-#[test]
-fn slow_store_fails_no_call_for_a_free_lock_beside_bursts_on_popular_ones() {
-    run(async || {
-        let server = Server::new("store", Engine::Memory);
-        server.set_latency(MS / 2);
-        let client = LockClient::new(server.connect());
-        keep_bursting(&client);
-        spawn(async move {
-            sleep(2 * SECOND).await;
-            set_commits(&server, 5 * MS, 125 * MS);
-        });
-        assert_eq!(buy(&[client], 30, 14 * SECOND).await.failures(), 0);
-    });
-}
-
-/// To the new client, its first replies look like those of a saturated store.
 #[test]
 fn slower_link_fails_no_call_of_a_new_client() {
     for (rate, latency) in [(1000, 15 * MS), (300, 60 * MS)] {
@@ -251,11 +212,6 @@ fn client_of_a_slow_disk() -> LockClient {
 fn client_with_commits_of(shortest: Duration, longest: Duration) -> LockClient {
     let server = Server::new("store", Engine::Memory);
     server.set_latency(MS / 4);
-    set_commits(&server, shortest, longest);
-    LockClient::new(server.connect())
-}
-
-fn set_commits(server: &Server, shortest: Duration, longest: Duration) {
     let mut commit = (Duration::ZERO, Duration::ZERO);
     server.set_faults(move |_| {
         if now() >= commit.1 {
@@ -265,6 +221,7 @@ fn set_commits(server: &Server, shortest: Duration, longest: Duration) {
             commit.0 + (300 * MS).saturating_sub(now()),
         ))
     });
+    LockClient::new(server.connect())
 }
 
 #[test]
