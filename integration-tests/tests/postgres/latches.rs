@@ -1,4 +1,4 @@
-//! In a contended session, a split commit is durable before its reply.
+//! Waits for latches: they show congestion, and in a contended session, a split commit is durable before its reply.
 
 use std::{num::NonZeroU32, sync::Arc};
 
@@ -10,22 +10,27 @@ use sqlx::Connection;
 
 use crate::support::{Fixture, acquire_once, claim_for, grant_of, key, secs, until};
 
+/// Lets one statement of the store wait for a latch for 200 ms or more.
+async fn wait_for_latch(fixture: &Fixture, store: &PostgresLock) {
+    let has_waited = "SELECT EXISTS (SELECT FROM pg_locks WHERE waitstart < clock_timestamp() - interval '200 ms')";
+    let latch = fixture.take_latch("latched").await;
+    let unlatch = async {
+        until(secs(60), async || fixture.server.value(has_waited).await).await;
+        latch.close().await.unwrap();
+    };
+    let claim = claim_for("latched", 600_000);
+    tokio::join!(store.release(&claim), unlatch).0.unwrap();
+}
+
 /// Lets the store's session wait for a latch until it is contended, which shows in the heartbeat that a flush writes.
 async fn make_contended(fixture: &Fixture, store: &PostgresLock) {
-    let has_waited = "SELECT EXISTS (SELECT FROM pg_locks WHERE waitstart < clock_timestamp() - interval '200 ms')";
     let last_flush = format!(
         "SELECT max(alive)::text FROM {} WHERE isfinite(alive)",
         fixture.table("process")
     );
     until(secs(60), async || {
         let before: Option<String> = fixture.server.value(&last_flush).await;
-        let latch = fixture.take_latch("latched").await;
-        let unlatch = async {
-            until(secs(60), async || fixture.server.value(has_waited).await).await;
-            latch.close().await.unwrap();
-        };
-        let claim = claim_for("latched", 600_000);
-        tokio::join!(store.release(&claim), unlatch).0.unwrap();
+        wait_for_latch(fixture, store).await;
         acquire_once(store).await;
         fixture.server.value::<Option<String>>(&last_flush).await != before
     })
@@ -110,6 +115,21 @@ async fn assert_split_commits_survive_crash(is_pooled: bool) {
         let remaining = info.and_then(|it| it.holder).map(|it| it.remaining);
         assert!(remaining > Some(secs(3600)), "{name}: {remaining:?}");
     }
+}
+
+#[tokio::test]
+async fn store_is_congested_only_while_its_statements_keep_waiting_for_latches() {
+    let fixture = Fixture::on(Arc::new(PostgresServer::start()));
+    let store = fixture.builder_at(&fixture.server.url());
+    let store = store.connect().await.unwrap();
+    wait_for_latch(&fixture, &store).await;
+    assert!(!store.is_congested());
+    until(secs(60), async || {
+        wait_for_latch(&fixture, &store).await;
+        store.is_congested()
+    })
+    .await;
+    until(secs(60), async || !store.is_congested()).await;
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use super::{
     place::Place,
     poll_probe::PollProbe,
     queued::{Rank, Signals},
+    tolerance::POPULAR_QUEUE,
 };
 use crate::{Busy, LockKey, Moment, StoreError, host, metrics::Shed};
 
@@ -200,7 +201,7 @@ impl<'a> AdmissionPermit<'a> {
     }
 
     /// Records an attempt that found the lock busy. Returns whether the call is within `max_waiters`.
-    pub(crate) fn refused(&mut self, busy: &Busy) -> bool {
+    pub(crate) fn refused(&mut self, busy: &Busy, is_store_congested: bool) -> bool {
         let (old, signals) = self.queued.take().unzip();
         let signals = signals.unwrap_or_default();
         // A store without a FIFO queue reports no position.
@@ -210,6 +211,10 @@ impl<'a> AdmissionPermit<'a> {
             let rank = gate.queued.insert(self.id.1, old, position, &signals);
             gate.refused(Refusal::Busy(busy.clone()), now);
             (self.admission).report_queue(&self.key, gate, &self.call, now);
+            let may_time_out = self.call.mode.is_exclusive() && !self.call.has_long_wait;
+            if is_store_congested && may_time_out && busy.queued as usize >= POPULAR_QUEUE {
+                gate.window.congested(now);
+            }
             if old.is_none() {
                 // Without a queue in the store, only this client's own waiters are known.
                 let own = busy.position.map_or(gate.queued.len() as u32, |_| 0);

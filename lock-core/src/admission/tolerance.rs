@@ -19,7 +19,7 @@ pub(super) const NOISE: Duration = Duration::from_millis(100);
 const STREAK: u32 = 20;
 
 /// More waiters than a lock gets by chance, even when a client sends the calls that it has held back.
-const POPULAR_QUEUE: usize = 8;
+pub(super) const POPULAR_QUEUE: usize = 8;
 
 /// How long a long queue is remembered.
 const MEMORY: Duration = Duration::from_secs(3);

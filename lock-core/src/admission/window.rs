@@ -17,6 +17,7 @@
 //! | Catching up | Even when behind, it gains one if the place was not inherited and there is no [`LARGE_BACKLOG`]. |
 //! | Decrease | For any other grant it loses a place, down to [`MIN_PLACES`]. |
 //! | Withdrawal | If a place finds no heir in overload, the client keeps only those in use, or one, until its next grant. |
+//! | Congestion | If the store [reports it](crate::DistributedLock::is_congested), a long queue counts as overload, and the client keeps one place. |
 //! | Spare limit | The client has at most [`MAX_SPARE_PLACES`] unused places. |
 //! | Newest first | A new place goes to the oldest local waiter, or to the newest if the client is behind. |
 //! | Poll probe | A place stops counting if its future ignores a wakeup for a [`POLL_PROBE_INTERVAL`]. |
@@ -200,6 +201,13 @@ impl Window {
             self.has_withdrawn = true;
             self.size = self.size.min(self.slots.len()).max(1);
         }
+    }
+
+    /// Begins the overload before any call has given up. Each further waiter would cost the store two requests, and time out.
+    pub(super) fn congested(&mut self, now: Moment) {
+        self.overload.gave_up(now);
+        self.overload.confirm();
+        (self.is_overloaded, self.has_withdrawn, self.size) = (true, true, 1);
     }
 
     /// Records that a call older than all local waiters has given up. `mode` is that of the oldest local waiter.

@@ -302,6 +302,10 @@ impl DistributedLock for Both {
         }
     }
 
+    fn is_congested(&self) -> bool {
+        self.new.store.is_congested() || self.old.store.is_congested()
+    }
+
     async fn close(&self) -> Result<(), StoreError> {
         let new = self.new.named(self.new.store.close());
         let (new, old) = join(new, self.old.named(self.old.store.close())).await;

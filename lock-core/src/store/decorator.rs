@@ -299,6 +299,10 @@ impl<D: Decorator> DistributedLock for Decorated<D> {
         self.decorator.server_changed(&*self.store).await
     }
 
+    fn is_congested(&self) -> bool {
+        self.store.is_congested()
+    }
+
     async fn close(&self) -> Result<(), StoreError> {
         self.decorator.close(&*self.store).await
     }

@@ -223,6 +223,14 @@ pub trait DistributedLock: fmt::Debug + Send + Sync + 'static {
         std::future::pending().await
     }
 
+    /// Returns whether the server reports that requests for contended locks keep delaying each other.
+    ///
+    /// The client then treats a lock with a long queue as overloaded. Slow replies are no such report, since a slow link
+    /// causes them too. The default implementation returns `false`.
+    fn is_congested(&self) -> bool {
+        false
+    }
+
     /// Stops this handle's background tasks and closes its connections.
     ///
     /// Later operations fail with [`StoreErrorKind::Closed`]. Held locks are not released.

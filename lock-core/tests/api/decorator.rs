@@ -47,6 +47,8 @@ async fn decorator_sees_all_renewals_and_forwards_other_methods() {
     assert!(futures_util::poll!(&mut changed).is_pending());
     inner.faults.takeover.notify_waiters();
     changed.await;
+    inner.faults.is_congested.store(true, SeqCst);
+    assert!(store.is_congested());
 
     store.dedicated().await.unwrap().close().await.unwrap();
     assert!(locks.inspect("automatic").await.unwrap().is_some());

@@ -129,6 +129,8 @@ pub struct Faults {
     pub most_renewing: AtomicUsize,
     /// Completes `server_changed`, as after a failover.
     pub takeover: Notify,
+    /// The result of `is_congested`.
+    pub is_congested: AtomicBool,
 }
 
 #[derive(Clone, Debug)]
@@ -279,6 +281,10 @@ impl DistributedLock for Faulty {
 
     async fn server_changed(&self) {
         self.faults.takeover.notified().await;
+    }
+
+    fn is_congested(&self) -> bool {
+        self.faults.is_congested.load(Ordering::SeqCst)
     }
 
     async fn close(&self) -> Result<(), StoreError> {

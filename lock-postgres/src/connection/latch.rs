@@ -9,7 +9,9 @@
 //! All batches with one popular lock thus run in turn, and each holds up its other requests. A session that has
 //! [waited long](is_long_wait) is *contended*, and shortens its turns by [splitting its commits](super::commit).
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::schema::LOCK_TIMEOUT;
 
@@ -26,6 +28,29 @@ pub(super) const WAITED: &str = "nullif(current_setting('distlock.waited', true)
 pub(super) fn is_long_wait(waited: Duration, cost: Duration) -> bool {
     const MIN_WAIT: Duration = Duration::from_millis(20);
     waited > MIN_WAIT.max(2 * cost)
+}
+
+/// When the last two statements of a store waited so long for latches that calls with a short wait are at risk.
+///
+/// One such wait can be due to a slow commit. After that, the sessions split their commits.
+#[derive(Debug, Default)]
+pub(crate) struct Congestion(Mutex<[Option<Instant>; 2]>);
+
+impl Congestion {
+    const MIN_WAIT: Duration = Duration::from_millis(100);
+    const RECENT: Duration = Duration::from_secs(2);
+
+    /// Records a statement's longest wait.
+    pub(super) fn record(&self, waited: Duration) {
+        if waited > Self::MIN_WAIT {
+            let mut waits = self.0.lock();
+            *waits = [waits[1], Some(Instant::now())];
+        }
+    }
+
+    pub(crate) fn persists(&self) -> bool {
+        self.0.lock()[0].is_some_and(|at| at.elapsed() < Self::RECENT)
+    }
 }
 
 /// Like [`after_one`], for a sorted array of keys. The empty key of a heartbeat has no latch.

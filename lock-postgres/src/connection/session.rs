@@ -24,6 +24,8 @@ pub(crate) struct Session {
     pub(super) flush: Option<Arc<str>>,
     /// When a statement last waited long for a latch.
     pub(super) contended_at: Option<Instant>,
+    /// Shared by all sessions of the store.
+    pub(super) congestion: Arc<latch::Congestion>,
     /// See [`latch::NEAR`].
     pub(super) is_near: bool,
     pub(crate) begin: Arc<str>,
@@ -102,14 +104,16 @@ impl Session {
                 total.saturating_sub(waited)
             }
         };
+        // A wait is negative if the server's clock was set back.
+        let mut longest = 0.0_f64;
         for row in &rows {
-            // The server's clock may have been set back.
-            let waited = row.try_get::<Option<f64>, _>("waited")?;
-            let waited = waited.and_then(|it| Duration::try_from_secs_f64(it).ok());
-            if waited.is_some_and(|it| latch::is_long_wait(it, cost(it))) {
-                self.contended_at = Some(Instant::now());
-            }
+            longest = longest.max(row.try_get::<Option<f64>, _>("waited")?.unwrap_or(0.0));
         }
+        let waited = Duration::try_from_secs_f64(longest).unwrap_or_default();
+        if latch::is_long_wait(waited, cost(waited)) {
+            self.contended_at = Some(Instant::now());
+        }
+        self.congestion.record(waited);
         Ok(rows)
     }
 

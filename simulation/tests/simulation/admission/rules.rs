@@ -1,9 +1,13 @@
 //! Each test's name begins with a rule of admission control, and the test fails without that rule.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
-use futures_util::{future::join_all, poll};
-use lock_core::{Acquire, LockClient, LockKey};
+use futures_util::{
+    FutureExt,
+    future::{join_all, try_join_all},
+    poll,
+};
+use lock_core::{Acquire, DistributedLock, LockClient, LockKey};
 use simulation::{
     Fault, MS, Operation, Process, SECOND, Server,
     load::{Arrivals, Callers, Load, Lock, SlowHolder},
@@ -11,6 +15,7 @@ use simulation::{
 };
 
 use super::{callers, load, setup, spawn_waiters};
+use crate::support;
 
 fn queued(server: &Server) -> usize {
     server.view(&LockKey::new("k").unwrap()).waiters.len()
@@ -72,6 +77,39 @@ fn small_start_gives_a_new_client_four_places_in_a_long_queue() {
         let client = LockClient::new(server.connect());
         spawn_calls(900, || client.lock("k")).await;
         assert_eq!(queued(&server), 104);
+    });
+}
+
+#[test]
+fn congestion_keeps_short_waits_out_of_a_long_queue() {
+    for (is_congested, wait, expected) in [
+        (true, 2 * SECOND, 8),
+        (true, 30 * SECOND, 40),
+        (false, 2 * SECOND, 40),
+    ] {
+        run(move || async move {
+            let (store, faulty, client) = support::setup();
+            faulty.faults.is_congested.store(is_congested, SeqCst);
+            let _held = client.acquire("k").await.unwrap();
+            spawn_calls(40, || client.lock("k").wait(wait)).await;
+            sleep(500 * MS).await;
+            let lock = store.inspect(&LockKey::new("k").unwrap()).await.unwrap();
+            assert_eq!(lock.unwrap().waiters.len(), expected);
+        });
+    }
+}
+
+#[test]
+fn congestion_serves_the_calls_that_it_holds_back_in_order() {
+    run(async || {
+        let (_store, faulty, client) = support::setup();
+        faulty.faults.is_congested.store(true, SeqCst);
+        let call = |_| {
+            let turn = client.lock("k").wait(SECOND);
+            turn.with(async |_| sleep(10 * MS).then(async |()| now()).await)
+        };
+        let ends = try_join_all((0..30).map(call)).await.unwrap();
+        assert!(ends.is_sorted() && now() < 400 * MS, "{ends:?}");
     });
 }
 
