@@ -124,12 +124,17 @@ async fn store_is_congested_only_while_its_statements_keep_waiting_for_latches()
     let store = store.connect().await.unwrap();
     wait_for_latch(&fixture, &store).await;
     assert!(!store.is_congested());
-    until(secs(60), async || {
-        wait_for_latch(&fixture, &store).await;
-        store.is_congested()
-    })
-    .await;
-    until(secs(60), async || !store.is_congested()).await;
+    for _ in 0..16 {
+        acquire_once(&store).await;
+    }
+    wait_for_latch(&fixture, &store).await;
+    assert!(!store.is_congested(), "the two waits are unrelated");
+    wait_for_latch(&fixture, &store).await;
+    assert!(store.is_congested());
+    for _ in 0..16 {
+        acquire_once(&store).await;
+    }
+    assert!(!store.is_congested());
 }
 
 #[tokio::test]

@@ -9,9 +9,10 @@
 //! All batches with one popular lock thus run in turn, and each holds up its other requests. A session that has
 //! [waited long](is_long_wait) is *contended*, and shortens its turns by [splitting its commits](super::commit).
 
-use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
+use std::{
+    sync::atomic::{AtomicU16, Ordering::Relaxed},
+    time::Duration,
+};
 
 use crate::schema::LOCK_TIMEOUT;
 
@@ -30,26 +31,21 @@ pub(super) fn is_long_wait(waited: Duration, cost: Duration) -> bool {
     waited > MIN_WAIT.max(2 * cost)
 }
 
-/// When the last two statements of a store waited so long for latches that calls with a short wait are at risk.
+/// A bit for each of a store's last statements, set if it waited so long for latches that calls with a short wait are at risk.
 ///
-/// One such wait can be due to a slow commit. After that, the sessions split their commits.
+/// A disk that stalls during a commit causes such a wait too, but many prompt statements follow before the next.
 #[derive(Debug, Default)]
-pub(crate) struct Congestion(Mutex<[Option<Instant>; 2]>);
+pub(crate) struct Congestion(AtomicU16);
 
 impl Congestion {
-    const MIN_WAIT: Duration = Duration::from_millis(100);
-    const RECENT: Duration = Duration::from_secs(2);
-
     /// Records a statement's longest wait.
     pub(super) fn record(&self, waited: Duration) {
-        if waited > Self::MIN_WAIT {
-            let mut waits = self.0.lock();
-            *waits = [waits[1], Some(Instant::now())];
-        }
+        let is_long = u16::from(waited > Duration::from_millis(100));
+        self.0.update(Relaxed, Relaxed, |bits| bits << 1 | is_long);
     }
 
     pub(crate) fn persists(&self) -> bool {
-        self.0.lock()[0].is_some_and(|at| at.elapsed() < Self::RECENT)
+        self.0.load(Relaxed).count_ones() >= 2
     }
 }
 
