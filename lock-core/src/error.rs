@@ -264,6 +264,8 @@ pub struct StoreError {
     message: String,
     source: Option<Arc<dyn StdError + Send + Sync>>,
     requires_new_hold: bool,
+    /// See [`Self::with_stale_lease`]. In milliseconds, so that it does not enlarge the error.
+    stale_lease: u32,
     is_timeout: bool,
     is_unknown: bool,
 }
@@ -292,6 +294,7 @@ impl StoreError {
             message: message.into(),
             source: None,
             requires_new_hold: false,
+            stale_lease: 0,
             is_timeout: false,
             is_unknown: false,
         }
@@ -352,6 +355,16 @@ impl StoreError {
     pub(crate) fn requiring_new_hold(mut self) -> Self {
         self.requires_new_hold = true;
         self
+    }
+
+    /// Tells the client that a stale hold of the owner may be in the way, and that each attempt extends its `lease`.
+    pub(crate) fn with_stale_lease(mut self, lease: Duration) -> Self {
+        self.stale_lease = lease.as_millis().try_into().unwrap_or(u32::MAX);
+        self
+    }
+
+    pub(crate) fn stale_lease(&self) -> Duration {
+        Duration::from_millis(self.stale_lease.into())
     }
 
     pub(crate) fn requires_new_hold(&self) -> bool {

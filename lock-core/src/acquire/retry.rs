@@ -22,6 +22,9 @@ const MAX_BACKOFF: Duration = Duration::from_millis(1500);
 /// The first pause before a request starts over with a new hold. The stores are healthy, but disagree.
 const MIN_RESTART_PAUSE: Duration = Duration::from_millis(2);
 
+/// The restarts before a call lets a stale hold expire. Until then, the hold may belong to a call that is starting over too.
+const QUICK_RESTARTS: u32 = 8;
+
 /// The time limits of a call. All locks of a set share them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadlines {
@@ -227,15 +230,13 @@ impl Retry {
             Refusal::Busy(_) => 0,
             Refusal::Failure(_) => self.failures + 1,
         };
-        let pause = |first| {
-            Action::Wait(WaitTarget::Elapsed(backoff(
-                self.failures,
-                first,
-                MAX_BACKOFF,
-            )))
-        };
+        let delay = |first| backoff(self.failures, first, MAX_BACKOFF);
+        let pause = |first| Action::Wait(WaitTarget::Elapsed(delay(first)));
         let action = match &refusal {
-            Refusal::Failure(error) if error.requires_new_hold() => pause(MIN_RESTART_PAUSE),
+            Refusal::Failure(error) if error.requires_new_hold() => {
+                let expiry = error.stale_lease() * u32::from(self.failures > QUICK_RESTARTS);
+                Action::Wait(WaitTarget::Elapsed(expiry + delay(MIN_RESTART_PAUSE)))
+            }
             // An idle connection may have died unnoticed, and is replaced only after a request on it has failed.
             Refusal::Failure(_) if self.deadlines.wait == Wait::No && self.failures == 1 => {
                 self.retry(now)

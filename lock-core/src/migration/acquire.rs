@@ -159,7 +159,10 @@ impl Both {
                 "the tokens of {} have not passed those of {} yet; check its clock and `token_offset`",
                 self.new, self.old
             );
-            return self.abandon(claim, &message).await;
+            // A failover can revive a released hold, whose token the owner's attempts then get.
+            let stale = new.ttl.as_duration() * u32::from(new.holds > old.holds);
+            let error = self.abandon(claim, &message).await;
+            return error.map_err(|error| error.with_stale_lease(stale));
         }
         // After the seal, no grant may begin with the old store's token: that store may have lost its data.
         let is_old = tokens.is_sealed() && tokens.are_old(new.token, old.token);

@@ -213,6 +213,22 @@ fn request_spanning_switch_gets_no_smaller_token() {
     });
 }
 
+/// A failover can revive a released hold. The owner's attempts join it, get its outdated token, and extend its lease.
+#[test]
+fn hold_from_before_switch_that_only_new_store_has_is_not_kept_alive_by_its_owner() {
+    run(async || {
+        let [new, old] = servers();
+        let both = connect_both(&new, &old).await;
+        let owner = LockClient::new(new.connect()).owner();
+        let stale = owner.lock("k").ttl(10 * SECOND).await.unwrap();
+        stale.detach().unwrap();
+        both.switch_tokens().await.unwrap();
+        let call = client(&both).lock("k").owner(owner.id());
+        let guard = call.ttl(10 * SECOND).wait(15 * SECOND).await.unwrap();
+        assert_eq!(guard.holds(), 1);
+    });
+}
+
 #[test]
 fn call_that_waits_for_switch_gets_lock_and_keeps_it() {
     let switches = (0..60).map(|step| step * 20 * MS);
