@@ -14,6 +14,7 @@
 //! | Decrease | A [round](ROUND) above the [target](Controller::target) divides the limit by two to four. |
 //! | Increase | Any other round raises it: twofold if there is no queue, or else slowly. |
 //! | Tolerance | The target is higher unless the client's locks are popular; see [`Tolerance`]. |
+//! | Floor | Unless far more calls wait, a small fleet keeps [enough attempts](Tolerance::floor) for a disk that misses the target. |
 //! | Pacing | Below a limit of one, the client pauses between attempts, so that a large fleet can drain the queue. |
 //! | Recovery | Pacing ends at once if a store that was slow or silent for seconds answers as if idle. |
 //! | Slower link | A new limit ends if the latency stays level. Later, the target rises if no round is timely for [`LINGER`]. |
@@ -240,10 +241,7 @@ impl Controller {
         self.baseline.lower(latency);
         let is_saturated = self.limit.is_none() && self.shows_saturation(round[0], median, now);
         match self.limit {
-            Some(_) if latency > self.target() => {
-                self.tolerance.exceeded();
-                return self.decrease(median, now);
-            }
+            Some(_) if latency > self.target() => return self.decrease(median, now),
             Some(..1.0) if latency < self.timely() / 2 && now > self.timely_at + SILENCE => {
                 (self.limit, self.changed_at) = (Some(MIN_WINDOW), now);
             }
@@ -296,7 +294,7 @@ impl Controller {
             || is_critical && rises >= RISES && median.in_flight > LIGHT_LOAD
     }
 
-    /// Lowers or begins the limit.
+    /// Lowers or begins the limit, but not below the floor.
     fn decrease(&mut self, sample: Sample, now: Moment) {
         let share =
             0.75 * (MIN_TOLERANCE.max(self.baseline.latency())).div_duration_f64(sample.latency);
@@ -308,7 +306,12 @@ impl Controller {
             }
         };
         // Long pauses would delay the replies that reveal a slower link.
-        let is_trial = now < self.limited_since + TRIAL || self.tolerance.may_rise();
+        let is_trial = now < self.limited_since + TRIAL;
+        let limit = match self.tolerance.floor(sample.latency, self.waiters) {
+            // A limit that was lower returns to the floor in steps, in case the store is saturated after all.
+            Some(floor) => limit.max(floor.min(2.0 * self.limit.unwrap_or(floor))),
+            None => limit,
+        };
         let limit = limit.max(if is_trial { 0.5 } else { MIN_LIMIT });
         (self.limit, self.changed_at, self.needed_at) = (Some(limit), now, now);
     }

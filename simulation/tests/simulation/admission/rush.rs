@@ -33,7 +33,7 @@ async fn buy(clients: &[LockClient], rate: u32, time: Duration) -> Rc<Results> {
 }
 
 async fn buy_among(
-    pick_item: fn() -> usize,
+    pick_item: impl Fn() -> usize,
     clients: &[LockClient],
     rate: u32,
     time: Duration,
@@ -107,7 +107,6 @@ fn rush_after_a_calm_period_keeps_selling_and_costs_no_held_lock() {
     }
 }
 
-/// Sent at once, the batch would fill the store's queue for four times the operation timeout.
 /// No client is ever called much more than usual, and the queue grows so slowly that it could be the link.
 #[test]
 fn rush_that_builds_up_slowly_keeps_selling() {
@@ -122,6 +121,7 @@ fn rush_that_builds_up_slowly_keeps_selling() {
     });
 }
 
+/// Sent at once, the batch would fill the store's queue for four times the operation timeout.
 #[test]
 fn large_batch_takes_one_request_per_lock() {
     run(async || {
@@ -167,31 +167,74 @@ fn usual_rate_is_not_held_back_when_the_link_slows_down() {
     });
 }
 
-/// To the new client, its first replies look like those of a saturated store.
+/// Makes a burst of calls for two locks about once a second.
+fn keep_bursting(client: &LockClient) {
+    let client = client.clone();
+    spawn(async move {
+        loop {
+            for call in 0..24 {
+                let turn = client.lock(format!("{}", call % 2)).wait(2 * SECOND);
+                spawn(turn.with(async |_| sleep(30 * MS).await));
+            }
+            sleep(1050 * MS).await;
+        }
+    });
+}
+
 #[test]
 fn usual_rate_is_not_held_back_when_the_link_slows_down_beside_popular_locks() {
     run(async || {
         let (server, client) = setup(|it| it);
         server.set_latency(MS / 2);
-        let clients = [client.clone()];
+        keep_bursting(&client);
         spawn(async move {
-            for step in 0..60 {
-                if step % 7 == 0 {
-                    for call in 0..24 {
-                        let turn = client.lock(format!("{}", call % 2)).wait(2 * SECOND);
-                        spawn(turn.with(async |_| sleep(30 * MS).await));
-                    }
-                }
-                if step > 14 {
-                    server.set_latency(52 * MS + up_to(23 * MS));
-                }
+            sleep(2250 * MS).await;
+            loop {
+                server.set_latency(52 * MS + up_to(23 * MS));
                 sleep(150 * MS).await;
             }
         });
-        assert_eq!(buy(&clients, 200, 8 * SECOND).await.failures(), 0);
+        assert_eq!(buy(&[client], 200, 8 * SECOND).await.failures(), 0);
     });
 }
 
+/// The bursts begin a limit, whose target the disk never meets.
+#[test]
+fn floor_serves_free_locks_on_an_irregular_disk_beside_popular_ones() {
+    for (count, rate) in [(1, 30), (3, 200), (8, 200)] {
+        run(move || async move {
+            let server = Server::new("store", Engine::Memory);
+            server.set_latency(MS / 2);
+            let clients = Vec::from_iter((0..count).map(|_| LockClient::new(server.connect())));
+            clients.iter().for_each(keep_bursting);
+            spawn(async move {
+                sleep(2 * SECOND).await;
+                set_commits(&server, 5 * MS, 125 * MS);
+            });
+            let results = buy(&clients, rate, 14 * SECOND).await;
+            assert_eq!(results.failures(), 0, "{count} clients");
+        });
+    }
+}
+
+/// Each client has the queues of its own locks to itself, and so takes itself for the whole fleet.
+#[test]
+#[ignore = "slow"]
+fn floor_does_not_let_clients_with_separate_locks_overwhelm_the_store() {
+    run(async || {
+        let clients = fleet(25);
+        let picks = Vec::from_iter((0..clients.len()).map(|it| move || 1000 * it + zipf() % 10));
+        let shops = clients.chunks(1).zip(picks);
+        let shops = shops.map(|(client, pick)| buy_among(pick, client, 200, 10 * SECOND));
+        let results = join_all(shops).await;
+        let sum = |count: fn(&Results) -> u32| results.iter().map(|it| count(it)).sum::<u32>();
+        let (grants, errors) = (sum(|it| it.grants.get()), sum(|it| it.errors.get()));
+        assert!(grants >= 5000, "{grants}");
+        assert_eq!(errors, 0);
+    });
+}
+
+/// To the new client, its first replies look like those of a saturated store.
 #[test]
 fn slower_link_fails_no_call_of_a_new_client() {
     for (rate, latency) in [(1000, 15 * MS), (300, 60 * MS)] {
@@ -212,6 +255,11 @@ fn client_of_a_slow_disk() -> LockClient {
 fn client_with_commits_of(shortest: Duration, longest: Duration) -> LockClient {
     let server = Server::new("store", Engine::Memory);
     server.set_latency(MS / 4);
+    set_commits(&server, shortest, longest);
+    LockClient::new(server.connect())
+}
+
+fn set_commits(server: &Server, shortest: Duration, longest: Duration) {
     let mut commit = (Duration::ZERO, Duration::ZERO);
     server.set_faults(move |_| {
         if now() >= commit.1 {
@@ -221,7 +269,6 @@ fn client_with_commits_of(shortest: Duration, longest: Duration) -> LockClient {
             commit.0 + (300 * MS).saturating_sub(now()),
         ))
     });
-    LockClient::new(server.connect())
 }
 
 #[test]
@@ -277,18 +324,12 @@ fn tolerance_rises_once_the_long_queues_are_gone() {
 }
 
 #[test]
-fn tolerance_rises_if_no_other_client_keeps_the_locks_busy() {
+fn floor_serves_a_busy_client_of_a_slow_disk_after_a_brief_rush() {
     run(async || {
         let clients = [client_of_a_slow_disk()];
-        // A brief rush on two locks lowers it.
         buy_among(|| below(2), &clients, 300, SECOND).await;
-        buy_among(|| below(100), &clients, 300, 6 * SECOND).await;
-        assert_eq!(
-            buy_among(|| below(100), &clients, 300, 3 * SECOND)
-                .await
-                .failures(),
-            0
-        );
+        let results = buy_among(|| below(100), &clients, 300, 9 * SECOND).await;
+        assert_eq!(results.failures(), 0);
     });
 }
 
