@@ -10,9 +10,6 @@ use crate::{
     watchdog::{Withdrawal, held::LeaseStart},
 };
 
-/// How often a call rules out a leftover of the detached hold before it takes an extra hold for that of another call.
-const RECOUNTS: u32 = 3;
-
 /// The new hold, which is withdrawn on drop unless it has a guard.
 pub(super) struct Takeover<'a> {
     inner: &'a Inner,
@@ -59,11 +56,9 @@ impl<'a> Takeover<'a> {
             (_, false) => return Err(handoff.lost(LostReason::TakenOver)),
         };
         let mut holds = handoff.count_holds(&self.claim, inner).await?;
-        let mut recounts = if may_confirm_twice { RECOUNTS } else { 0 };
-        while holds > max_holds && recounts > 0 {
-            recounts -= 1;
+        if holds > max_holds && may_confirm_twice {
             // The extra hold may be the detached one, if a store has missed its release or applied a late copy of its attempt.
-            // Releasing it again removes no other call's hold, so the new count proves as much as the first.
+            // Releasing it again removes no other call's hold. Count only once more: in time, that call releases its own.
             self.release_detached().await?;
             holds = handoff.count_holds(&self.claim, inner).await?;
         }

@@ -81,18 +81,15 @@ fn attach_succeeds_despite_one_failed_release() {
 /// The first voter then has both the detached hold and the new one, as it would have the hold of a second call.
 #[test]
 fn attach_succeeds_although_one_voter_has_missed_its_release() {
-    for missed in 1..=3 {
-        run(move || async move {
-            let servers = voters();
-            let handoff = client(&servers).read("k").await.unwrap().detach().unwrap();
-            let mut faults = vec![Fault::Refused; missed];
-            servers[0].set_faults(move |it| faults.pop_if(|_| it.operation == Operation::Release));
-            servers[2]
-                .set_faults(|it| (it.operation == Operation::Acquire).then_some(Fault::Refused));
-            let guard = client(&servers).attach(&handoff, None).await.unwrap();
-            assert_eq!((guard.token(), guard.holds()), (handoff.token(), 1));
-        });
-    }
+    run(async || {
+        let servers = voters();
+        let handoff = client(&servers).read("k").await.unwrap().detach().unwrap();
+        let mut fault = Some(Fault::Refused);
+        servers[0].set_faults(move |it| fault.take_if(|_| it.operation == Operation::Release));
+        servers[2].set_faults(|it| (it.operation == Operation::Acquire).then_some(Fault::Refused));
+        let guard = client(&servers).attach(&handoff, None).await.unwrap();
+        assert_eq!((guard.token(), guard.holds()), (handoff.token(), 1));
+    });
 }
 
 #[test]
