@@ -22,9 +22,6 @@ const MAX_BACKOFF: Duration = Duration::from_millis(1500);
 /// The first pause before a request starts over with a new hold. The stores are healthy, but disagree.
 const MIN_RESTART_PAUSE: Duration = Duration::from_millis(2);
 
-/// The restarts before a call lets a stale hold expire. Until then, the hold may belong to a call that is starting over too.
-const QUICK_RESTARTS: u32 = 8;
-
 /// The time limits of a call. All locks of a set share them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadlines {
@@ -153,6 +150,8 @@ pub(super) struct Retry {
     pub(super) last_refusal: Option<Refusal>,
     /// Consecutive transient failures.
     failures: u32,
+    /// Since when the attempts have run into a stale hold of the owner.
+    stale_since: Option<Moment>,
     /// Consecutive notifications without a grant.
     idle_notifications: u32,
 }
@@ -168,6 +167,7 @@ impl Retry {
             begin,
             last_refusal: None,
             failures: 0,
+            stale_since: None,
             idle_notifications: 0,
         }
     }
@@ -230,11 +230,11 @@ impl Retry {
             Refusal::Busy(_) => 0,
             Refusal::Failure(_) => self.failures + 1,
         };
+        let expiry = self.time_for_stale_hold(&refusal, now);
         let delay = |first| backoff(self.failures, first, MAX_BACKOFF);
         let pause = |first| Action::Wait(WaitTarget::Elapsed(delay(first)));
         let action = match &refusal {
             Refusal::Failure(error) if error.requires_new_hold() => {
-                let expiry = error.stale_lease() * u32::from(self.failures > QUICK_RESTARTS);
                 Action::Wait(WaitTarget::Elapsed(expiry + delay(MIN_RESTART_PAUSE)))
             }
             // An idle connection may have died unnoticed, and is replaced only after a request on it has failed.
@@ -255,6 +255,21 @@ impl Retry {
             self.last_refusal = Some(refusal);
         }
         action
+    }
+
+    /// Returns how long to leave a stale hold alone so that it expires. It may yet be released, so the call first retries
+    /// for as long.
+    fn time_for_stale_hold(&mut self, refusal: &Refusal, now: Moment) -> Duration {
+        let lease = match refusal {
+            Refusal::Failure(error) => error.stale_lease(),
+            Refusal::Busy(_) => Duration::ZERO,
+        };
+        let since = self.stale_since.take().unwrap_or(now);
+        if now >= since + lease {
+            return lease;
+        }
+        self.stale_since = Some(since);
+        Duration::ZERO
     }
 
     /// Notifications without a grant are rare; a store that sends many must not cause a tight loop.

@@ -224,8 +224,25 @@ fn hold_from_before_switch_that_only_new_store_has_is_not_kept_alive_by_its_owne
         stale.detach().unwrap();
         both.switch_tokens().await.unwrap();
         let call = client(&both).lock("k").owner(owner.id());
-        let guard = call.ttl(10 * SECOND).wait(15 * SECOND).await.unwrap();
+        let guard = call.ttl(10 * SECOND).wait(25 * SECOND).await.unwrap();
         assert_eq!(guard.holds(), 1);
+    });
+}
+
+#[test]
+fn hold_from_before_switch_that_is_released_delays_its_owner_no_longer() {
+    run(async || {
+        let [new, old] = servers();
+        let both = connect_both(&new, &old).await;
+        let owner = LockClient::new(new.connect()).owner();
+        let earlier = owner.lock("k").await.unwrap();
+        both.switch_tokens().await.unwrap();
+        spawn(async move {
+            sleep(5 * SECOND).await;
+            earlier.release().await.unwrap();
+        });
+        let call = client(&both).lock("k").owner(owner.id());
+        assert_eq!(call.wait(8 * SECOND).await.unwrap().holds(), 1);
     });
 }
 
