@@ -14,7 +14,7 @@
 //! | Decrease | A [round](ROUND) above the [target](Controller::target) divides the limit by two to four. |
 //! | Increase | Any other round raises it: twofold if there is no queue, or else slowly. |
 //! | Tolerance | The target is higher unless the client's locks are popular; see [`Tolerance`]. |
-//! | Floor | Unless far more calls wait, a small fleet keeps [enough attempts](Tolerance::floor) for a disk that misses the target. |
+//! | Floor | Outside a rush, a small fleet keeps [enough attempts](Tolerance::floor) for a disk that misses the target. |
 //! | Pacing | Below a limit of one, the client pauses between attempts, so that a large fleet can drain the queue. |
 //! | Recovery | Pacing ends at once if a store that was slow or silent for seconds answers as if idle. |
 //! | Slower link | A new limit ends if the latency stays level. Later, the target rises if no round is timely for [`LINGER`]. |
@@ -241,7 +241,10 @@ impl Controller {
         self.baseline.lower(latency);
         let is_saturated = self.limit.is_none() && self.shows_saturation(round[0], median, now);
         match self.limit {
-            Some(_) if latency > self.target() => return self.decrease(median, now),
+            Some(_) if latency > self.target() => {
+                self.tolerance.exceeded();
+                return self.decrease(median, now);
+            }
             Some(..1.0) if latency < self.timely() / 2 && now > self.timely_at + SILENCE => {
                 (self.limit, self.changed_at) = (Some(MIN_WINDOW), now);
             }
@@ -305,13 +308,12 @@ impl Controller {
                 sample.in_flight as f64 * share.min(0.25)
             }
         };
+        // A limit that was lower returns to the floor in steps, in case the store is saturated after all.
+        let floor = self.tolerance.floor(sample.latency, self.waiters);
+        let floor = floor.map_or(0.0, |floor| floor.min(2.0 * self.limit.unwrap_or(floor)));
+        let limit = limit.max(floor);
         // Long pauses would delay the replies that reveal a slower link.
-        let is_trial = now < self.limited_since + TRIAL;
-        let limit = match self.tolerance.floor(sample.latency, self.waiters) {
-            // A limit that was lower returns to the floor in steps, in case the store is saturated after all.
-            Some(floor) => limit.max(floor.min(2.0 * self.limit.unwrap_or(floor))),
-            None => limit,
-        };
+        let is_trial = now < self.limited_since + TRIAL || self.tolerance.may_rise();
         let limit = limit.max(if is_trial { 0.5 } else { MIN_LIMIT });
         (self.limit, self.changed_at, self.needed_at) = (Some(limit), now, now);
     }

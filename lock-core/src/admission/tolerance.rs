@@ -17,11 +17,14 @@ pub(super) const MIN_TOLERANCE: Duration = Duration::from_millis(15);
 /// The longest commit of a slow disk.
 pub(super) const NOISE: Duration = Duration::from_millis(100);
 
-/// The tolerance without popular locks.
-const MAX_TOLERANCE: Duration = Duration::from_millis(200);
+/// In a fleet, other clients keep the locks busy, so a client seldom gets this many slow grants in a row.
+const STREAK: u32 = 20;
 
 /// The attempts in flight that a small fleet keeps, over all its clients.
-const FLEET_FLOOR: f64 = 64.0;
+const FLEET_FLOOR: f64 = 32.0;
+
+/// Beyond this latency, the floor itself may be filling the store's queue, and delaying renewals.
+const MAX_FLOOR_LATENCY: Duration = Duration::from_millis(125);
 
 /// The clients of a small fleet. A smaller share of the queues is too noisy an estimate.
 const SMALL_FLEET: f64 = 16.0;
@@ -44,16 +47,19 @@ pub(super) struct Tolerance {
     has_popular_locks: bool,
     /// A moving average of whether attempts are refused.
     refused_share: f64,
-    /// Moving sums over the long queues: the waiters beside one of this client's that are its own, and all of them.
+    /// The slow grants in a row while the client pauses between its attempts, up to [`STREAK`].
+    streak: u32,
+    /// Moving sums of the waiters that are in a long queue with one of this client's: its own, and all.
     beside: (f64, f64),
 }
 
 impl Tolerance {
     pub(super) fn get(&self) -> Duration {
-        if self.has_free_locks() {
-            MAX_TOLERANCE
-        } else {
-            MIN_TOLERANCE
+        match (self.has_free_locks(), self.streak == STREAK) {
+            (false, false) => MIN_TOLERANCE,
+            (false, true) => Duration::from_millis(75),
+            (true, false) => Duration::from_millis(200),
+            (true, true) => Duration::from_millis(333),
         }
     }
 
@@ -61,13 +67,20 @@ impl Tolerance {
         !self.has_popular_locks || self.refused_share < 0.05
     }
 
+    /// Whether a few more replies may raise the tolerance.
+    pub(super) fn may_rise(&self) -> bool {
+        self.streak >= STREAK * 2 / 5
+    }
+
     /// Returns the client's share of the [`FLEET_FLOOR`], if that serves its `waiters` within a second at this `latency`.
     pub(super) fn floor(&self, latency: Duration, waiters: usize) -> Option<f64> {
         // The addend keeps the first few queues from showing a small fleet by chance.
         let share = self.beside.0 / (self.beside.1 + f64::from(HORIZON));
         let is_small = self.has_popular_locks && share >= 1.0 / SMALL_FLEET;
-        let floor = (is_small && latency <= MAX_TOLERANCE).then_some(share * FLEET_FLOOR);
-        floor.filter(|floor| waiters as f64 * latency.as_secs_f64() <= *floor)
+        // More attempts help only the calls whose lock is free, so there have to be some.
+        let helps = is_small && self.refused_share <= 0.85 && latency <= MAX_FLOOR_LATENCY;
+        let needed = waiters as f64 * latency.as_secs_f64();
+        Some(share * FLEET_FLOOR).filter(|floor| helps && needed <= *floor)
     }
 
     /// Records a queue of this `length` in the store, which includes this client's `own` waiters.
@@ -96,5 +109,16 @@ impl Tolerance {
         }
         self.refused_share +=
             (f64::from(sample.is_refused) - self.refused_share) / f64::from(HORIZON);
+        let is_slow_grant = !sample.is_refused && sample.latency > MIN_TOLERANCE * 3 / 5;
+        self.streak = match limit {
+            Some(_) if self.streak == STREAK => STREAK,
+            Some(limit) if is_slow_grant && (limit < 1.0 || self.may_rise()) => self.streak + 1,
+            _ => 0,
+        };
+    }
+
+    /// Takes back a raised tolerance if a queue has outgrown it.
+    pub(super) fn exceeded(&mut self) {
+        self.streak %= STREAK;
     }
 }

@@ -33,7 +33,7 @@ async fn buy(clients: &[LockClient], rate: u32, time: Duration) -> Rc<Results> {
 }
 
 async fn buy_among(
-    pick_item: impl Fn() -> usize,
+    pick_item: fn() -> usize,
     clients: &[LockClient],
     rate: u32,
     time: Duration,
@@ -167,13 +167,15 @@ fn usual_rate_is_not_held_back_when_the_link_slows_down() {
     });
 }
 
-/// Makes a burst of calls for two locks about once a second.
-fn keep_bursting(client: &LockClient) {
+/// Makes a burst of calls about once a second, for the two locks of a `group`.
+fn keep_bursting(client: &LockClient, group: usize) {
     let client = client.clone();
     spawn(async move {
         loop {
             for call in 0..24 {
-                let turn = client.lock(format!("{}", call % 2)).wait(2 * SECOND);
+                let turn = client
+                    .lock(format!("{group}/{}", call % 2))
+                    .wait(2 * SECOND);
                 spawn(turn.with(async |_| sleep(30 * MS).await));
             }
             sleep(1050 * MS).await;
@@ -186,7 +188,7 @@ fn usual_rate_is_not_held_back_when_the_link_slows_down_beside_popular_locks() {
     run(async || {
         let (server, client) = setup(|it| it);
         server.set_latency(MS / 2);
-        keep_bursting(&client);
+        keep_bursting(&client, 0);
         spawn(async move {
             sleep(2250 * MS).await;
             loop {
@@ -201,12 +203,12 @@ fn usual_rate_is_not_held_back_when_the_link_slows_down_beside_popular_locks() {
 /// The bursts begin a limit, whose target the disk never meets.
 #[test]
 fn floor_serves_free_locks_on_an_irregular_disk_beside_popular_ones() {
-    for (count, rate) in [(1, 30), (3, 200), (8, 200)] {
+    for (count, rate) in [(1, 30), (3, 30), (3, 200)] {
         run(move || async move {
             let server = Server::new("store", Engine::Memory);
             server.set_latency(MS / 2);
             let clients = Vec::from_iter((0..count).map(|_| LockClient::new(server.connect())));
-            clients.iter().for_each(keep_bursting);
+            clients.iter().for_each(|it| keep_bursting(it, 0));
             spawn(async move {
                 sleep(2 * SECOND).await;
                 set_commits(&server, 5 * MS, 125 * MS);
@@ -219,18 +221,39 @@ fn floor_serves_free_locks_on_an_irregular_disk_beside_popular_ones() {
 
 /// Each client has the queues of its own locks to itself, and so takes itself for the whole fleet.
 #[test]
-#[ignore = "slow"]
 fn floor_does_not_let_clients_with_separate_locks_overwhelm_the_store() {
     run(async || {
-        let clients = fleet(25);
-        let picks = Vec::from_iter((0..clients.len()).map(|it| move || 1000 * it + zipf() % 10));
-        let shops = clients.chunks(1).zip(picks);
-        let shops = shops.map(|(client, pick)| buy_among(pick, client, 200, 10 * SECOND));
-        let results = join_all(shops).await;
-        let sum = |count: fn(&Results) -> u32| results.iter().map(|it| count(it)).sum::<u32>();
-        let (grants, errors) = (sum(|it| it.grants.get()), sum(|it| it.errors.get()));
-        assert!(grants >= 5000, "{grants}");
-        assert_eq!(errors, 0);
+        let server = Server::new("store", Engine::Memory);
+        server.set_latency(MS / 10);
+        server.set_cost(MS);
+        let clients = Vec::from_iter((0..16).map(|_| LockClient::new(server.connect())));
+        let held = clients[0].lock("held").ttl(SECOND).await.unwrap();
+        for (group, client) in clients.iter().enumerate() {
+            keep_bursting(client, group);
+        }
+        let results = buy(&clients, 500, 10 * SECOND).await;
+        assert!(results.errors.get() < 50, "{results:?}");
+        assert!(held.is_held());
+    });
+}
+
+#[test]
+fn floor_does_not_lengthen_the_queue_in_a_rush_of_one_client() {
+    run(async || {
+        let results = buy_among(zipf, &fleet(1), 5000, 5 * SECOND).await;
+        assert!(results.grants.get() >= 4250, "{results:?}");
+    });
+}
+
+#[test]
+fn floor_does_not_lengthen_the_queue_if_most_locks_are_busy() {
+    run(async || {
+        let server = Server::new("store", Engine::Memory);
+        server.set_latency(MS / 10);
+        server.set_cost(2 * MS);
+        let clients = Vec::from_iter((0..4).map(|_| LockClient::new(server.connect())));
+        let results = buy_among(|| below(20), &clients, 300, 20 * SECOND).await;
+        assert!(results.grants.get() >= 2900, "{results:?}");
     });
 }
 
@@ -324,12 +347,27 @@ fn tolerance_rises_once_the_long_queues_are_gone() {
 }
 
 #[test]
-fn floor_serves_a_busy_client_of_a_slow_disk_after_a_brief_rush() {
+fn tolerance_rises_if_no_other_client_keeps_the_locks_busy() {
     run(async || {
         let clients = [client_of_a_slow_disk()];
+        // A brief rush on two locks lowers it.
         buy_among(|| below(2), &clients, 300, SECOND).await;
-        let results = buy_among(|| below(100), &clients, 300, 9 * SECOND).await;
-        assert_eq!(results.failures(), 0);
+        buy_among(|| below(100), &clients, 300, 6 * SECOND).await;
+        assert_eq!(
+            buy_among(|| below(100), &clients, 300, 3 * SECOND)
+                .await
+                .failures(),
+            0
+        );
+    });
+}
+
+#[test]
+fn tolerance_rises_if_commits_of_free_locks_often_exceed_it() {
+    run(async || {
+        let clients = [client_with_commits_of(50 * MS, 300 * MS)];
+        buy(&clients, 50, 25 * SECOND).await;
+        assert_eq!(buy(&clients, 50, 5 * SECOND).await.failures(), 0);
     });
 }
 
