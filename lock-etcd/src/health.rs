@@ -39,8 +39,6 @@ pub(crate) async fn examine(connection: &Connection) -> Result<Capabilities, Sto
     let min_ttl = lease.map_or(DEFAULT_MIN_TTL_SECS, |lease| lease.seconds.max(1));
     let mut capabilities = Capabilities::new("etcd", TokenSource::Revision, Durability::Disk);
     capabilities.sharing = Sharing::Full;
-    // A hedged release takes a missing hold for the work of its other copy.
-    capabilities.may_confirm_release_twice = true;
     capabilities.min_ttl = Ttl::new(Duration::from_secs(min_ttl))
         .map_err(|error| StoreError::permanent(error.to_string()))?;
     if let Ok(Some(voters)) = voters

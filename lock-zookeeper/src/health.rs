@@ -40,8 +40,6 @@ impl Setup {
         };
         let mut capabilities = Capabilities::new("zookeeper", TokenSource::Revision, durability);
         capabilities.sharing = Sharing::Full;
-        // Each process that has renewed the hold has its own node for it.
-        capabilities.may_confirm_release_twice = true;
         // Expiring a lease takes a request, so much shorter TTLs are impractical.
         capabilities.min_ttl = Ttl::new(Duration::from_secs(1)).unwrap_or(Ttl::MAX);
         capabilities.max_ttl = Ttl::new(max_ttl(sessions)).unwrap_or(Ttl::MAX);

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Claim, Error, FencingToken, Grant, LockClient, LockGuard, LockKey, LostReason, Mode, Moment,
-    OwnerId, Renewal, Result, StoreError,
+    OwnerId, Renewal, Result, StoreError, Ttl,
     client::{Inner, shutdown::Phase},
     guard::takeover::Takeover,
     store::{claim::is_exclusive, renewals::no_result},
@@ -78,8 +78,7 @@ impl LockClient {
     /// for an example.
     ///
     /// A handoff yields one guard. If it is delivered twice, the second call fails with
-    /// [`Error::Lost`]. On etcd, ZooKeeper, Redlock and with [two stores](crate::Both), calls that overlap
-    /// can both fail, which releases the lock.
+    /// [`Error::Lost`], even if the calls overlap.
     ///
     /// # Errors
     ///
@@ -99,8 +98,10 @@ impl LockClient {
         inner.check_open(Phase::Draining)?;
         let claim = &handoff.claim();
         inner.check_mode("attach", &claim.key, claim.mode)?;
-        let failed = |error| Error::store("attach", &claim.key, error);
+        let failed = |error| handoff.failed(error);
         inner.watchdog.start().map_err(failed)?;
+        let started = inner.clock.now();
+        let takeover = Takeover::begin(inner, handoff).await?;
 
         // Otherwise the renewal could find half of the lock missing, and release the other half.
         if inner.has_two_stores && !handoff.in_two_stores {
@@ -110,10 +111,8 @@ impl LockClient {
                     .held_in("one store, and this client cannot acquire it in the second store"));
             }
         }
-        let started = inner.clock.now();
-        let (grant, revocation) = handoff.check(claim, Some(handoff.token), inner).await?;
-        let mut takeover = Takeover::new(inner, handoff);
-        let (granted, holds) = takeover.replace_hold(grant.holds).await?;
+        let (grant, revocation) = handoff.check(inner).await?;
+        let (hold, lease) = takeover.replace_hold().await?;
         let mut grant_info = GrantInfo {
             mode: handoff.mode,
             token: handoff.token,
@@ -122,7 +121,7 @@ impl LockClient {
         grant_info.update_ticket(&grant);
         let hold_options = HoldOptions {
             grant_info,
-            others: holds.saturating_sub(1),
+            others: grant.holds.saturating_sub(1),
             ttl: claim.ttl,
             max_hold,
             not_after: Moment::NEVER,
@@ -130,12 +129,12 @@ impl LockClient {
             manual: false,
             renew_every: inner.options.renew_every,
             reentrant: false,
-            attempt_in_flight: takeover.attempt_in_flight,
+            attempt_in_flight: hold.attempt_in_flight,
             holding: inner.metrics.of(&claim.key).holding(started),
         };
         // The detached hold is gone, so a drain that has begun meanwhile must not fail the call.
-        let held = inner.register(takeover.claim.clone(), granted, hold_options, Phase::Closed)?;
-        takeover.complete();
+        let held = inner.register(hold.claim.clone(), lease, hold_options, Phase::Closed)?;
+        hold.keep();
         held.set_release_request(revocation);
         let waited = inner.clock.now().since(started);
         let mut guard = LockGuard::new(inner.clone(), held, inner.options.wait, waited, 2);
@@ -152,9 +151,8 @@ impl Handoff {
         self.claim.with_mode(self.mode)
     }
 
-    /// Renews `claim`, and returns its owner's hold count. Redlock may have raised the token for a new hold.
-    pub(super) async fn count_holds(&self, claim: &Claim, inner: &Inner) -> Result<u32> {
-        Ok(self.check(claim, None, inner).await?.0.holds)
+    pub(super) fn failed(&self, error: StoreError) -> Error {
+        Error::store("attach", self.key(), error)
     }
 
     pub(super) fn lost(&self, reason: LostReason) -> Error {
@@ -170,38 +168,41 @@ impl Handoff {
         })
     }
 
-    /// Renews `claim`, and checks that an exclusive grant has `token`. Also returns the reason of a release request.
-    async fn check(
+    /// Renews the detached hold. Returns its TTL, its grant if it is shared, and the reason of a release request.
+    pub(super) async fn renew(
         &self,
-        claim: &Claim,
-        token: Option<FencingToken>,
         inner: &Inner,
-    ) -> Result<(Grant, Option<Arc<str>>)> {
-        let store = &inner.store;
-        let failed = |error| Error::store("attach", &claim.key, error);
-        let (ttl, revocation) = match inner.send(store.renew(claim)).await.map_err(failed)? {
+    ) -> Result<(Ttl, Option<Grant>, Option<Arc<str>>)> {
+        let renewal = inner.send(inner.store.renew(&self.claim())).await;
+        match renewal.map_err(|error| self.failed(error))? {
             Renewal::Renewed {
-                ttl, revocation, ..
-            } if claim.mode.is_exclusive() => (ttl, revocation),
-            Renewal::Renewed {
-                grant, revocation, ..
-            } => return Ok((grant.ok_or_else(|| failed(no_result()))?, revocation)),
-            Renewal::Gone { taken_over } => return Err(self.gone(taken_over)),
-        };
+                ttl,
+                grant,
+                revocation,
+            } => Ok((ttl, grant, revocation)),
+            Renewal::Gone { taken_over } => Err(self.gone(taken_over)),
+        }
+    }
+
+    /// Renews the detached hold, and checks the token of an exclusive one. Also returns the reason of a release request.
+    async fn check(&self, inner: &Inner) -> Result<(Grant, Option<Arc<str>>)> {
+        let (store, claim) = (&inner.store, &self.claim);
+        let failed = |error| self.failed(error);
+        let (ttl, grant, revocation) = self.renew(inner).await?;
+        if !self.mode.is_exclusive() {
+            return Ok((grant.ok_or_else(|| failed(no_result()))?, revocation));
+        }
         let info = inner
             .send(store.inspect(&claim.key))
             .await
             .map_err(failed)?;
         let Some(holder) = info.and_then(|info| info.holder) else {
             // The lock has just been force-released, or a different majority answered the renewal.
-            return match inner.send(store.renew(claim)).await.map_err(failed)? {
-                Renewal::Gone { taken_over } => Err(self.gone(taken_over)),
-                Renewal::Renewed { .. } => Err(failed(StoreError::transient(
-                    "the lock was renewed, but the store reports no holder",
-                ))),
-            };
+            self.renew(inner).await?;
+            let no_holder = "the lock was renewed, but the store reports no holder";
+            return Err(failed(StoreError::transient(no_holder)));
         };
-        let mut has_token = token.is_none_or(|token| token == holder.token);
+        let mut has_token = self.token == holder.token;
         if !has_token {
             let in_voter = inner.send(store.composition().has_voter_with(&claim.key, self.token));
             has_token = in_voter.await.map_err(failed)?;

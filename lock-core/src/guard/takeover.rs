@@ -1,126 +1,141 @@
 //! Replaces a detached hold with a new one, so that a handoff yields only one guard.
 //!
-//! Each call of `attach` adds its own hold of the owner, and then releases the detached one. A store confirms that release
-//! to one caller, which keeps its hold. The others withdraw theirs. The lock is held throughout, with the same ticket.
+//! A call of `attach` adds its own hold of the owner, and then releases the detached one. The lock is held throughout, with
+//! the same ticket, and a later call finds the detached hold gone.
+//!
+//! Calls for one handoff take turns, under a lock of their own. The release cannot decide between them, because etcd,
+//! ZooKeeper and combined stores can confirm it to two callers.
+
+use std::time::Duration;
 
 use crate::{
-    Attempt, Claim, Error, Handoff, HoldId, LostReason, Release, Result, StoreError,
+    Attempt, Claim, Handoff, HoldId, LockKey, LostReason, Moment, OwnerId, Result, StoreError, Ttl,
     acquire::resend::ResendWatch,
     client::{Inner, shutdown::Activity},
+    timing::jitter,
     watchdog::{Withdrawal, held::LeaseStart},
 };
 
-/// The new hold, which is withdrawn on drop unless it has a guard.
+/// The longest pause between two attempts to get the turn.
+const MAX_PAUSE: Duration = Duration::from_millis(50);
+
+/// The exclusive right to attach a handoff, until this is dropped or its lease ends.
 pub(super) struct Takeover<'a> {
-    inner: &'a Inner,
     handoff: &'a Handoff,
+    turn: Hold<'a>,
+    deadline: Moment,
+}
+
+impl<'a> Takeover<'a> {
+    /// Waits for any other call that is attaching `handoff`, for the operation timeout at most.
+    pub(super) async fn begin(inner: &'a Inner, handoff: &'a Handoff) -> Result<Self> {
+        let key = LockKey::new(format!("distlock/attach/{}", handoff.claim.hold))?;
+        let limit = inner.options.operation_timeout;
+        // The turn is not renewed, and has to last for several requests.
+        let ttl = Ttl::new(limit).unwrap_or(handoff.claim.ttl);
+        let ttl = (ttl.min(inner.store.capabilities().max_ttl)).max(handoff.claim.ttl);
+        let give_up = inner.clock.now() + limit;
+        loop {
+            let mut turn = Hold::new(inner, Claim::new(key.clone(), OwnerId::random(), ttl));
+            if let Some(lease) = turn.attempt().await.map_err(|it| handoff.failed(it))? {
+                return Ok(Self {
+                    handoff,
+                    turn,
+                    deadline: lease.deadline(),
+                });
+            }
+            drop(turn);
+            if inner.clock.now() >= give_up {
+                let busy = "another call is attaching this handoff, or the store grants no locks";
+                return Err(handoff.failed(StoreError::transient(busy)));
+            }
+            inner.sleep(jitter(MAX_PAUSE)).await;
+        }
+    }
+
+    /// Returns the new hold and its lease.
+    pub(super) async fn replace_hold(self) -> Result<(Hold<'a>, LeaseStart)> {
+        let (inner, handoff) = (self.turn.inner, self.handoff);
+        let claim = Claim {
+            hold: HoldId::random(),
+            queue: false,
+            ..handoff.claim()
+        };
+        let mut hold = Hold::new(inner, claim);
+        let lease = hold.attempt().await.map_err(|it| handoff.failed(it))?;
+        // If the lock has been lost since the last check, the new hold is a new grant with another token.
+        handoff.renew(inner).await?;
+        // One of several stores may have refused it, although the detached hold is intact.
+        let refused = "the store has refused another hold of the lock's owner";
+        let lease = lease.ok_or_else(|| handoff.failed(StoreError::transient(refused)))?;
+        self.release_detached().await?;
+        if inner.clock.now() >= self.deadline {
+            return Err(handoff.lost(LostReason::Expired));
+        }
+        Ok((hold, lease))
+    }
+
+    /// Tries twice, because the lock may be released if the call fails from here on.
+    async fn release_detached(&self) -> Result<()> {
+        let (inner, claim) = (self.turn.inner, self.handoff.claim());
+        let release = || inner.send(inner.store.release(&claim));
+        let answer = match release().await {
+            Err(error) if error.is_transient() => release().await,
+            answer => answer,
+        };
+        answer.map_err(|error| self.handoff.failed(error))?;
+        if self.handoff.attempt_in_flight {
+            let (now, limit) = (inner.clock.now(), inner.options.operation_timeout);
+            inner.withdraw(Withdrawal::uncertain(claim, now, limit));
+        }
+        Ok(())
+    }
+}
+
+/// A request of `attach`, which is withdrawn on drop unless it has a guard.
+pub(super) struct Hold<'a> {
+    inner: &'a Inner,
     pub(super) claim: Claim,
-    /// Whether a copy of the attempt for the new hold may still be applied.
+    /// Whether a copy of the attempt may still be applied.
     pub(super) attempt_in_flight: bool,
     has_guard: bool,
     _activity: Activity<'a>,
 }
 
-impl<'a> Takeover<'a> {
-    pub(super) fn new(inner: &'a Inner, handoff: &'a Handoff) -> Self {
+impl<'a> Hold<'a> {
+    fn new(inner: &'a Inner, claim: Claim) -> Self {
         Self {
             inner,
-            handoff,
-            claim: Claim {
-                hold: HoldId::random(),
-                queue: false,
-                ..handoff.claim()
-            },
+            claim,
             attempt_in_flight: true,
             has_guard: false,
             _activity: inner.lifecycle.begin(),
         }
     }
 
-    /// Returns the new hold's lease and the owner's hold count, which was `holds_before` when the call began.
-    pub(super) async fn replace_hold(&mut self, holds_before: u32) -> Result<(LeaseStart, u32)> {
-        let (inner, handoff) = (self.inner, self.handoff);
-        let (granted, is_reentrant) = self.add_hold().await?;
-        // Some stores can confirm the release to two callers. If both have found the detached hold beside their own, the one
-        // that began first also finds the other's hold afterward.
-        let capabilities = inner.store.capabilities();
-        let may_confirm_twice = capabilities.is_combined || capabilities.may_confirm_release_twice;
-        if may_confirm_twice {
-            handoff.count_holds(&handoff.claim(), inner).await?;
-        }
-        let max_holds = match self.release_detached().await? {
-            (Release::Released { holds }, _) if !may_confirm_twice => return Ok((granted, holds)),
-            (Release::Released { .. }, _) => holds_before,
-            // The first try may have released it. If the owner has no other hold, no other call has a guard.
-            (_, true) => u32::from(is_reentrant),
-            (_, false) => return Err(handoff.lost(LostReason::TakenOver)),
-        };
-        let mut holds = handoff.count_holds(&self.claim, inner).await?;
-        if holds > max_holds && may_confirm_twice {
-            // The extra hold may be the detached one, if a store has missed its release or applied a late copy of its attempt.
-            // Releasing it again removes no other call's hold. Count only once more: in time, that call releases its own.
-            self.release_detached().await?;
-            holds = handoff.count_holds(&self.claim, inner).await?;
-        }
-        if holds > max_holds {
-            return Err(handoff.lost(LostReason::TakenOver));
-        }
-        Ok((granted, holds))
-    }
-
-    /// Also returns whether the owner held the lock already.
-    async fn add_hold(&mut self) -> Result<(LeaseStart, bool)> {
+    /// Returns the lease, or `None` if the lock is busy.
+    async fn attempt(&mut self) -> Result<Option<LeaseStart>, StoreError> {
         let inner = self.inner;
         let mut resends = ResendWatch::begin(&*inner.store, &self.claim).await;
         let sent = inner.clock.now();
-        let attempt = inner.send(inner.store.try_acquire(&self.claim));
-        let attempt = attempt.await.map_err(|error| self.failed(error))?;
+        let attempt = inner.send(inner.store.try_acquire(&self.claim)).await?;
         self.attempt_in_flight = resends.may_have_resent().await;
-        match attempt {
-            Attempt::Granted(grant) => {
-                let ttl = grant.ttl;
-                Ok((LeaseStart { sent, ttl }, grant.holds > 1))
-            }
-            // One of several stores may have refused it, although the detached hold is intact.
-            Attempt::Busy(_) => {
-                self.handoff
-                    .count_holds(&self.handoff.claim(), inner)
-                    .await?;
-                let refused = "the store has refused another hold of the lock's owner";
-                Err(self.failed(StoreError::transient(refused)))
-            }
-        }
+        Ok(match attempt {
+            Attempt::Granted(grant) => Some(LeaseStart {
+                sent,
+                ttl: grant.ttl,
+            }),
+            Attempt::Busy(_) => None,
+        })
     }
 
-    /// Tries twice, because the lock may be released if the call fails from here on. Also returns whether the
-    /// release may have been sent twice.
-    async fn release_detached(&self) -> Result<(Release, bool)> {
-        let (inner, claim) = (self.inner, self.handoff.claim());
-        let release = || inner.send(inner.store.release(&claim));
-        let mut resends = ResendWatch::of(&*inner.store).await;
-        let (answer, is_repeated) = match release().await {
-            Err(error) if error.is_transient() => (release().await, true),
-            answer => (answer, resends.may_have_resent().await),
-        };
-        let answer = answer.map_err(|error| self.failed(error))?;
-        if self.handoff.attempt_in_flight {
-            let (now, limit) = (inner.clock.now(), inner.options.operation_timeout);
-            inner.withdraw(Withdrawal::uncertain(claim, now, limit));
-        }
-        Ok((answer, is_repeated))
-    }
-
-    /// Leaves the new hold to its guard.
-    pub(super) fn complete(mut self) {
+    /// Leaves the hold to its guard.
+    pub(super) fn keep(mut self) {
         self.has_guard = true;
-    }
-
-    fn failed(&self, error: StoreError) -> Error {
-        Error::store("attach", &self.claim.key, error)
     }
 }
 
-impl Drop for Takeover<'_> {
+impl Drop for Hold<'_> {
     fn drop(&mut self) {
         if self.has_guard {
             return;

@@ -48,10 +48,6 @@ pub struct Capabilities {
     /// Whether the store combines several others. The holder that it reports can then have another token than its guard.
     #[serde(skip)]
     pub(crate) is_combined: bool,
-    /// Whether two concurrent releases of one hold can both report that they have released it.
-    #[doc(hidden)]
-    #[serde(skip)]
-    pub may_confirm_release_twice: bool,
     /// The maximum difference between simultaneous readings of the store's clock.
     #[serde(skip)]
     pub(crate) clock_error: Duration,
@@ -92,7 +88,6 @@ impl Capabilities {
             recorded_offset: Arc::default(),
             reply_time: ReplyTime::default(),
             is_combined: false,
-            may_confirm_release_twice: false,
             clock_error: Duration::ZERO,
             durability,
             sharing: Sharing::default(),

@@ -1,10 +1,14 @@
 //! A handoff that is delivered twice yields one guard.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use futures_util::future::join;
 use lock_core::{DistributedLock, Error, LockClient, LockKey, Majority};
-use simulation::{Engine, Fault, MS, Operation, SECOND, Server, run, sleep, timeout};
+use simulation::{
+    Engine, Fault, MS, Operation, SECOND, Server,
+    random::{chance, up_to},
+    run, simulate, sleep, timeout,
+};
 
 use crate::voters::{client, voters};
 
@@ -57,6 +61,58 @@ fn concurrent_attach_calls_on_split_voters_yield_no_second_guard() {
             };
             let (first, second) = join(a.attach(&handoff, None), late).await;
             assert!(first.is_err() || second.is_err(), "lag {lag}");
+        });
+    }
+}
+
+/// Counting the owner's holds cannot tell the calls apart, because the first guard may be released already.
+#[test]
+fn concurrent_attach_calls_run_a_short_job_once() {
+    let jobs = |seed| {
+        let jobs = simulate(seed, false, async move {
+            let servers = voters();
+            let handoff = client(&servers).acquire("k").await.unwrap().detach();
+            let handoff = handoff.unwrap();
+            for server in &servers[..2] {
+                server.set_faults(|_| chance(0.3).then(|| Fault::Delayed(up_to(20 * MS))));
+            }
+            servers[2].set_faults(|_| Some(Fault::Refused));
+            let job = async || {
+                sleep(up_to(10 * MS)).await;
+                match client(&servers).attach(&handoff, None).await {
+                    Ok(guard) => guard.release().await.map(|_| 1).unwrap(),
+                    Err(_) => 0,
+                }
+            };
+            let (first, second) = join(job(), job()).await;
+            first + second
+        });
+        (seed, jobs.0.unwrap())
+    };
+    let wrong: Vec<_> = (0..300).map(jobs).filter(|(_, jobs)| *jobs != 1).collect();
+    assert_eq!(wrong, []);
+}
+
+/// The first call stalls for longer than the TTL, while the second takes over and keeps the lock.
+#[test]
+fn attach_that_stalls_yields_no_second_guard() {
+    for steps in 1..40 {
+        run(|| async move {
+            let servers = voters();
+            let handoff = client(&servers).acquire("k").await.unwrap().detach();
+            let (handoff, [a, b]) = (handoff.unwrap(), [(); 2].map(|()| client(&servers)));
+            servers.iter().for_each(|it| it.set_latency(50 * MS));
+            let mut first = pin!(a.attach(&handoff, None));
+            if timeout(steps * 50 * MS, &mut first).await.is_some() {
+                return;
+            }
+            let second = loop {
+                match b.attach(&handoff, None).await {
+                    Err(Error::Store { .. }) => {}
+                    result => break result,
+                }
+            };
+            assert!(second.is_err() || first.await.is_err());
         });
     }
 }
