@@ -1,6 +1,6 @@
 //! The HTML pages: the list of articles, and a message page. They need no scripts.
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use crate::stock::Article;
 
@@ -15,7 +15,7 @@ const STYLE: &str = "
     footer { margin-top: 2rem; color: var(--soft); font-size: .9rem; }
 ";
 
-pub(crate) fn index(articles: &[Article], store: &str) -> Markup {
+pub(crate) fn index(articles: &[Article], store: &str) -> Html {
     page(html! {
         h1 { "Shop" }
         table {
@@ -36,14 +36,14 @@ pub(crate) fn index(articles: &[Article], store: &str) -> Markup {
     })
 }
 
-pub(crate) fn message(text: &str) -> Markup {
+pub(crate) fn message(text: &str) -> Html {
     page(html! {
         h1 { (text) }
         p { a href="/" { "Back to the shop" } }
     })
 }
 
-fn page(body: Markup) -> Markup {
+fn page(body: Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -51,7 +51,7 @@ fn page(body: Markup) -> Markup {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { "Shop" }
-                style { (maud::PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
             body { (body) }
         }

@@ -1,6 +1,6 @@
 //! Draws bar charts as SVG.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::Record;
 
@@ -59,7 +59,7 @@ impl BarChart<'_> {
         image.into_string()
     }
 
-    fn draw_panel(&self, panel: usize) -> Markup {
+    fn draw_panel(&self, panel: usize) -> Html {
         let (title, subtitle) = &self.panels[panel];
         let left = LABEL_WIDTH + PANEL_WIDTH * panel as f64;
         let records = self.rows.iter().map(|row| *row.records.get(panel)?);
@@ -87,10 +87,10 @@ fn middle(row: usize) -> f64 {
     HEADER_HEIGHT + ROW_HEIGHT * (row as f64 + 0.5)
 }
 
-fn heading(x: f64, y: f64, text: &str) -> Markup {
+fn heading(x: f64, y: f64, text: &str) -> Html {
     html! { text x=(x) y=(y) font-weight="bold" { (text) } }
 }
 
-fn note(x: f64, y: f64, text: &str) -> Markup {
+fn note(x: f64, y: f64, text: &str) -> Html {
     html! { text x=(x) y=(y) font-size="11" fill="#59636e" { (text) } }
 }

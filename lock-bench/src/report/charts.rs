@@ -1,6 +1,6 @@
 //! Selects the records of each chart.
 
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 
 use super::{
     bars::{BarChart, BarRow},
@@ -16,7 +16,7 @@ const PERCENTILES: [(Scenario, Metric, usize); 2] = [
 ];
 
 /// Draws a metric: as lines if it was measured at several sizes, and otherwise as bars.
-pub(super) fn of_metric(report: &Report, scenario: Scenario, metric: Metric) -> Markup {
+pub(super) fn of_metric(report: &Report, scenario: Scenario, metric: Metric) -> Html {
     let sizes = || report.records_of(scenario, metric).map(|one| one.tasks);
     let Some(largest) = sizes().max() else {
         return html! {};
@@ -30,7 +30,7 @@ pub(super) fn of_metric(report: &Report, scenario: Scenario, metric: Metric) -> 
         @if is_series {
             (by_size(report, scenario, metric).svg())
         } @else {
-            (PreEscaped(bars(report, scenario, metric, largest).svg()))
+            (Html::from_already_escaped(bars(report, scenario, metric, largest).svg()))
         }
         @for (.., tasks) in PERCENTILES.iter().filter(|one| (one.0, one.1) == (scenario, metric)) {
             @let chart = percentiles(report, scenario, metric, *tasks);

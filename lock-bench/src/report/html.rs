@@ -1,6 +1,6 @@
 //! Renders the report as an HTML page without scripts.
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::{
     charts,
@@ -32,7 +32,7 @@ pub(super) fn page(report: &Report) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { "distlock: the stores side by side" }
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
             body {
                 h1 { "distlock: the stores side by side" }
@@ -55,7 +55,7 @@ pub(super) fn page(report: &Report) -> String {
     page.into_string()
 }
 
-fn render_table(table: &Table) -> Markup {
+fn render_table(table: &Table) -> Html {
     let class = |row: &[String]| match row.get(1).map(String::as_str) {
         Some(name) if is_ours(name) => "ours",
         Some("floor") => "floor",

@@ -1,6 +1,6 @@
 //! Draws line charts as SVG: a grid of panels, each with a logarithmic x axis and a linear y axis.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::table::number;
 
@@ -65,7 +65,7 @@ pub(super) struct Level {
 
 impl LineChart {
     /// Draws an image that can stand alone or be part of an HTML page.
-    pub(super) fn svg(&self) -> Markup {
+    pub(super) fn svg(&self) -> Html {
         let (mut placed, mut height) = (Vec::new(), 2.0 * LINE);
         for row in self.panels.chunks(COLUMNS) {
             for (column, panel) in row.iter().enumerate() {
@@ -89,7 +89,7 @@ impl LineChart {
         }
     }
 
-    fn draw_panel(&self, panel: &Panel, y_axis: LinearAxis) -> Markup {
+    fn draw_panel(&self, panel: &Panel, y_axis: LinearAxis) -> Html {
         let axes = Axes::new(panel, y_axis);
         let (left, right) = (axes.left, PANEL_WIDTH - RIGHT);
         let bottom = PLOT_HEIGHT - BOTTOM;
@@ -149,7 +149,7 @@ impl Panel {
 }
 
 impl Line {
-    fn draw(&self, axes: &Axes) -> Markup {
+    fn draw(&self, axes: &Axes) -> Html {
         let corner = |point: &Point| format!("{:.1},{:.1}", axes.x(point.x), axes.y(point.y));
         let corners = Vec::from_iter(self.points.iter().map(corner));
         html! {

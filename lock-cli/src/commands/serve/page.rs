@@ -1,7 +1,7 @@
 //! The page as HTML. It also works without scripts.
 
 use distlock::{GroupInfo, Holder, LockInfo, LockKey};
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::Snapshot;
 use crate::{
@@ -33,7 +33,7 @@ const STYLE: &str = "
     }
 ";
 
-pub(super) fn index(snapshot: &Snapshot, store: &str, may_release: bool) -> Markup {
+pub(super) fn index(snapshot: &Snapshot, store: &str, may_release: bool) -> Html {
     // Without scripts, the page reloads itself.
     let reload = html! { noscript { meta http-equiv="refresh" content="2"; } };
     page(
@@ -55,7 +55,7 @@ pub(super) fn index(snapshot: &Snapshot, store: &str, may_release: bool) -> Mark
 }
 
 /// Renders the part of the page that is updated live.
-pub(super) fn live_section(snapshot: &Snapshot, may_release: bool) -> Markup {
+pub(super) fn live_section(snapshot: &Snapshot, may_release: bool) -> Html {
     let locks = &snapshot.view.locks;
     let held = locks.iter().filter(|info| info.holder.is_some()).count();
     let waiting: usize = locks.iter().map(|info| info.waiters.len()).sum();
@@ -87,7 +87,7 @@ pub(super) fn live_section(snapshot: &Snapshot, may_release: bool) -> Markup {
     }
 }
 
-fn row(info: &LockInfo, group: Option<&GroupInfo>, may_release: bool) -> Markup {
+fn row(info: &LockInfo, group: Option<&GroupInfo>, may_release: bool) -> Html {
     html! {
         tr data-key=(info.key) {
             td.key { (name(&info.key)) }
@@ -136,7 +136,7 @@ fn row(info: &LockInfo, group: Option<&GroupInfo>, may_release: bool) -> Markup 
 }
 
 /// Renders the confirmation page for a forced release. Its form posts `grant` back.
-pub(super) fn confirm_release(key: &LockKey, holder: &Holder, grant: &str) -> Markup {
+pub(super) fn confirm_release(key: &LockKey, holder: &Holder, grant: &str) -> Html {
     page(
         html! {},
         html! {
@@ -155,7 +155,7 @@ pub(super) fn confirm_release(key: &LockKey, holder: &Holder, grant: &str) -> Ma
     )
 }
 
-pub(super) fn message(text: &str) -> Markup {
+pub(super) fn message(text: &str) -> Html {
     page(
         html! {},
         html! {
@@ -165,7 +165,7 @@ pub(super) fn message(text: &str) -> Markup {
     )
 }
 
-fn page(head: Markup, body: Markup) -> Markup {
+fn page(head: Html, body: Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -174,7 +174,7 @@ fn page(head: Markup, body: Markup) -> Markup {
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { "Locks" }
                 (head)
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
             body { (body) }
         }
