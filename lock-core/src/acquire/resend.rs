@@ -20,6 +20,11 @@ impl<'a> ResendWatch<'a> {
         if claim.is_only_hold() {
             return Self::default();
         }
+        Self::of(store).await
+    }
+
+    /// Watches during any request.
+    pub(crate) async fn of(store: &'a dyn DistributedLock) -> Self {
         let mut watch = Self {
             server_changed: Some(store.server_changed()),
             has_changed: false,

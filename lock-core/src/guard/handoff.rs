@@ -134,13 +134,14 @@ impl LockClient {
         };
         // The detached hold is gone, so a drain that has begun meanwhile must not fail the call.
         let held = inner.register(hold.claim.clone(), lease, hold_options, Phase::Closed)?;
-        hold.keep();
+        hold.disarm();
         held.set_release_request(revocation);
         let waited = inner.clock.now().since(started);
         let mut guard = LockGuard::new(inner.clone(), held, inner.options.wait, waited, 2);
         if let Some(mode) = handoff.downgrade_to.filter(|mode| !mode.is_exclusive()) {
             guard.shared = mode;
         }
+        takeover.finish().await;
         Ok(guard)
     }
 }

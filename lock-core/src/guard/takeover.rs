@@ -3,21 +3,27 @@
 //! A call of `attach` adds its own hold of the owner, and then releases the detached one. The lock is held throughout, with
 //! the same ticket, and a later call finds the detached hold gone.
 //!
-//! Calls for one handoff take turns, under a lock of their own. The release cannot decide between them, because etcd,
-//! ZooKeeper and combined stores can confirm it to two callers.
+//! Calls for one handoff take turns, under a lock of their own. The release alone cannot decide between them: its reply can
+//! be lost, and etcd, ZooKeeper and combined stores can confirm it to two callers. A call must not touch the detached hold
+//! before its turn, since a renewal on Redlock restores the votes that another call has just released.
 
 use std::time::Duration;
 
 use crate::{
-    Attempt, Claim, Handoff, HoldId, LockKey, LostReason, Moment, OwnerId, Result, StoreError, Ttl,
+    Attempt, Claim, Handoff, HoldId, LockKey, LostReason, Moment, OwnerId, Release, Result,
+    StoreError, Ttl,
     acquire::resend::ResendWatch,
     client::{Inner, shutdown::Activity},
+    host::{Instant, sleep},
     timing::jitter,
     watchdog::{Withdrawal, held::LeaseStart},
 };
 
 /// The longest pause between two attempts to get the turn.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
+
+/// The turns that the handoffs of one lock share. A record store keeps every key, so a handoff cannot have its own.
+const TURNS: u128 = 16;
 
 /// The exclusive right to attach a handoff, until this is dropped or its lease ends.
 pub(super) struct Takeover<'a> {
@@ -29,12 +35,14 @@ pub(super) struct Takeover<'a> {
 impl<'a> Takeover<'a> {
     /// Waits for any other call that is attaching `handoff`, for the operation timeout at most.
     pub(super) async fn begin(inner: &'a Inner, handoff: &'a Handoff) -> Result<Self> {
-        let key = LockKey::new(format!("distlock/attach/{}", handoff.claim.hold))?;
+        let number = handoff.claim.hold.as_u128() % TURNS;
+        let name = format!("distlock/attach/{number}/{}", handoff.key());
+        let key = LockKey::new(&name[..name.floor_char_boundary(LockKey::MAX_LEN)])?;
         let limit = inner.options.operation_timeout;
         // The turn is not renewed, and has to last for several requests.
-        let ttl = Ttl::new(limit).unwrap_or(handoff.claim.ttl);
+        let ttl = Ttl::new(limit.saturating_mul(2)).unwrap_or(handoff.claim.ttl);
         let ttl = (ttl.min(inner.store.capabilities().max_ttl)).max(handoff.claim.ttl);
-        let give_up = inner.clock.now() + limit;
+        let started = Instant::now();
         loop {
             let mut turn = Hold::new(inner, Claim::new(key.clone(), OwnerId::random(), ttl));
             if let Some(lease) = turn.attempt().await.map_err(|it| handoff.failed(it))? {
@@ -45,16 +53,16 @@ impl<'a> Takeover<'a> {
                 });
             }
             drop(turn);
-            if inner.clock.now() >= give_up {
-                let busy = "another call is attaching this handoff, or the store grants no locks";
+            if started.elapsed() >= limit {
+                let busy = "another call is attaching this lock, or the store grants no locks";
                 return Err(handoff.failed(StoreError::transient(busy)));
             }
-            inner.sleep(jitter(MAX_PAUSE)).await;
+            sleep(jitter(MAX_PAUSE)).await;
         }
     }
 
     /// Returns the new hold and its lease.
-    pub(super) async fn replace_hold(self) -> Result<(Hold<'a>, LeaseStart)> {
+    pub(super) async fn replace_hold(&self) -> Result<(Hold<'a>, LeaseStart)> {
         let (inner, handoff) = (self.turn.inner, self.handoff);
         let claim = Claim {
             hold: HoldId::random(),
@@ -75,30 +83,44 @@ impl<'a> Takeover<'a> {
         Ok((hold, lease))
     }
 
+    /// Ends the turn. Otherwise that happens in the background.
+    pub(super) async fn finish(self) {
+        let Hold { inner, claim, .. } = &self.turn;
+        let released = inner.send(inner.store.release(claim)).await;
+        if released.is_ok() && !self.turn.attempt_in_flight {
+            self.turn.disarm();
+        }
+    }
+
     /// Tries twice, because the lock may be released if the call fails from here on.
     async fn release_detached(&self) -> Result<()> {
         let (inner, claim) = (self.turn.inner, self.handoff.claim());
         let release = || inner.send(inner.store.release(&claim));
-        let answer = match release().await {
-            Err(error) if error.is_transient() => release().await,
-            answer => answer,
+        let mut resends = ResendWatch::of(&*inner.store).await;
+        let (answer, is_repeated) = match release().await {
+            Err(error) if error.is_transient() => (release().await, true),
+            answer => (answer, resends.may_have_resent().await),
         };
-        answer.map_err(|error| self.handoff.failed(error))?;
+        let answer = answer.map_err(|error| self.handoff.failed(error))?;
         if self.handoff.attempt_in_flight {
             let (now, limit) = (inner.clock.now(), inner.options.operation_timeout);
             inner.withdraw(Withdrawal::uncertain(claim, now, limit));
+        }
+        // A failover can lose the turn and keep the detached hold, which another call may then have released.
+        if !is_repeated && !matches!(answer, Release::Released { .. }) {
+            return Err(self.handoff.lost(LostReason::TakenOver));
         }
         Ok(())
     }
 }
 
-/// A request of `attach`, which is withdrawn on drop unless it has a guard.
+/// A request of `attach`, which is withdrawn on drop.
 pub(super) struct Hold<'a> {
     inner: &'a Inner,
     pub(super) claim: Claim,
     /// Whether a copy of the attempt may still be applied.
     pub(super) attempt_in_flight: bool,
-    has_guard: bool,
+    is_armed: bool,
     _activity: Activity<'a>,
 }
 
@@ -108,7 +130,7 @@ impl<'a> Hold<'a> {
             inner,
             claim,
             attempt_in_flight: true,
-            has_guard: false,
+            is_armed: true,
             _activity: inner.lifecycle.begin(),
         }
     }
@@ -129,15 +151,15 @@ impl<'a> Hold<'a> {
         })
     }
 
-    /// Leaves the hold to its guard.
-    pub(super) fn keep(mut self) {
-        self.has_guard = true;
+    /// Drops a hold that has a guard or has been released.
+    pub(super) fn disarm(mut self) {
+        self.is_armed = false;
     }
 }
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
-        if self.has_guard {
+        if !self.is_armed {
             return;
         }
         let (inner, claim, now) = (self.inner, self.claim.clone(), self.inner.clock.now());

@@ -229,14 +229,14 @@ async fn a_detached_lock_is_not_released_after_a_failed_attempt() {
     assert!(client.shutdown().await.is_clean());
     assert_eq!(faulty.faults.release.calls(), 0);
 
-    // The receiver releases the detached hold twice, because the failed attempt may still arrive, and then its own.
+    // The receiver releases the detached hold twice, because the failed attempt may still arrive, and then its turn and its own hold.
     let receiver = LockClient::builder(faulty.store()).clock(Arc::new(clock));
     let receiver = receiver.build().unwrap();
     let handoff = serde_json::from_str(&serde_json::to_string(&handoff).unwrap()).unwrap();
     let guard = receiver.attach(&handoff, None).await.unwrap();
     guard.release().await.unwrap();
     assert!(receiver.shutdown().await.is_clean() && is_free(&store, "k").await);
-    assert_eq!(faulty.faults.release.calls(), 3);
+    assert_eq!(faulty.faults.release.calls(), 4);
 }
 
 /// The release fails once, and its backoff never elapses on the stopped clock.

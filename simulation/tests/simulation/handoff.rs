@@ -2,7 +2,7 @@
 
 use std::{pin::pin, sync::Arc};
 
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use lock_core::{DistributedLock, Error, LockClient, LockKey, Majority};
 use simulation::{
     Engine, Fault, MS, Operation, SECOND, Server,
@@ -115,6 +115,57 @@ fn attach_that_stalls_yields_no_second_guard() {
             assert!(second.is_err() || first.await.is_err());
         });
     }
+}
+
+/// The replica has the detached hold, but not the first call's turn.
+#[test]
+fn failover_during_attach_yields_no_second_guard() {
+    for (at, lag) in (0..12).flat_map(|at| (0..12).map(move |lag| (at, lag))) {
+        run(|| async move {
+            let server = Server::new("s", Engine::Memory);
+            let [sender, a, b] = [(); 3].map(|()| LockClient::new(server.connect()));
+            let handoff = sender.acquire("k").await.unwrap().detach().unwrap();
+            sleep(SECOND).await;
+            let late = async {
+                sleep(at * MS / 2).await;
+                server.fail_over(500 * MS);
+                sleep(lag * MS / 2).await;
+                b.attach(&handoff, None).await
+            };
+            let results = <[_; 2]>::from(join(a.attach(&handoff, None), late).await);
+            sleep(60 * SECOND).await;
+            let held = results.iter().flatten().filter(|it| it.is_held());
+            assert!(held.count() < 2, "at {at}, lag {lag}");
+        });
+    }
+}
+
+#[test]
+fn attach_succeeds_on_a_distant_store() {
+    run(async || {
+        let server = Server::new("s", Engine::Memory);
+        let [sender, receiver] = [(); 2].map(|()| LockClient::new(server.connect()));
+        let handoff = sender.lock("k").ttl(5 * SECOND).await.unwrap().detach();
+        server.set_latency(450 * MS);
+        let guard = receiver.attach(&handoff.unwrap(), None).await.unwrap();
+        sleep(20 * SECOND).await;
+        assert!(guard.is_held());
+    });
+}
+
+/// Some of them share a turn.
+#[test]
+fn many_handoffs_of_one_lock_are_attached_at_once() {
+    run(async || {
+        let server = Server::new("s", Engine::Memory);
+        let [sender, receiver] = [(); 2].map(|()| LockClient::new(server.connect()));
+        let key = "é".repeat(LockKey::MAX_LEN / 2);
+        let detach = async |_| sender.read(&key).await.unwrap().detach().unwrap();
+        let handoffs = join_all((0..200).map(detach)).await;
+        let attach = async |handoff| receiver.attach(handoff, None).await.unwrap();
+        let guards = join_all(handoffs.iter().map(attach)).await;
+        assert!(guards.iter().all(|guard| guard.is_held()));
+    });
 }
 
 #[test]
