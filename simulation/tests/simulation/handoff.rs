@@ -93,28 +93,26 @@ fn concurrent_attach_calls_run_a_short_job_once() {
     assert_eq!(wrong, []);
 }
 
-/// The first call stalls for longer than the TTL, while the second takes over and keeps the lock.
+/// The first call stalls until its turn has expired. It then repeats a lost release, whose answer proves nothing.
 #[test]
-fn attach_that_stalls_yields_no_second_guard() {
-    for steps in 1..40 {
-        run(|| async move {
-            let servers = voters();
-            let handoff = client(&servers).acquire("k").await.unwrap().detach();
-            let (handoff, [a, b]) = (handoff.unwrap(), [(); 2].map(|()| client(&servers)));
-            servers.iter().for_each(|it| it.set_latency(50 * MS));
-            let mut first = pin!(a.attach(&handoff, None));
-            if timeout(steps * 50 * MS, &mut first).await.is_some() {
-                return;
+fn attach_that_outlasts_its_turn_yields_no_second_guard() {
+    run(async || {
+        let server = Server::new("s", Engine::Memory);
+        let [sender, a, b] = [(); 3].map(|()| LockClient::new(server.connect()));
+        let handoff = sender.acquire("k").await.unwrap().detach().unwrap();
+        server.set_latency(100 * MS);
+        let mut fault = Some(Fault::RequestLost);
+        server.set_faults(move |it| fault.take_if(|_| it.operation == Operation::Release));
+        let mut first = pin!(a.attach(&handoff, None));
+        assert!(timeout(2 * SECOND, &mut first).await.is_none());
+        let _second = loop {
+            match b.attach(&handoff, None).await {
+                Err(Error::Store { .. }) => {}
+                result => break result.unwrap(),
             }
-            let second = loop {
-                match b.attach(&handoff, None).await {
-                    Err(Error::Store { .. }) => {}
-                    result => break result,
-                }
-            };
-            assert!(second.is_err() || first.await.is_err());
-        });
-    }
+        };
+        assert!(matches!(first.await, Err(Error::Lost { .. })));
+    });
 }
 
 /// The replica has the detached hold, but not the first call's turn.
