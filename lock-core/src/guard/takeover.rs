@@ -22,8 +22,8 @@ use crate::{
 /// The longest pause between two attempts to get the turn.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 
-/// The turns that the handoffs of one lock share. A record store keeps every key, so a handoff cannot have its own.
-const TURNS: u128 = 16;
+/// The turns that all handoffs share: enough to make collisions rare, and bounded because a record store keeps every key.
+const TURNS: u128 = 1 << 16;
 
 /// The exclusive right to attach a handoff, until this is dropped or its lease ends.
 pub(super) struct Takeover<'a> {
@@ -36,8 +36,7 @@ impl<'a> Takeover<'a> {
     /// Waits for any other call that is attaching `handoff`, for the operation timeout at most.
     pub(super) async fn begin(inner: &'a Inner, handoff: &'a Handoff) -> Result<Self> {
         let number = handoff.claim.hold.as_u128() % TURNS;
-        let name = format!("distlock/attach/{number}/{}", handoff.key());
-        let key = LockKey::new(&name[..name.floor_char_boundary(LockKey::MAX_LEN)])?;
+        let key = LockKey::new(format!("distlock/attach/{number}"))?;
         let limit = inner.options.operation_timeout;
         // The turn is not renewed, and has to last for several requests.
         let ttl = Ttl::new(limit.saturating_mul(2)).unwrap_or(handoff.claim.ttl);
@@ -54,7 +53,7 @@ impl<'a> Takeover<'a> {
             }
             drop(turn);
             if started.elapsed() >= limit {
-                let busy = "another call is attaching this lock, or the store grants no locks";
+                let busy = "another call is attaching this handoff, or the store grants no locks";
                 return Err(handoff.failed(StoreError::transient(busy)));
             }
             sleep(jitter(MAX_PAUSE)).await;

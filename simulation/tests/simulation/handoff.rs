@@ -151,7 +151,6 @@ fn attach_succeeds_on_a_distant_store() {
     });
 }
 
-/// Some of them share a turn.
 #[test]
 fn many_handoffs_of_one_lock_are_attached_at_once() {
     run(async || {
