@@ -88,7 +88,7 @@ impl Statement for Acquire {
         if is_busy && self.0.queue && (check::has_ended(&self.0) || server.was_released(&self.0)) {
             // A late request leaves a dead waiter. It expires by itself, as in the SQL stores.
             let (server, claim) = (server.clone(), self.0.clone());
-            at(now() + CLAIM_WINDOW, move || server.drop_if_waiting(claim));
+            at(now() + CLAIM_WINDOW, move || server.expire_waiter(claim));
         }
         if self.0.queue || !is_busy {
             server.set_waiting(process, &self.0, is_busy);
