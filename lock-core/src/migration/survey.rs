@@ -111,12 +111,16 @@ impl Both {
         &self,
         boundary: u64,
     ) -> Result<Vec<(LockKey, Arc<Asker>)>, StoreError> {
-        let is_old = |it: &Holder| it.owner == OwnerId::GROUP && it.token.as_u64() <= boundary;
         let mut groups = Vec::new();
-        for lock in list_all(self).await? {
-            if lock.holder.as_ref().is_some_and(is_old) {
-                let members = self.inspect_group(&lock.key).await?.members;
-                groups.extend(members.first().map(|it| (lock.key, it.asker.clone())));
+        for LockInfo { key, holder, .. } in list_all(self).await? {
+            match holder.filter(|it| it.token.as_u64() <= boundary) {
+                Some(holder) if holder.owner == OwnerId::GROUP => {
+                    let members = self.inspect_group(&key).await?.members;
+                    groups.extend(members.first().map(|it| (key, it.asker.clone())));
+                }
+                // Some stores report a writer that also reads only by its hold count.
+                Some(holder) if holder.holds > 1 => groups.push((key, holder.asker)),
+                _ => {}
             }
         }
         Ok(groups)

@@ -76,6 +76,23 @@ fn switch_tokens_fails_while_outdated_process_uses_lock() {
     });
 }
 
+/// The read outlasts the write, and a process without the old store would join it with another token.
+#[test]
+fn switch_tokens_fails_while_writer_also_reads() {
+    run(async || {
+        let [new, old] = servers();
+        let both = connect_both(&new, &old).await;
+        let owner = client(&both).owner();
+        let writer = owner.lock("k").await.unwrap();
+        let reader = owner.lock("k").shared().await.unwrap();
+        let error = both.switch_tokens().await.unwrap_err();
+        assert!(matches!(error, SwitchError::SharedAcrossSwitch { .. }));
+        reader.release().await.unwrap();
+        both.switch_tokens().await.unwrap();
+        assert!(writer.is_held());
+    });
+}
+
 #[test]
 fn switch_tokens_succeeds_while_updated_process_uses_lock() {
     for tasks in [1, 8] {
