@@ -97,8 +97,8 @@ impl Both {
         Ok(matches!(attempt, Attempt::Granted(_)))
     }
 
-    /// Releases a hold in `held_in` after `gone_in` has lost it, because the client sends no release for a lock that is
-    /// gone. If this fails, the lease expires.
+    /// Releases a hold in `held_in` after `gone_in` has lost it, because the client does that only when the guard is
+    /// dropped. If this fails, the lease expires.
     async fn release_rest(&self, claim: &Claim, gone_in: &Side, held_in: &Side) {
         // The holder's own release is in progress, and must still find the hold in the second store.
         if self.requests.is_releasing(claim) {

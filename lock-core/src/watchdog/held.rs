@@ -463,13 +463,10 @@ impl Held {
         }
     }
 
-    /// Whether the caller must send the release: the store may still have this hold, and no other caller does.
+    /// Whether the caller must send the release, since no other caller does. Even a lost lock needs one, because a
+    /// minority of servers may still have the hold.
     pub(crate) fn take_release(&self) -> bool {
-        let is_gone = matches!(
-            self.lease.state(),
-            Err(LostReason::TakenOver | LostReason::ForceReleased)
-        );
-        !is_gone && !self.release_taken.swap(true, Ordering::SeqCst)
+        !self.release_taken.swap(true, Ordering::SeqCst)
     }
 
     pub(crate) fn has_guards(&self) -> bool {

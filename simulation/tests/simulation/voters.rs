@@ -81,6 +81,21 @@ fn renew_fails_if_only_minority_confirms() {
     });
 }
 
+/// Otherwise that vote would leave the next holder with a bare majority for a TTL.
+#[test]
+fn lost_holder_releases_its_remaining_vote() {
+    run(async || {
+        let servers = voters();
+        let guard = client(&servers).acquire("k").await.unwrap();
+        take_vote(&servers[0]).await;
+        take_vote(&servers[1]).await;
+        assert!(matches!(guard.renew(TTL).await, Err(Error::Lost { .. })));
+        drop(guard);
+        sleep(SECOND).await;
+        assert_eq!(token_in(&servers[2]).await, None);
+    });
+}
+
 #[test]
 fn long_reader_blocks_no_reader_during_rolling_restart() {
     run(async || {
