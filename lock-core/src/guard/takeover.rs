@@ -9,6 +9,8 @@
 
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
+
 use crate::{
     Attempt, Claim, Handoff, HoldId, LockKey, LostReason, Moment, OwnerId, Release, Result,
     StoreError, Ttl,
@@ -24,6 +26,12 @@ const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// The turns that all handoffs share: enough to make collisions rare, and bounded because a record store keeps every key.
 const TURNS: u128 = 1 << 16;
+
+/// Returns the places for a client's concurrent calls of `attach`. Without a bound, a burst could delay every reply beyond the
+/// operation timeout. A distant store gets more, so that distance alone allows about 1,000 calls a second.
+pub(crate) fn places(reply_time: Duration) -> Semaphore {
+    Semaphore::new(8 * reply_time.as_millis().clamp(4, 1000) as usize)
+}
 
 /// The exclusive right to attach a handoff, until this is dropped or its lease ends.
 pub(super) struct Takeover<'a> {

@@ -1,6 +1,6 @@
 //! A handoff that is delivered twice yields one guard.
 
-use std::{pin::pin, sync::Arc};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::{join, join_all};
 use lock_core::{DistributedLock, Error, LockClient, LockKey, Majority};
@@ -151,18 +151,30 @@ fn attach_succeeds_on_a_distant_store() {
     });
 }
 
-#[test]
-fn many_handoffs_of_one_lock_are_attached_at_once() {
-    run(async || {
+/// Attaches 1,000 handoffs of one lock at once. The server has this `latency`, and then needs `cost` for each request.
+fn attach_many(latency: Duration, cost: Duration, ttl: Duration) {
+    run(move || async move {
         let server = Server::new("s", Engine::Memory);
-        let [sender, receiver] = [(); 2].map(|()| LockClient::new(server.connect()));
-        let key = "é".repeat(LockKey::MAX_LEN / 2);
-        let detach = async |_| sender.read(&key).await.unwrap().detach().unwrap();
-        let handoffs = join_all((0..200).map(detach)).await;
+        let sender = LockClient::new(server.connect());
+        let detach = async |_| sender.read("k").ttl(ttl).await.unwrap().detach().unwrap();
+        let handoffs = join_all((0..1000).map(detach)).await;
+        server.set_latency(latency);
+        server.set_cost(cost);
+        let receiver = LockClient::new(server.connect());
         let attach = async |handoff| receiver.attach(handoff, None).await.unwrap();
         let guards = join_all(handoffs.iter().map(attach)).await;
         assert!(guards.iter().all(|guard| guard.is_held()));
     });
+}
+
+#[test]
+fn many_handoffs_are_attached_at_once_on_a_slow_store() {
+    attach_many(MS, 2 * MS, 60 * SECOND);
+}
+
+#[test]
+fn many_handoffs_are_attached_at_once_on_a_distant_store() {
+    attach_many(100 * MS, Duration::ZERO, 5 * SECOND);
 }
 
 #[test]
