@@ -106,7 +106,7 @@ impl Both {
         Ok(())
     }
 
-    /// Returns the shared locks whose token is at most `boundary`, each with one of its holders.
+    /// Returns the locks that may be shared and whose token is at most `boundary`, each with one of its holders.
     pub(super) async fn groups_up_to(
         &self,
         boundary: u64,

@@ -83,11 +83,11 @@ pub enum SwitchError {
         /// The override in the old store.
         limit: u32,
     },
-    /// The switch is recorded, but a process without the old store would join these shared locks with
-    /// another token than their holders have.
+    /// The switch is recorded, but a process without the old store would join these locks with another
+    /// token than their holders have. They are shared, or their owner has several holds in the store.
     #[error(
-        "the switch is recorded, but shared locks still have tokens from before it: {}; let all their \
-         holders release them, and try again",
+        "the switch is recorded, but locks that are shared or held more than once still have tokens from before \
+         it: {}; let all their holders release them, and try again",
         name_locks(locks)
     )]
     #[non_exhaustive]
