@@ -463,10 +463,17 @@ impl Held {
         }
     }
 
-    /// Whether the caller must send the release, since no other caller does. Even a lost lock needs one, because a
-    /// minority of servers may still have the hold.
+    /// Whether the store has reported that it no longer has this hold.
+    pub(crate) fn is_gone(&self) -> bool {
+        matches!(
+            self.lease.state(),
+            Err(LostReason::TakenOver | LostReason::ForceReleased)
+        )
+    }
+
+    /// Whether the caller must send the release: the store may still have this hold, and no other caller does.
     pub(crate) fn take_release(&self) -> bool {
-        !self.release_taken.swap(true, Ordering::SeqCst)
+        !self.is_gone() && !self.release_taken.swap(true, Ordering::SeqCst)
     }
 
     pub(crate) fn has_guards(&self) -> bool {

@@ -86,7 +86,7 @@ fn renew_fails_if_only_minority_confirms() {
 fn lost_holder_releases_its_remaining_vote() {
     run(async || {
         let servers = voters();
-        let guard = client(&servers).acquire("k").await.unwrap();
+        let guard = client(&servers).lock("k").min_hold(TTL).await.unwrap();
         take_vote(&servers[0]).await;
         take_vote(&servers[1]).await;
         assert!(matches!(guard.renew(TTL).await, Err(Error::Lost { .. })));
