@@ -2,8 +2,6 @@
 
 use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
-use tokio::sync::Semaphore;
-
 use crate::{
     Asker, Claim, Clock, DistributedLock, Error, Finding, LockKey, Mode, Release, Renewal, Result,
     StoreError, StoreErrorKind, Ttl,
@@ -37,7 +35,6 @@ pub(crate) struct Inner {
     pub(crate) watchdog: Watchdog,
     pub(crate) reentry: ReentryTable,
     pub(crate) admission: Arc<Admission>,
-    pub(crate) attach_places: Semaphore,
     /// Whether the store serves requests in the order in which they were sent.
     pub(super) in_order: bool,
     pub(crate) has_two_stores: bool,

@@ -9,7 +9,6 @@ use crate::{
     OwnerId, Renewal, Result, StoreError, Ttl,
     client::{Inner, shutdown::Phase},
     guard::takeover::Takeover,
-    host::timeout,
     store::{claim::is_exclusive, renewals::no_result},
     watchdog::held::{GrantInfo, HoldOptions},
 };
@@ -96,9 +95,6 @@ impl LockClient {
     /// [`Error::Lost`] if the first call had already taken over the lock, which it then releases.
     pub async fn attach(&self, handoff: &Handoff, max_hold: Option<Duration>) -> Result<LockGuard> {
         let inner = &self.inner;
-        // The lease is running, and the other calls may not be polled, so this one does not wait for long.
-        let patience = handoff.claim.ttl.as_duration() / 2;
-        let _place = timeout(patience, inner.attach_places.acquire()).await;
         inner.check_open(Phase::Draining)?;
         let claim = &handoff.claim();
         inner.check_mode("attach", &claim.key, claim.mode)?;

@@ -9,8 +9,6 @@
 
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
-
 use crate::{
     Attempt, Claim, Handoff, HoldId, LockKey, LostReason, Moment, OwnerId, Release, Result,
     StoreError, Ttl,
@@ -24,14 +22,11 @@ use crate::{
 /// The longest pause between two attempts to get the turn.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 
+/// The requests of a turn on a single store, each of which can take an operation timeout.
+const REQUESTS: u32 = 6;
+
 /// The turns that all handoffs share: enough to make collisions rare, and bounded because a record store keeps every key.
 const TURNS: u128 = 1 << 16;
-
-/// Returns the places for a client's concurrent calls of `attach`. Without a bound, a burst could delay every reply beyond the
-/// operation timeout. A distant store gets more, so that distance alone allows about 1,000 calls a second.
-pub(crate) fn places(reply_time: Duration) -> Semaphore {
-    Semaphore::new(8 * reply_time.as_millis().clamp(4, 1000) as usize)
-}
 
 /// The exclusive right to attach a handoff, until this is dropped or its lease ends.
 pub(super) struct Takeover<'a> {
@@ -41,7 +36,7 @@ pub(super) struct Takeover<'a> {
 }
 
 impl<'a> Takeover<'a> {
-    /// Waits for any other call that is attaching `handoff`, for the operation timeout at most.
+    /// Waits for any other call that has the turn of `handoff`, for as long as a slow one can take.
     pub(super) async fn begin(inner: &'a Inner, handoff: &'a Handoff) -> Result<Self> {
         let number = handoff.claim.hold.as_u128() % TURNS;
         let key = LockKey::new(format!("distlock/attach/{number}"))?;
@@ -49,6 +44,7 @@ impl<'a> Takeover<'a> {
         // The turn is not renewed, and has to last for several requests.
         let ttl = Ttl::new(limit.saturating_mul(2)).unwrap_or(handoff.claim.ttl);
         let ttl = (ttl.min(inner.store.capabilities().max_ttl)).max(handoff.claim.ttl);
+        let patience = limit.saturating_mul(REQUESTS).min(ttl.as_duration());
         let started = Instant::now();
         loop {
             let mut turn = Hold::new(inner, Claim::new(key.clone(), OwnerId::random(), ttl));
@@ -60,7 +56,7 @@ impl<'a> Takeover<'a> {
                 });
             }
             drop(turn);
-            if started.elapsed() >= limit {
+            if started.elapsed() >= patience {
                 let busy = "another call is attaching this handoff, or the store grants no locks";
                 return Err(handoff.failed(StoreError::transient(busy)));
             }

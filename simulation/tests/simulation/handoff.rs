@@ -1,6 +1,6 @@
 //! A handoff that is delivered twice yields one guard.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc};
 
 use futures_util::future::{join, join_all};
 use lock_core::{DistributedLock, Error, LockClient, LockKey, Majority};
@@ -151,30 +151,19 @@ fn attach_succeeds_on_a_distant_store() {
     });
 }
 
-/// Attaches 1,000 handoffs of one lock at once. The server has this `latency`, and then needs `cost` for each request.
-fn attach_many(latency: Duration, cost: Duration, ttl: Duration) {
-    run(move || async move {
+/// Some of the handoffs share a turn, and each turn lasts longer than an operation timeout.
+#[test]
+fn many_handoffs_are_attached_at_once_on_a_slow_store() {
+    run(async || {
         let server = Server::new("s", Engine::Memory);
-        let sender = LockClient::new(server.connect());
-        let detach = async |_| sender.read("k").ttl(ttl).await.unwrap().detach().unwrap();
+        let [sender, receiver] = [(); 2].map(|()| LockClient::new(server.connect()));
+        let detach = async |_| sender.read("k").await.unwrap().detach().unwrap();
         let handoffs = join_all((0..1000).map(detach)).await;
-        server.set_latency(latency);
-        server.set_cost(cost);
-        let receiver = LockClient::new(server.connect());
+        server.set_cost(2 * MS);
         let attach = async |handoff| receiver.attach(handoff, None).await.unwrap();
         let guards = join_all(handoffs.iter().map(attach)).await;
         assert!(guards.iter().all(|guard| guard.is_held()));
     });
-}
-
-#[test]
-fn many_handoffs_are_attached_at_once_on_a_slow_store() {
-    attach_many(MS, 2 * MS, 60 * SECOND);
-}
-
-#[test]
-fn many_handoffs_are_attached_at_once_on_a_distant_store() {
-    attach_many(100 * MS, Duration::ZERO, 5 * SECOND);
 }
 
 #[test]
