@@ -537,3 +537,22 @@ fn busy_lock_does_not_keep_a_client_from_free_locks() {
         assert_eq!(buy(&[client], 10, 5 * SECOND).await.failures(), 0);
     });
 }
+
+/// The busy lock's attempts fill the window, so no reply for another lock would show that the store is idle.
+#[test]
+fn probe_serves_a_free_lock_beside_a_burst_on_a_busy_one() {
+    run(async || {
+        let server = Server::new("records", Engine::Records(Duration::ZERO));
+        server.set_latency(5 * MS);
+        let [holder, client] = [(); 2].map(|()| LockClient::new(server.connect()));
+        let _held = holder.acquire("busy").await.unwrap();
+        spawn(client.lock("busy").acquire());
+        sleep(2 * SECOND).await;
+        for _ in 0..60 {
+            spawn(client.read("busy").wait(2 * SECOND).acquire());
+        }
+        sleep(MS).await;
+        let waited = client.lock("free").wait(SECOND).await.unwrap().waited();
+        assert!(waited < 30 * MS, "{waited:?}");
+    });
+}
