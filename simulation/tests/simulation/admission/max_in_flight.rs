@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::{future::join_all, poll};
 use lock_core::{Error, LockClient, LockClientBuilder};
 use simulation::{Engine, Fault, MS, Operation, SECOND, Server, now, run, sleep};
 
@@ -38,6 +38,24 @@ fn max_in_flight_applies_from_first_call() {
         let guards = join_all(calls).await;
         assert!(guards.iter().all(|it| matches!(it, Some(Ok(_)))));
         assert!(now() < 21 * MS, "{:?}", now());
+    });
+}
+
+#[test]
+fn max_in_flight_applies_after_an_unpolled_waiter() {
+    run(async || {
+        let (server, client) = with_limit_of_one();
+        spawn(client.lock("first").acquire());
+        settle().await;
+        let mut unpolled = Box::pin(client.lock("unpolled").acquire());
+        assert!(poll!(&mut unpolled).is_pending());
+        sleep(10 * MS).await;
+        server.set_latency(200 * MS);
+        for index in 0..10 {
+            spawn(client.lock(format!("free/{index}")).acquire());
+        }
+        sleep(300 * MS).await;
+        assert_eq!(server.requests(Operation::Acquire), 2);
     });
 }
 
