@@ -91,8 +91,9 @@ impl LockClient {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped or the store fails, you can attach again. That fails with
-    /// [`Error::Lost`] if the first call had already taken over the lock, which it then releases.
+    /// If the future is dropped, the store fails or the client shuts down, you can attach again. That
+    /// fails with [`Error::Lost`] if the first call had already taken over the lock, which it then
+    /// releases.
     pub async fn attach(&self, handoff: &Handoff, max_hold: Option<Duration>) -> Result<LockGuard> {
         let inner = &self.inner;
         inner.check_open(Phase::Draining)?;

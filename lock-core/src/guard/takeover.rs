@@ -13,7 +13,10 @@ use crate::{
     Attempt, Claim, Handoff, HoldId, LockKey, LostReason, Moment, OwnerId, Release, Result,
     StoreError, Ttl,
     acquire::resend::ResendWatch,
-    client::{Inner, shutdown::Activity},
+    client::{
+        Inner,
+        shutdown::{Activity, Phase},
+    },
     host::{Instant, sleep},
     timing::jitter,
     watchdog::{Withdrawal, held::LeaseStart},
@@ -61,6 +64,7 @@ impl<'a> Takeover<'a> {
                 return Err(handoff.failed(StoreError::transient(busy)));
             }
             sleep(jitter(MAX_PAUSE)).await;
+            inner.check_open(Phase::Draining)?;
         }
     }
 

@@ -138,6 +138,25 @@ fn failover_during_attach_yields_no_second_guard() {
     }
 }
 
+/// The other call has the turn, and is not being polled.
+#[test]
+fn drain_ends_the_wait_for_a_turn() {
+    run(async || {
+        let server = Server::new("s", Engine::Memory);
+        let [sender, a, b] = [(); 3].map(|()| LockClient::new(server.connect()));
+        let handoff = sender.acquire("k").await.unwrap().detach().unwrap();
+        let mut first = pin!(a.attach(&handoff, None));
+        assert!(timeout(MS, &mut first).await.is_none());
+        let drain = async {
+            sleep(100 * MS).await;
+            b.clone().drain(SECOND).await
+        };
+        let (second, _) = join(timeout(SECOND, b.attach(&handoff, None)), drain).await;
+        assert!(matches!(second, Some(Err(Error::Closed))), "{second:?}");
+        assert!(first.await.unwrap().is_held());
+    });
+}
+
 #[test]
 fn attach_succeeds_on_a_distant_store() {
     run(async || {
