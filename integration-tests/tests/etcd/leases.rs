@@ -276,7 +276,9 @@ async fn shutdown_leaves_no_leases_or_keys() {
     free(&**client.store(), "held").await;
     let report = client.shutdown().await;
     assert!(report.is_clean(), "{report:?}");
-    assert!(keys(&cluster).await.is_empty());
+    let left = keys(&cluster).await;
+    let left = Vec::from_iter(left.iter().map(|it| it.key_str().unwrap()));
+    assert!(left.is_empty(), "{left:?}");
     eventually("no lease is left", async || {
         leases(&cluster).await.is_empty()
     })
