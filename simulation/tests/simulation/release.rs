@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use lock_core::{DistributedLock, Error, LockClient, LostReason, MemoryLock, StoreErrorKind, Wait};
-use simulation::{MS, SECOND, now, run, sleep};
+use simulation::{Engine, MS, SECOND, Server, now, run, sleep};
 
 use crate::support::{
     Fault, Faulty, assert_now, assert_within, is_free, other_client, settle, setup, spawn,
@@ -254,5 +254,19 @@ fn dropped_guard_is_released_at_once_at_connection_limit() {
         for _ in 0..3 {
             drop(client.try_acquire("k").await.unwrap());
         }
+    });
+}
+
+#[test]
+fn force_released_guard_leaves_nothing_to_release_on_a_single_store() {
+    run(async || {
+        let server = Server::new("s", Engine::Memory);
+        let client = LockClient::new(server.connect());
+        let guard = client.acquire("k").await.unwrap();
+        client.force_release("k", None).await.unwrap();
+        guard.lost().await;
+        server.set_faults(|_| Some(simulation::Fault::Refused));
+        drop(guard);
+        assert!(client.shutdown().await.is_clean());
     });
 }

@@ -97,20 +97,6 @@ fn lost_holder_releases_its_remaining_vote() {
 }
 
 #[test]
-fn force_released_guard_leaves_nothing_to_release_on_a_single_store() {
-    run(async || {
-        let server = Server::new("s", Engine::Memory);
-        let client = LockClient::new(server.connect());
-        let guard = client.acquire("k").await.unwrap();
-        client.force_release("k", None).await.unwrap();
-        guard.lost().await;
-        server.set_faults(|_| Some(Fault::Refused));
-        drop(guard);
-        assert!(client.shutdown().await.is_clean());
-    });
-}
-
-#[test]
 fn long_reader_blocks_no_reader_during_rolling_restart() {
     run(async || {
         let servers = voters();
