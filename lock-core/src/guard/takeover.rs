@@ -83,6 +83,8 @@ impl<'a> Takeover<'a> {
         // One of several stores may have refused it, although the detached hold is intact.
         let refused = "the store has refused another hold of the lock's owner";
         let lease = lease.ok_or_else(|| handoff.failed(StoreError::transient(refused)))?;
+        // A closing client would release the lock, whereas another process can still attach the detached hold.
+        inner.check_open(Phase::Draining)?;
         self.release_detached().await?;
         if inner.clock.now() >= self.deadline {
             return Err(handoff.lost(LostReason::Expired));

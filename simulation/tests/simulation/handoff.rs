@@ -157,6 +157,27 @@ fn drain_ends_the_wait_for_a_turn() {
     });
 }
 
+/// The sixth request would release the detached hold.
+#[test]
+fn drain_during_attach_leaves_the_handoff_for_another_client() {
+    for request in 0..5 {
+        run(|| async move {
+            let server = Server::new("s", Engine::Memory);
+            let [sender, a, b] = [(); 3].map(|()| LockClient::new(server.connect()));
+            let handoff = sender.acquire("k").await.unwrap().detach().unwrap();
+            server.set_latency(50 * MS);
+            let drain = async {
+                sleep(50 * MS + request * 100 * MS).await;
+                a.clone().drain(SECOND).await
+            };
+            let (first, report) = join(a.attach(&handoff, None), drain).await;
+            assert!(matches!(first, Err(Error::Closed)) && report.is_clean());
+            let guard = b.attach(&handoff, None).await.unwrap();
+            assert_eq!((guard.token(), guard.holds()), (handoff.token(), 1));
+        });
+    }
+}
+
 #[test]
 fn attach_succeeds_on_a_distant_store() {
     run(async || {
