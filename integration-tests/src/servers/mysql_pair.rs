@@ -111,7 +111,10 @@ impl MySqlPair {
                 "SET GLOBAL gtid_slave_pos = @@gtid_binlog_pos; CHANGE MASTER TO {source}, MASTER_USE_GTID=slave_pos"
             )
         } else {
-            format!("CHANGE REPLICATION SOURCE TO {source}, MASTER_AUTO_POSITION=1")
+            // MySQL 9 gives up after ten attempts (`mysqld --verbose --help`), and a restart can take longer.
+            format!(
+                "CHANGE REPLICATION SOURCE TO {source}, MASTER_AUTO_POSITION=1, MASTER_RETRY_COUNT=86400"
+            )
         });
         self.on_primary("SET GLOBAL rpl_semi_sync_master_enabled = ON");
         self.on_replica("START REPLICA");
