@@ -265,7 +265,7 @@ async fn outage_does_not_reduce_batch_size() {
     let cluster = EtcdCluster::one();
     let store = short_timeout_store(&cluster.url()).await;
     let claims: Vec<_> = (0..20).map(|n| claim(&format!("l {n}"))).collect();
-    join_all(claims.iter().map(|claim| granted(&store, claim))).await;
+    join_all(claims.iter().map(|claim| eventually_granted(&store, claim))).await;
     cluster.pause(0);
     assert!(store.renew_all(&claims).await.iter().all(Result::is_err));
     cluster.resume(0);

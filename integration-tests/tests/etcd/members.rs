@@ -2,10 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use integration_tests::servers::etcd::EtcdCluster;
-use lock_core::{
-    Attempt, DistributedLock, Error, LockClient, LockGuard, LostReason, Release, Renewal,
-};
+use integration_tests::{proxy::Proxy, servers::etcd::EtcdCluster};
+use lock_core::{DistributedLock, Error, LockClient, LockGuard, LostReason, Release, Renewal};
 use lock_etcd::EtcdLock;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -199,7 +197,7 @@ async fn renew_on_partitioned_leader_fails_after_takeover() {
     let mut asked = 0;
     for _ in 0..3 {
         let leader = cluster.leader();
-        let isolated = short_timeout_store(&cluster.url_of(leader)).await;
+        let (isolated, _proxy) = store_of_only(&cluster, leader).await;
         let others = store_of(&cluster, [(leader + 1) % 3, (leader + 2) % 3]).await;
         let held = with_ttl(claim("l"), 4000);
         eventually_granted(&isolated, &held).await;
@@ -249,12 +247,18 @@ async fn store_of(cluster: &EtcdCluster, members: [usize; 2]) -> Arc<lock_etcd::
     Arc::new(short_timeout_store(&format!("etcd://{addresses}")).await)
 }
 
+/// With the member's own address, the store would discover the other members and ask those.
+async fn store_of_only(cluster: &EtcdCluster, member: usize) -> (EtcdLock, Proxy) {
+    let proxy = proxy(cluster, member).await;
+    (short_timeout_store(&proxy_url(&proxy)).await, proxy)
+}
+
 /// Every read needs a quorum.
 #[tokio::test]
 async fn partitioned_member_serves_no_stale_reads() {
     let cluster = EtcdCluster::partitionable();
     let behind = (cluster.leader() + 1) % 3;
-    let isolated = short_timeout_store(&cluster.url_of(behind)).await;
+    let (isolated, _proxy) = store_of_only(&cluster, behind).await;
     let others = store_of(&cluster, [(behind + 1) % 3, (behind + 2) % 3]).await;
     let held = claim("l");
     eventually_granted(&*others, &held).await;
@@ -328,19 +332,6 @@ async fn acquire_applied_after_timeout_counts_once() {
         // The key must not reappear.
         sleep(ms(500)).await;
         assert_eq!(store.inspect(&claim.key).await.unwrap(), None);
-    }
-}
-
-async fn eventually_granted(
-    store: &dyn DistributedLock,
-    claim: &lock_core::Claim,
-) -> lock_core::Grant {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        match store.try_acquire(claim).await {
-            Ok(Attempt::Granted(grant)) => return grant,
-            answer => assert!(Instant::now() < end, "{answer:?}"),
-        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use etcd_client::{GetOptions, KeyValue};
 pub(crate) use integration_tests::{claims::*, outages::short_timeout_client};
 use integration_tests::{client_process::ClientProcess, proxy::Proxy, servers::etcd::EtcdCluster};
-use lock_core::{HoldId, LockClient, OwnerId};
+use lock_core::{Attempt, Claim, DistributedLock, Grant, HoldId, LockClient, OwnerId};
 use lock_etcd::EtcdLock;
 use tokio::time::{Instant, sleep};
 
@@ -30,6 +30,17 @@ pub(crate) async fn short_timeout_store(url: &str) -> EtcdLock {
     let builder = EtcdLock::builder(url).unwrap();
     let builder = builder.operation_timeout(ms(500));
     connected(async || builder.clone().connect().await).await
+}
+
+/// For a store whose timeout a busy machine can exceed.
+pub(crate) async fn eventually_granted(store: &dyn DistributedLock, claim: &Claim) -> Grant {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        match store.try_acquire(claim).await {
+            Ok(Attempt::Granted(grant)) => return grant,
+            answer => assert!(Instant::now() < end, "{answer:?}"),
+        }
+    }
 }
 
 /// Starts a proxy in front of `member`.
