@@ -1,6 +1,6 @@
 //! Redlock: a majority of independent servers must grant each lock.
 
-use std::{cell::RefCell, process::Command, sync::Arc, time::Instant};
+use std::{cell::RefCell, sync::Arc, time::Instant};
 
 use futures_util::future::join_all;
 use integration_tests::{
@@ -11,8 +11,7 @@ use integration_tests::{
 };
 use lock_core::{
     Claim, DistributedLock, Error, FenceGate, FencingToken, HoldId, LockClient, Mode, Renewal,
-    Severity,
-    conformance::{BEHAVIOURS, Subject},
+    Severity, conformance::Subject,
 };
 use lock_redis::RedisLock;
 
@@ -46,19 +45,6 @@ fn shared() -> Fixture<Vec<RedisServer>> {
 }
 
 lock_core::conformance_tests!(shared());
-
-#[test]
-#[ignore = "slow"]
-fn conformance_suite_passes_on_five_servers() {
-    let suite = Command::new(std::env::current_exe().unwrap())
-        .args(["redlock::conformance::", "--test-threads", "12"])
-        .env(SERVERS, "5")
-        .output()
-        .unwrap();
-    let output = String::from_utf8_lossy(&suite.stdout);
-    let all = format!(" {} passed", BEHAVIOURS.len());
-    assert!(suite.status.success() && output.contains(&all), "{output}");
-}
 
 async fn open_store(servers: &[RedisServer]) -> Arc<dyn DistributedLock> {
     let builder = RedisLock::builder(&url(servers)).unwrap();
