@@ -288,7 +288,7 @@ impl<'a> Acquisition<'a> {
             has_long_wait: self.deadlines.has_long_wait(),
             mode: self.mode,
             owner: self.owner,
-            lookup_by: self.deadlines.lookup_by(now),
+            lookup_by: self.may_reenter.then(|| self.deadlines.lookup_by(now)),
             is_holder: is_holder || self.is_holder,
             holds_others: self.holds_others,
             kind,

@@ -23,7 +23,8 @@ pub(crate) struct Call {
     /// An explicit owner, which may already hold the lock in another process.
     pub(crate) owner: Option<OwnerId>,
     /// The deadline for finding out whether `owner` holds the lock, so that a reentrant call does not time out here.
-    pub(crate) lookup_by: Moment,
+    /// `None` without an owner, or for the first call of a new one.
+    pub(crate) lookup_by: Option<Moment>,
     /// Whether the owner holds the lock in this process, as in an upgrade.
     pub(crate) is_holder: bool,
     /// Whether the call's set already holds other locks, which would be idle while the call is held back.

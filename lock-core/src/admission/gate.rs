@@ -50,11 +50,11 @@ impl Gate {
                 .is_some_and(|it| self.holders.known.contains(&it))
     }
 
-    /// Schedules a lookup of the lock's holders, if a call that was not admitted has an explicit owner.
+    /// Schedules a lookup of the lock's holders, if a call that was not admitted may be reentrant.
     pub(super) fn schedule_lookup(&mut self, call: &Call) {
-        if call.owner.is_some() {
-            let deadline = self.holders.lookup_by.get_or_insert(call.lookup_by);
-            *deadline = call.lookup_by.min(*deadline);
+        if let Some(lookup_by) = call.lookup_by {
+            let deadline = self.holders.lookup_by.get_or_insert(lookup_by);
+            *deadline = lookup_by.min(*deadline);
         }
     }
 
@@ -163,7 +163,8 @@ impl Gate {
             return false;
         };
         let is_current = *at >= call.started || !self.queued.is_empty();
-        let is_holder_check_current = call.owner.is_none() || self.holders.known_at >= call.started;
+        let is_holder_check_current =
+            call.lookup_by.is_none() || self.holders.known_at >= call.started;
         is_current && (refusal.is_failure() || is_holder_check_current && !self.is_holder(call))
     }
 

@@ -102,6 +102,8 @@ pub enum Lock {
     Permit,
     /// An exclusive lock, with a new explicit owner.
     Owned,
+    /// An exclusive lock, with an owner that another process may know.
+    Named,
     /// Two exclusive locks.
     Pair,
 }
@@ -294,6 +296,7 @@ impl Run {
             Lock::Read => client.read(&key),
             Lock::Permit => client.semaphore(&key, 4),
             Lock::Owned => client.owner().lock(&key),
+            Lock::Named => client.lock(&key).owner(client.owner().id()),
         };
         let call = Call {
             client: index,
@@ -333,7 +336,7 @@ impl Run {
         tally.has_failures |= !is_granted;
         tally.max_waiting = tally.max_waiting.max(key.waiting);
         key.waiting -= 1;
-        if is_granted && matches!(call.lock, Lock::Exclusive | Lock::Owned) {
+        if is_granted && matches!(call.lock, Lock::Exclusive | Lock::Owned | Lock::Named) {
             key.newest_served = key.newest_served.max(call.began);
             tally.overtaken_by = tally.overtaken_by.max(key.newest_served - call.began);
         }

@@ -324,7 +324,7 @@ fn readers_do_not_time_out_after_slow_writer_releases() {
 
 #[test]
 fn short_wait_meets_deadline_in_overload() {
-    for lock in [Lock::Exclusive, Lock::Owned] {
+    for lock in [Lock::Exclusive, Lock::Owned, Lock::Named] {
         let buyers = Callers {
             wait: 200 * MS,
             ..callers(30, Arrivals::PerSecond(600), lock)

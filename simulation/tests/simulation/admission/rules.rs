@@ -319,7 +319,17 @@ fn newest_first_does_not_starve_a_call_that_outlasts_the_dropped_ones() {
 
 #[test]
 fn lookups_are_shared_among_many_clients() {
-    assert_sale_throughput(load(100, [buyers(100, Lock::Owned)]), 90);
+    assert_sale_throughput(load(100, [buyers(100, Lock::Named)]), 90);
+}
+
+#[test]
+fn lookups_are_not_sent_for_a_new_owner() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let _held = client.acquire("k").await.unwrap();
+        spawn_calls(2000, || client.owner().lock("k").wait(500 * MS)).await;
+        assert_eq!(server.requests(Operation::Inspect), 0);
+    });
 }
 
 #[test]
@@ -336,7 +346,7 @@ fn lookups_find_remote_holder_within_wait() {
         spawn_waiters(&client, "k", 10);
         sleep(10 * MS).await;
         // The holder lookup for this call uses up the client's lookup budget for three seconds.
-        Process::current().spawn(client.owner().lock("k").acquire());
+        Process::current().spawn(client.lock("k").owner(client.owner().id()).acquire());
         sleep(100 * MS).await;
         writer.release().await.unwrap();
         let _read = read.await.unwrap().unwrap();
