@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     Asker, Error, LockKey, Mode, Moment, OwnerId, Result, Ttl, Wait,
     acquire::{acquisition::Acquisition, retry::Deadlines},
-    client::{Inner, shutdown::Phase},
+    client::{Inner, owner::FirstUse, shutdown::Phase},
     types::ttl,
 };
 
@@ -18,8 +18,7 @@ pub(crate) struct AcquireOptions {
     pub(crate) min_hold: Option<Duration>,
     pub(crate) label: Option<String>,
     pub(crate) owner: Option<OwnerId>,
-    /// An owner that cannot hold any lock yet.
-    pub(crate) unused_owner: Option<OwnerId>,
+    pub(crate) first_use: Option<FirstUse>,
     pub(crate) manual: bool,
     /// Whether this is a scheduled job, which has no caller who could retry.
     pub(crate) is_scheduled: bool,
@@ -36,7 +35,7 @@ impl AcquireOptions {
             min_hold: None,
             label: None,
             owner: None,
-            unused_owner: None,
+            first_use: None,
             manual: false,
             is_scheduled: false,
             upgrade_until: None,
@@ -86,7 +85,7 @@ impl AcquireOptions {
             min_hold: self.min_hold.unwrap_or_default(),
             manual: self.manual,
             owner: self.owner,
-            may_reenter: self.owner != self.unused_owner,
+            may_reenter: self.owner != self.first_use.as_ref().and_then(FirstUse::unused_owner),
             not_after: self.upgrade_until.unwrap_or(Moment::NEVER),
             is_holder,
             holds_others: false,

@@ -2,7 +2,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+    atomic::{AtomicU64, Ordering::Relaxed},
 };
 
 use crate::{Acquire, AcquireAll, Error, LockClient, LockKey, OwnerId};
@@ -41,28 +41,41 @@ use crate::{Acquire, AcquireAll, Error, LockClient, LockKey, OwnerId};
 pub struct Owner {
     client: LockClient,
     id: OwnerId,
-    /// Whether the ID is new, and has been neither used nor read. The next acquisition then cannot be reentrant, so it
-    /// may wait for a saturated store.
-    is_unused: Arc<AtomicBool>,
+    /// How often the ID has been used or read. One that is not new starts at one.
+    uses: Arc<AtomicU64>,
+}
+
+/// Marks the first acquisition of a new owner. Unless it can be reentrant, it may wait for a saturated store, and needs no
+/// lookup of the lock's holders.
+#[derive(Debug)]
+pub(crate) struct FirstUse {
+    id: OwnerId,
+    uses: Arc<AtomicU64>,
+}
+
+impl FirstUse {
+    /// Returns the owner, unless its ID has been used or read since the acquisition was prepared.
+    pub(crate) fn unused_owner(&self) -> Option<OwnerId> {
+        (self.uses.load(Relaxed) == 1).then_some(self.id)
+    }
 }
 
 impl Owner {
     pub(crate) fn new(client: LockClient, id: OwnerId, is_new: bool) -> Self {
-        let is_unused = Arc::new(AtomicBool::new(is_new));
-        Self {
-            client,
-            id,
-            is_unused,
-        }
+        let uses = Arc::new(AtomicU64::new(u64::from(!is_new)));
+        Self { client, id, uses }
     }
 
-    fn take_unused(&self) -> Option<OwnerId> {
-        self.is_unused.swap(false, Relaxed).then_some(self.id)
+    fn count_use(&self) -> Option<FirstUse> {
+        (self.uses.fetch_add(1, Relaxed) == 0).then(|| FirstUse {
+            id: self.id,
+            uses: self.uses.clone(),
+        })
     }
 
     /// Returns the owner's ID, which another process can pass to [`LockClient::owner_from`].
     pub fn id(&self) -> OwnerId {
-        self.is_unused.store(false, Relaxed);
+        self.uses.fetch_add(1, Relaxed);
         self.id
     }
 
@@ -73,7 +86,7 @@ impl Owner {
         Error: From<K::Error>,
     {
         let mut acquire = self.client.lock(key).owner(self.id);
-        acquire.options.unused_owner = self.take_unused();
+        acquire.options.first_use = self.count_use();
         acquire
     }
 
@@ -84,7 +97,7 @@ impl Owner {
         Error: From<K::Error>,
     {
         let mut acquire = self.client.lock_all(keys).owner(self.id);
-        acquire.options.unused_owner = self.take_unused();
+        acquire.options.first_use = self.count_use();
         acquire
     }
 }

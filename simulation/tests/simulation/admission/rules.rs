@@ -333,6 +333,19 @@ fn lookups_are_not_sent_for_a_new_owner() {
 }
 
 #[test]
+fn lookups_find_holder_for_call_prepared_before_its_owner_was_shared() {
+    run(async || {
+        let (server, client) = setup(|it| it);
+        let (owner, other) = (client.owner(), LockClient::new(server.connect()));
+        let call = owner.lock("k").shared().wait(5 * SECOND);
+        let _held = other.read("k").owner(&owner).await.unwrap();
+        spawn_waiters(&client, "k", 2000);
+        sleep(100 * MS).await;
+        assert!(call.await.unwrap().waited() < 100 * MS);
+    });
+}
+
+#[test]
 fn lookups_find_remote_holder_within_wait() {
     run(async || {
         let (server, pool) = setup(|it| it.strict_fifo(true));
