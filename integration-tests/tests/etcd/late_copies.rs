@@ -2,9 +2,11 @@
 
 use std::cell::Cell;
 
+use etcd_client::{EventType, WatchOptions};
 use integration_tests::{gate::Stop, proxy::Proxy, servers::etcd::EtcdCluster};
 use lock_core::{Attempt, Claim, DistributedLock, Mode};
 use lock_etcd::EtcdLock;
+use tokio::time::timeout;
 
 use crate::support::*;
 
@@ -227,5 +229,46 @@ async fn late_grant_does_not_recreate_revoked_lease() {
         // The server receives this write later.
         cluster.admin().await.put("later", "", None).await.unwrap();
         assert_eq!(time_to_live(&cluster, lease).await, -1, "message {passing}");
+    }
+}
+
+/// The lease is too long to expire during the test, and the store stays open.
+#[tokio::test]
+async fn retired_lease_is_revoked_with_its_marker() {
+    let cluster = EtcdCluster::one();
+    let proxy = proxy(&cluster, 0).await;
+    let (mut admin, prefix) = (cluster.admin().await, WatchOptions::new().with_prefix());
+    let mut markers = admin.watch(RETIRED, Some(prefix)).await.unwrap();
+    assert!(markers.message().await.unwrap().unwrap().created());
+    for is_applied in [false, true] {
+        let store = open(&proxy_url(&proxy)).await;
+        let [first, canceled] = [(); 2].map(|()| claim_for("l", 600_000));
+        // This puts a lease in the pool.
+        granted(&store, &first).await;
+        let lease = key_of(&cluster, first.owner).await.lease();
+        store.release(&first).await.unwrap();
+
+        proxy.faults().hold_requests(!is_applied);
+        proxy.faults().hold_replies(is_applied);
+        let is_in_flight = async || !is_applied || key_count(&cluster).await == 1;
+        tokio::select! {
+            biased;
+            answer = store.try_acquire(&canceled) => panic!("{answer:?}"),
+            () = eventually("the put is in flight", is_in_flight) => {}
+        }
+        proxy.reset_all();
+        proxy.faults().heal();
+        let watchdog = store.dedicated().await.unwrap();
+        watchdog.release(&canceled).await.unwrap();
+
+        let mut events = Vec::new();
+        while events.last() != Some(&EventType::Delete) {
+            let message = timeout(PATIENCE, markers.message()).await;
+            let message = message.unwrap_or_else(|_| panic!("{events:?}, applied: {is_applied}"));
+            let message = message.unwrap().unwrap();
+            events.extend(message.events().iter().map(|it| it.event_type()));
+        }
+        assert_eq!(time_to_live(&cluster, lease).await, -1);
+        assert_eq!(key_count(&cluster).await, 0);
     }
 }

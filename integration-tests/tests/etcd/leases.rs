@@ -276,13 +276,13 @@ async fn shutdown_leaves_no_leases_or_keys() {
     free(&**client.store(), "held").await;
     let report = client.shutdown().await;
     assert!(report.is_clean(), "{report:?}");
-    let left = keys(&cluster).await;
-    let left = Vec::from_iter(left.iter().map(|it| it.key_str().unwrap()));
+    let left = lock_keys(&cluster).await;
     assert!(left.is_empty(), "{left:?}");
     eventually("no lease is left", async || {
         leases(&cluster).await.is_empty()
     })
     .await;
+    assert_eq!(key_count(&cluster).await, 0);
 }
 
 /// This includes the unused leases in its pool.

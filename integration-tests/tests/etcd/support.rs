@@ -85,6 +85,17 @@ pub(crate) async fn keys(cluster: &EtcdCluster) -> Vec<KeyValue> {
     admin.get("", all).await.unwrap().take_kvs()
 }
 
+/// The prefix of the key that marks a lease as retired, after a put with it was canceled or sent again.
+pub(crate) const RETIRED: &str = "distlock:%retired-";
+
+/// Returns the names of the keys that must be gone when a release returns. A marker ends with its lease, which the store revokes
+/// in the background.
+pub(crate) async fn lock_keys(cluster: &EtcdCluster) -> Vec<String> {
+    let keys = keys(cluster).await;
+    let names = keys.iter().map(|it| it.key_str().unwrap().to_owned());
+    names.filter(|name| !name.starts_with(RETIRED)).collect()
+}
+
 pub(crate) async fn key_count(cluster: &EtcdCluster) -> i64 {
     let count = Some(GetOptions::new().with_all_keys().with_count_only());
     let mut admin = cluster.admin().await;
